@@ -21,8 +21,7 @@ from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.host_network import SimulatedHosts, SimulatedNetwork
 from pushreduce.engine.membership.algorithm import Data
-from pushreduce.engine.membership.host import LiveHost
-from pushreduce.engine.worker import Worker
+from pushreduce.engine.worker import Worker, build_algorithm
 
 _STEP_SECONDS = 2.0, 4.0, 8.0
 _SECONDS, _START_UP_SECONDS = 1260, 15.0
@@ -57,13 +56,14 @@ def simulate(num_hosts: int, seed: int) -> list[str]:
         index, at = starts[world.hosts.index(network)]
         network.sleep(at)
         model = torch.nn.ParameterList([torch.zeros(16, 32)])
-        host = LiveHost(
-            model, torch.optim.SGD(model.parameters(), 0.05), communicator, _SETTINGS, lambda: network
-        )
-        worker, leader = Worker([], lambda _: host), host.leader
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+        host = build_algorithm("localsgd", model, optimizer, communicator, _SETTINGS, join=lambda: network)
+        worker = Worker([], lambda _: host)
+        assert worker.live is not None
+        leader = worker.live.leader
         assert leader is not None
         leader.announce = lambda _: None
-        host.share_out(Data("", num_batches, lambda _: 0), {})
+        worker.live.share_out(Data("", num_batches, lambda _: 0), {})
         while worker.await_batch(before=num_batches):
             worker.batch_queue.mark_used(worker.batch_queue.draw())
             model[0].grad = model[0].detach() - torch.randn(16, 32)

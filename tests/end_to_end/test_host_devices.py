@@ -10,12 +10,12 @@ PROGRAM = """
 import torch, torch.distributed
 from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.engine.host_worker import HostWorker
-from pushreduce.engine import host_worker
+from pushreduce.engine import host_weights
 from pushreduce.engine.host_exchange import DeviceExchange
 from pushreduce.communication.runtime.health.shutdown import shut_down
 from pushreduce.communication.mpi.connection import connect
 
-host_worker.exchange_for = lambda parameters: DeviceExchange
+host_weights.exchange_for = lambda parameters: DeviceExchange
 communicator = connect(worker="host")
 is_last = communicator.rank == communicator.size - 1
 
@@ -42,7 +42,7 @@ for step in range(5):
     optimizer.zero_grad()
 worker.finish()
 assert not torch.distributed.is_initialized(), "the user's own group"
-devices = worker._exchange._devices
+devices = worker.weights._exchange._devices
 shut_down()
 assert devices._group is None
 if communicator.rank == 0:

@@ -75,7 +75,8 @@ def evaluations(folder):
     return [each for each in read_records(folder / "metrics.rank0.jsonl") if each["kind"] == "evaluation"]
 
 
-def assert_same_model(jobs, folders, num_samples):
+def assert_same_model(jobs, folders, num_samples, num_early=0):
+    """A rank of a sharded host may take a batch from beyond the end, so that another can use its last one."""
     for job in jobs:
         finished = job.finish()
         assert finished.exit_code == 0, finished.output
@@ -83,7 +84,7 @@ def assert_same_model(jobs, folders, num_samples):
     for other in others:
         torch.testing.assert_close(other, first, rtol=0, atol=0)
     for folder in folders:
-        assert num_samples <= evaluations(folder)[-1]["samples"] < num_samples + 32
+        assert num_samples <= evaluations(folder)[-1]["samples"] < num_samples + 32 * (1 + num_early)
         assert evaluations(folder)[-1]["validation_loss"] < 0.2
 
 
@@ -107,6 +108,46 @@ def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_ever
         losses += re.findall(rf"After {epochs * 1797} samples, the loss is ([\d.]+)\.", finished.output)
     assert losses[0] == losses[1]
     assert float(losses[0]) < 0.3
+
+
+def sharded(script):
+    shard = "torch.distributed.fsdp.fully_shard(model, mesh=pushreduce.host_mesh('cpu'))"
+    return (
+        script.replace("import torch\n", "import torch.distributed.fsdp\n")
+        .replace("pushreduce.init()", "pushreduce.init(worker='host')")
+        .replace("optimizer = torch.optim", f"{shard}\noptimizer = torch.optim")
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("other", ["plain", "sharded"])
+def test_a_script_that_shards_its_model_joins_a_job(hosts, other):
+    script = script_of_manual().replace("), 20\n", "), 7\n")
+    (hosts.folder / "plain.py").write_text(script)
+    (hosts.folder / "sharded.py").write_text(sharded(script))
+    losses = []
+    for job in [hosts.start([*launcher(2), f"{each}.py", hosts.listed]) for each in ("sharded", other)]:
+        finished = job.finish()
+        assert finished.exit_code == 0, finished.output
+        losses += re.findall(rf"After {7 * 1797} samples, the loss is ([\d.]+)\.", finished.output)
+    assert losses[0] == losses[1]
+    assert float(losses[0]) < 0.3
+
+
+@pytest.mark.slow
+def test_a_sharded_host_of_train_is_lost_and_returns(hosts):
+    options = "--model", "mlp", "--epochs", "30", "--checkpoint-every-epochs", "2"
+    a, b = hosts.train("a", *options, "--fsdp", num_ranks=2), hosts.train("b", *options)
+    until_shown(a, "validation loss", 3)
+    for each in a.rank_processes().values():
+        each.kill()
+    until_shown(b, ": lost, ")
+    process_of(b).suspend()  # The run must not end while the other host starts.
+    a = hosts.train("a", *options, "--fsdp", num_ranks=2)
+    until_shown(a, "this host joins")
+    process_of(b).resume()
+    assert_same_model([a, b], [hosts.folder / name for name in "ab"], 30 * NUM_IMAGES, num_early=1)
+    assert "resumed at epoch" in a.output
 
 
 @pytest.mark.slow

@@ -71,7 +71,7 @@ def compare_runs(hosts: str, options: str, cwd: Path, tolerance: float = 1e-9) -
 @pytest.mark.parametrize(
     ("hosts", "scenarios"),
     [
-        ("2,1", "equals_unsharded"),
+        ("2,1", "equals_unsharded a_step_moves_only_the_weights_that_it_sends"),
         slow("2,1", "refusals waiting_hosts_assist_the_others"),
         slow("3,2", "equals_unsharded_in_all_settings other_placements hosts_start_from_the_first"),
         slow(
@@ -114,6 +114,14 @@ def test_unequal_numbers_of_passes_end_the_job_with_one_line(scenario, tmp_path)
     assert done.exit_code != 0
     assert done.error_lines
     assert all("starts a forward pass" in line for line in done.error_lines), done.output
+
+
+@pytest.mark.slow
+def test_a_bad_gradient_on_one_shard_ends_the_job(tmp_path):
+    command = command_on("2,1", SCENARIOS, "a_bad_gradient_on_one_shard_is_an_error_before_it_is_sent")
+    done = run_command(command, cwd=tmp_path, env=ENVIRONMENT)
+    assert done.exit_code != 0
+    assert "the gradient at step 1 is not finite on rank 0" in done.output
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.oracles import global_view
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.devices import host_memory
-from pushreduce.engine import host_worker
+from pushreduce.engine import host_weights
 from pushreduce.engine.host_exchange import DeviceExchange
 from pushreduce.engine.worker import build_algorithm
 
@@ -28,7 +28,7 @@ SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 def exchange(request, monkeypatch) -> None:
     """Also runs the code path for one GPU per rank. On CPUs it uses gloo instead of NCCL."""
     if request.param == "devices":
-        monkeypatch.setattr(host_worker, "exchange_for", lambda parameters: DeviceExchange)
+        monkeypatch.setattr(host_weights, "exchange_for", lambda parameters: DeviceExchange)
 
 
 def build(

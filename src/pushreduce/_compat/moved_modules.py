@@ -207,7 +207,7 @@ MOVED_MODULES: dict[str, str] = {
     "integrations.worker.backward_hook": "engine.guards.backward_hook",
     "integrations.worker.clipping": "engine.guards.clipping",
     "integrations.worker.ddp": "engine.guards.ddp",
-    "integrations.worker.deferred_change": "engine.guards.worker",
+    "integrations.worker.deferred_change": "engine.guards.replicated",
     "integrations.worker.drift": "engine.guards.drift",
     "integrations.worker.initial_state": "engine.guards.restart",
     "integrations.worker.master_weights": "engine.guards.master_weights",

@@ -1,6 +1,6 @@
 """Sums the payloads of a host's ranks and copies the leader's parameters to them, in every step.
 
-Ranks that compute on CPUs use shared memory, and ranks on GPUs use a `DeviceGroup`. `host_worker.py` decides when this
+Ranks that compute on CPUs use shared memory, and ranks on GPUs use a `DeviceGroup`. `host_weights.py` decides when this
 happens.
 """
 

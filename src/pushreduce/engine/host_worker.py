@@ -2,20 +2,18 @@
 
 This is the setting of LASGD and SGP in the LASGD paper, where a worker is a machine with several accelerators. (The
 paper's WLASGD has one worker per accelerator.) The unchanged algorithm runs on the first rank of each host, the leader,
-with a communicator that contains only the leaders. A step of host h, whose ranks are i, is:
+with a communicator that contains only the leaders. All ranks of a host therefore apply a synchronisation at the same
+local step.
 
-    g_h <- sum_i b_i g_i / sum_i b_i         within the host, without queueing behind the network's all-reduces
-    the leader's algorithm takes its step with g_h and sum_i b_i samples
-    x_i <- x_h, on every rank                in the same way (`host_exchange.py`)
-
-All ranks of a host therefore apply a synchronisation at the same local step.
+A host has two parts that are independent of each other. `HostWeights` says how its ranks hold the weights, as replicas
+or as shards. A `Dealer` divides the host's batches among them, and depends on whether the other hosts come and go.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from torch import nn
@@ -25,19 +23,28 @@ from pushreduce.algorithms.base.batch_queue import Claimant
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.local_update import LocalUpdater
 from pushreduce.algorithms.base.progress import Progress
-from pushreduce.algorithms.base.waiting import Wait, Waits
-from pushreduce.algorithms.components.averaged_gradients import GradientPayload
+from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.control_counters import ControlCounters
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator, HostGroup, HostSplit
-from pushreduce.engine.host_exchange import HostExchange, exchange_for
+from pushreduce.engine.host_weights import HostWeights, ReplicatedWeights
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
+class Dealer(Protocol):
+    """Passes the needs of a host's ranks to the leader's algorithm, and its batches to them. All ranks call it."""
+
+    def publish_needs(self, *, finishing: bool) -> None:
+        """Runs at the start of a round."""
+
+    def take_share(self) -> None:
+        """Moves this rank's part of the leader's latest deal into its queue."""
+
+
 class _HostClaims:
-    """The `Claimant` of a host, which gives each of its ranks equally many batches. The constructor is collective.
+    """The `Dealer` and `Claimant` among fixed hosts. All ranks get equally many batches. The constructor is collective.
 
     A worker asks for batches only once it has received the previous ones, so at most one deal awaits `take_share`.
     """
@@ -54,7 +61,7 @@ class _HostClaims:
     def end(self) -> int:
         return int(self._deal[2])
 
-    def publish_need(self) -> None:
+    def publish_needs(self, *, finishing: bool) -> None:
         """Tells the leader if this rank has run out. Otherwise the leader's own queue stands for all."""
         self._needs[self._host.rank] = self._own.num_wanted(0)
 
@@ -70,7 +77,6 @@ class _HostClaims:
         self._deal[2] = end
 
     def take_share(self) -> None:
-        """Moves this rank's part of the leader's latest deal into its queue."""
         first, stop, end = self._deal.tolist()
         is_new, self._taken_up_to = stop > self._taken_up_to, stop
         self._own.receive(range(first + self._host.rank, stop if is_new else 0, self._host.size), end)
@@ -80,12 +86,13 @@ class HostWorker(Algorithm):
     """One rank of a host that acts as a single worker of an algorithm such as LASGD or SGP.
 
     After a step, all ranks of the host have the same `progress` and parameters. Only the leader counts the
-    communication between hosts. A rank that is in `finish()` while others on its host still train contributes nothing
-    and receives their updates. Besides the memory of the leader's algorithm, each rank needs one set of gradients.
+    communication between hosts. Besides the memory of the leader's algorithm, each rank needs one set of gradients.
 
     Args:
         model, optimizer, communicator: see `Algorithm`. Only a leader runs its optimizer.
         build: creates the algorithm among the hosts from the leaders' communicator, with the same model and optimizer.
+        weights: how the ranks hold the weights. By default, each has a replica.
+        dealer: that of a job whose hosts come and go.
         shared: see `Algorithm`. Each rank handles loss scaling and non-finite gradients itself, and contributes nothing
             if it skips a step. The algorithm from `build` does the clipping and records the algorithm's trace.
 
@@ -103,15 +110,19 @@ class HostWorker(Algorithm):
         optimizer: torch.optim.Optimizer,
         communicator: Communicator,
         build: Callable[[Communicator], Algorithm],
+        *,
+        weights: HostWeights | None = None,
+        dealer: Dealer | None = None,
         **shared: Unpack[Shared],
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
         split = self._algorithm_group.split_by_host(communicator)
         self._host, self.worker_of_rank = split.host, split.host_of_rank
+        self.weights, self.dealer = weights or ReplicatedWeights(), dealer
+        self._own_updater, self.updater = self.updater, self.weights.updater or self.updater
         self._inner: Algorithm | None = None  # Only the leader has one.
-        self._exchange: HostExchange | None = None  # Only a host with several ranks has one.
-        self._claims: _HostClaims | None = None
-        agree(communicator, self._make_exchange)  # This may fail on a single rank.
+        self._loss_divisor: int | None = None
+        agree(communicator, lambda: self.weights.allocate(self, self._host))
         agree(communicator, self._connect)
         self.has_own_pace = agree(communicator, lambda: self._build_inner(build, split))[0]
         own = self.worker_of_rank[communicator.rank]
@@ -120,41 +131,17 @@ class HostWorker(Algorithm):
 
     @property
     def active_updater(self) -> LocalUpdater:
-        return (self._inner or self).updater
+        return self._inner.updater if self._inner else self._own_updater
 
     @property
     def leaders(self) -> Communicator | None:
         """The communicator of the hosts' leaders, who alone hold the `common_state`. It is None on other ranks."""
         return self._inner.communicator if self._inner else None
 
-    def gradients_in_exchange(self) -> list[torch.Tensor]:
-        """Returns the gradients that every round overwrites. A leader's stay views of the sum until they are None."""
-        if self._exchange is None:
-            return []
-        address = self._exchange.total.untyped_storage().data_ptr()
-        gradients = (each.grad for each in self.parameters.parameters if each.grad is not None)
-        return [
-            each for each in gradients if not each.is_sparse and each.untyped_storage().data_ptr() == address
-        ]
-
-    def _make_exchange(self) -> None:
-        """Creates the exchange for the gradients, the control counters and the leader's parameters."""
-        if self._host.size > 1:
-            self._gradients = GradientPayload(self)
-            num_elements = self._gradients.num_elements + ControlCounters.LENGTH
-            num_counters = num_elements - self.parameters.num_elements
-            self._exchange = exchange_for(self.parameters)(
-                self._host, self.parameters, num_elements, num_counters
-            )
-
     def _connect(self) -> None:
-        if self._exchange is not None:
-            self._exchange.connect()
+        self.weights.connect()
+        if self._host.size > 1:
             self._leaders_progress = self._host.shared(4, torch.float64)
-            # Each rank's entry is twice the number of rounds that it has started, plus 1 while it waits in `finish()`
-            # for the next round.
-            self._rounds_begun = self._host.shared(self._host.size, torch.int64)
-            self._rounds_begun[self._host.rank] = 0
 
     def _build_inner(self, build: Callable[[Communicator], Algorithm], split: HostSplit) -> bool:
         """Returns whether this rank has built an algorithm that `has_own_pace`."""
@@ -170,22 +157,26 @@ class HostWorker(Algorithm):
         inner.updater.scaler = None  # The gradients are unscaled before they are summed.
         self.parameters, self.progress, self.stats = inner.parameters, inner.progress, inner.stats
         self.device_timer = inner.device_timer
-        if self._exchange is not None:
-            self._exchange.adopt(inner.parameters)
-            # The earlier payload object would keep the parameters' old memory alive.
-            self._gradients = GradientPayload(self)
+        self.weights.adopt()
         return inner.has_own_pace
 
     def deal_batches_to(self, claimant: Claimant) -> None:
-        if self.has_own_pace and self._host.size > 1:
-            claimant = self._claims = _HostClaims(self._host, claimant)
+        if self.dealer is None and self.has_own_pace and self._host.size > 1:
+            claimant = self.dealer = _HostClaims(self._host, claimant)
         if self._inner is not None:
             self._inner.deal_batches_to(claimant)
 
     # -- a step ----------------------------------------------------------------------------------------------------
 
+    def refuse_moved_parameters(self) -> None:
+        self.weights.check_parameters()
+        super().refuse_moved_parameters()
+
+    def _take_divisor(self, num_samples: int, loss_divisor: int | None) -> None:
+        self._loss_divisor = loss_divisor  # With shards, the factor depends on the other ranks' samples too.
+
     def _step(self, num_samples: int) -> None:
-        self._take_round(num_samples if self.updater.unscale_and_check() else 0)
+        self._take_round(num_samples)
         self._num_steps += 1
 
     def _skip_step(self) -> None:
@@ -198,79 +189,45 @@ class HostWorker(Algorithm):
         """
         has_ended = False
         while not has_ended:
-            if self._exchange is not None:  # Their next round may belong to another algorithm.
-                yield self._next_round()
+            if (wait := self.weights.next_round()) is not None:
+                yield wait
             has_ended = self._take_round(0, finishing=True)
-
-    def _next_round(self) -> Wait:
-        """Returns a wait for another rank of the host to start a round. The leader does so once all wait here."""
-        rounds, leads = self._rounds_begun, self._inner is not None
-        rounds[self._host.rank] += 1
-        own = int(rounds[self._host.rank])
-        return Wait(lambda: bool((rounds > own).any()) or (leads and bool((rounds == own).all())))
 
     def _take_round(self, num_samples: int, *, finishing: bool = False) -> bool:
         """Takes one step of the host, or finishes if all its ranks are finishing. Returns whether they are."""
-        counters = ControlCounters(num_samples, int(finishing), int(self._stop_wanted))
-        if self._host.size > 1:
-            self._rounds_begun[self._host.rank] += 1 if finishing else 2
-        self._publish_needs(finishing=finishing)
-        if self._host.size > 1:  # A single rank's gradient is already the exact mean.
-            counters = self._add_up(counters)
-        all_finishing = counters.finishing == self._host.size
-        if self._inner is not None:
-            self._lead(self._inner, counters, num_samples, all_finishing=all_finishing)
+
+        def publish() -> None:
+            if self.dealer is not None:
+                self.dealer.publish_needs(finishing=finishing)
+
+        own = ControlCounters(num_samples, int(finishing), int(self._stop_wanted))
+        totals = self.weights.add_up(own, self._loss_divisor, publish)
+        with self.weights.leading(totals):
+            if self._inner is not None:
+                self._lead(self._inner, totals)
         self._follow()
-        return all_finishing
+        return totals.finishing == self._host.size
 
-    def _publish_needs(self, *, finishing: bool) -> None:
-        """Tells the leader which batches this rank needs. The host's other ranks know by now that a round has begun."""
-        if self._claims is not None:
-            self._claims.publish_need()
-
-    def _add_up(self, own: ControlCounters) -> ControlCounters:
-        """Sums the ranks' payloads in the exchange, and returns the sum of their control counters."""
-        exchange = self._exchange
-        assert exchange is not None
-        with self._timed("communication_seconds"):
-            self._gradients.write(own.samples, exchange.row, exchange.counters[: -ControlCounters.LENGTH])
-            own.write_to(exchange.counters[-ControlCounters.LENGTH :])
-        with self._timed("blocked_seconds"):
-            exchange.sum()
-            return ControlCounters.sum_from(exchange.total_counters[-ControlCounters.LENGTH :], 1)
-
-    def _lead(
-        self, inner: Algorithm, counters: ControlCounters, own_samples: int, *, all_finishing: bool
-    ) -> None:
-        if counters.stop_wanted:
+    def _lead(self, inner: Algorithm, totals: ControlCounters) -> None:
+        if totals.stop_wanted:
             inner.request_stop()
-        if all_finishing:
+        if totals.finishing == self._host.size:
             inner.finish()
-            return
-        if self._exchange is not None:
-            with self._timed("communication_seconds"):
-                contributions = self._exchange.total_counters[: -ControlCounters.LENGTH]
-                self._gradients.read(own_samples, self._exchange.total, contributions)
-        if counters.samples > 0:
-            inner.step(counters.samples)
+        elif totals.samples > 0:
+            inner.step(totals.samples)
         else:
             inner.skip_step()
-        if own_samples == 0 and self._exchange is not None:
-            self._gradients.contributions.withdraw()
 
     def _follow(self) -> None:
-        """Copies the leader's parameters and progress to all ranks of its host."""
-        if self._exchange is None:
-            return
-        self._follow_progress()
-        with self._timed("communication_seconds"):
-            self._exchange.copy_from_leader(self.parameters.buffers)
-        with self._timed("blocked_seconds"):
-            num_bytes = sum(buffer.nbytes for buffer in self.parameters.buffers)
-            self._host.barrier(num_bytes)  # After this barrier, the leader may change its parameters again.
+        """Gives all ranks the leader's progress, batches and parameters. Then the leader may change them again."""
+        if self._host.size > 1:
+            self._follow_progress()
+        if self.dealer is not None:
+            self.dealer.take_share()
+        self.weights.copy_from_leader()
 
     def _follow_progress(self) -> None:
-        """Waits for the leader, and takes over its progress and this rank's part of its batches."""
+        """Waits for the leader, and takes over its progress."""
         progress = self.progress
         if self._inner is not None:
             own = (progress.agreed_samples, progress.own_samples, progress.stop_requested, progress.share)
@@ -281,8 +238,6 @@ class HostWorker(Algorithm):
             agreed, own_samples, stop_requested, progress.share = self._leaders_progress.tolist()
             progress.agreed_samples, progress.own_samples = int(agreed), int(own_samples)
             progress.stop_requested = bool(stop_requested)
-        if self._claims is not None:
-            self._claims.take_share()
 
     @property
     def awaited(self) -> int | None:
@@ -308,27 +263,18 @@ class HostWorker(Algorithm):
 
     # -- consensus and state ---------------------------------------------------------------------------------------
 
-    @contextmanager
-    def _parameters_averaged(self) -> Iterator[None]:
-        if self._inner is not None:
-            with self._inner._parameters_averaged():
-                self._follow()
-                yield
-            return
-        own = self.parameters.host_copies()
-        self._follow()
-        try:
-            yield
-        finally:
-            self.parameters.restore(own)
+    def _parameters_averaged(self) -> AbstractContextManager[None]:  # type: ignore[override]
+        of_leader = self._inner._parameters_averaged() if self._inner else nullcontext()
+        return self.weights.averaged(of_leader, self._follow)
 
     def _state(self) -> dict[str, Any]:
         # The state is the same as that of a single-process worker.
         return self._inner.state_dict() if self._inner else {}
 
     def _restore(self, state: dict[str, Any]) -> None:
-        if self._inner is not None:
-            self._inner.load_state_dict(state)
+        with self.weights.restarting(self._follow, is_exact=True):
+            if self._inner is not None:
+                self._inner.load_state_dict(state)
 
     def discard_state(self) -> None:
         if self._inner:
@@ -338,9 +284,10 @@ class HostWorker(Algorithm):
         return self._inner.common_state() if self._inner else {}
 
     def begin_at(self, samples: int) -> None:
-        super().begin_at(samples)
-        if self._inner is not None:
-            self._inner.begin_at(samples)
+        with self.weights.restarting(self._follow, is_exact=False):
+            super().begin_at(samples)
+            if self._inner is not None:
+                self._inner.begin_at(samples)
 
     def begin_from(self, state: dict[str, Any]) -> None:
         super().begin_from(state)
@@ -351,6 +298,4 @@ class HostWorker(Algorithm):
         super().close()
         if self._inner is not None:
             self._inner.close()
-        if self._exchange is not None:
-            self._exchange.close()
-            self._exchange = None
+        self.weights.close()

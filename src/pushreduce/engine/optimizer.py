@@ -28,6 +28,7 @@ from pushreduce.engine import joining, process, trainers
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards.parameters import layout_of
+from pushreduce.engine.guards.worker import GuardedWorker, refuse_unsupported_sharding
 from pushreduce.engine.keywords import (
     check_automatic,
     keyword_spelling,
@@ -37,7 +38,6 @@ from pushreduce.engine.keywords import (
 from pushreduce.engine.membership.report import HostState
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import STATE_KEY, PartKeeper, is_own, keeping_own, outline_of, split
-from pushreduce.engine.sharded_worker import refuse_unsupported_sharding, worker_class_for
 from pushreduce.engine.step_timer import EqualStepsNotice
 from pushreduce.engine.uncompiled import uncompiled, uncompiled_context
 from pushreduce.engine.worker import build_algorithm
@@ -217,7 +217,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 automatic.at_drain()
 
         with keeping_own(model, wrapped, all(are_own)):
-            self._worker = worker_class_for(model)(coordinator, model, wrapped, build)
+            self._worker = GuardedWorker(coordinator, model, wrapped, build)
             self._worker.at_drain = at_drain
             self.part_keeper = PartKeeper(self._worker, algorithm, automatic)
             if outlines[0]:

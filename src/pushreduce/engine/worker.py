@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING, Any
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import nn
@@ -16,13 +17,18 @@ from pushreduce.algorithms.base.batch_queue import BatchQueue
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import NoLockedVectorsError
+from pushreduce.communication.interface.host_network import HostNetwork
+from pushreduce.engine.host_weights import ReplicatedWeights
 from pushreduce.engine.host_worker import HostWorker
 from pushreduce.engine.membership.algorithm import ChangingRounds
 from pushreduce.engine.membership.host import LiveHost
 from pushreduce.engine.sharding import is_sharded
+from pushreduce.engine.sharding.lockstep import Activity
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
+
+    from pushreduce.engine.sharding.weights import ShardedWeights
 
 
 class Worker:
@@ -53,8 +59,15 @@ class Worker:
 
     @property
     def live(self) -> LiveHost | None:
-        """The algorithm, if the job's hosts come and go."""
-        return self.algorithm if isinstance(self.algorithm, LiveHost) else None
+        """This rank's side of a host that may come and go, or None if the job's hosts are fixed."""
+        dealer = self.algorithm.dealer if isinstance(self.algorithm, HostWorker) else None
+        return dealer if isinstance(dealer, LiveHost) else None
+
+    @property
+    def sharded(self) -> ShardedWeights | None:
+        """This rank's shards, or None if it has the whole model."""
+        weights = self.algorithm.weights if isinstance(self.algorithm, HostWorker) else None
+        return None if isinstance(weights, ReplicatedWeights) else cast("ShardedWeights | None", weights)
 
     @property
     def live_leader(self) -> ChangingRounds | None:
@@ -81,29 +94,58 @@ class Worker:
         """Returns whether this rank gets another batch with a number below `before`, which it can then draw.
 
         At their own pace, workers get their batches from the algorithm's rounds, so this may take part in rounds
-        without a step. Otherwise the ranks take turns.
+        without a step. Otherwise the ranks take turns. The ranks of a sharded host wait together, and learn whether any
+        of them gets a batch.
         """
         queue, ranks = self.batch_queue, self.algorithm.communicator
-        while queue.awaits_deal(before):
+        while True:
+            has_own, awaits = queue.has_batch(before), queue.awaits_deal(before)
+            has_batch, awaits, is_empty = self.on_any_shard(has_own, awaits, awaits and not queue.numbers)
+            # At the end of a run with join, a rank without a batch waits for hosts that may be waiting for its own.
+            if not (is_empty or (awaits and not has_batch)):
+                break
             if self.live and self.live.is_stopping:
                 break  # The other hosts may never come.
             if self.algorithm.has_own_pace:
                 # The caller may be accumulating them.
-                with self._setting_gradients_aside(self.algorithm.optimizer):
+                with self.setting_gradients_aside(self.algorithm.optimizer):
                     self.step(None)
-            else:
+            elif queue.awaits_deal(before):
                 queue.receive(
                     range(queue.end, queue.end + ranks.size)[ranks.rank :: ranks.size], queue.end + ranks.size
                 )
-        has_batch = bool(queue.numbers) and queue.next_number < before
-        if not has_batch:
+        if not has_own:
             queue.pass_over(before)
-        return has_batch
+        return has_batch and not is_empty
+
+    def on_any_shard(self, *facts: bool) -> list[bool]:
+        """Returns for each fact whether it holds on this rank, or on another one that shards the model with it."""
+        if self.sharded is None:
+            return list(facts)
+        return [any(each) for each in self.sharded.lockstep.gather(Activity.DRAW, *facts)]
+
+    def draw_batch(self, batch_at: Callable[[int], list[int]], before: float) -> list[int]:
+        """Returns the samples of the batch that `await_batch(before)` has promised, given those of each number.
+
+        The ranks of a sharded host divide their batches' samples evenly, because at an epoch's end some may have none.
+        """
+        queue, own = self.batch_queue, -1
+        if queue.has_batch(before):
+            queue.mark_used(own := queue.draw())
+        if self.sharded is None:
+            return batch_at(own)
+        (numbers,) = self.sharded.lockstep.gather(Activity.DRAW, own)
+        samples = [each for number in numbers if number >= 0 for each in batch_at(number)]
+        rank, size = self.sharded.lockstep.rank, len(numbers)
+        first, end = (len(samples) * each // size for each in (rank, rank + 1))
+        return samples[first : max(end, first + 1)]  # With fewer samples than ranks, some are used twice.
 
     @contextmanager
-    def _setting_gradients_aside(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    def setting_gradients_aside(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
         """Surrounds rounds in which this rank takes no step, so that they neither use nor change its gradients."""
-        lent = self.algorithm.gradients_in_exchange() if isinstance(self.algorithm, HostWorker) else []
+        lent = (
+            self.algorithm.weights.gradients_in_exchange() if isinstance(self.algorithm, HostWorker) else []
+        )
         values = [each.to("cpu", copy=True) for each in lent]
         with without_gradients([*self.parameters, *parameters_of(optimizer)]):
             yield
@@ -135,11 +177,11 @@ class Worker:
 
     def rebuild(self, parameters: list[nn.Parameter]) -> None:
         """Replaces the drained algorithm by a new result of `build`. All ranks must call it."""
-        previous = self.algorithm
+        previous, shards = self.algorithm, self.sharded.shards.parameters if self.sharded else []
         self._stop()
         previous.discard_state()
         # The script may have frozen some of them for a while, and a new algorithm would leave those out.
-        with unfrozen(parameters), previous.parameters.handed_over():
+        with unfrozen([*parameters, *shards]), previous.parameters.handed_over():
             self._start(parameters)
         self.algorithm.deal_batches_to(self.batch_queue)
         if previous.progress.stop_requested:
@@ -193,7 +235,7 @@ def build_algorithm(
     worker: str = "process",
     seed: int = 0,
     drop_in: bool = False,
-    join: str | None = None,
+    join: str | Callable[[], HostNetwork] | None = None,
     **shared: Unpack[Shared],
 ) -> Algorithm:
     """Creates the named algorithm. It is collective.
@@ -204,20 +246,20 @@ def build_algorithm(
             FSDP2 has sharded implies "host".
         seed: the seed of the algorithm's random choices. It must be the same on all ranks.
         drop_in: whether to use the implementation for existing training loops, if the algorithm has a separate one.
-        join: the list of hosts of a job whose hosts come and go. The ranks then are those of one host.
+        join: the list of hosts of a job whose hosts come and go, or a function that returns their network. The ranks
+            then are those of one host.
         shared: see `Algorithm`.
 
     Raises:
         ValueError: if no such algorithm is registered. See also `Algorithm` and `HostWorker`.
     """
-    if join is not None:
-        if is_sharded(model):
-            raise ValueError("a host that shards the model cannot come and go: remove fully_shard or join")
-        return LiveHost(model, optimizer, communicator, settings, join, **shared)
+    sharded = None
     if is_sharded(model):
-        from pushreduce.engine.sharding.host_worker import ShardedHostWorker
+        from pushreduce.engine.sharding.weights import ShardedWeights  # FSDP is slow to import.
 
-        return ShardedHostWorker(name, model, optimizer, communicator, settings, seed=seed, **shared)
+        sharded = ShardedWeights(name, settings, model, optimizer, communicator, shared)
+        model, optimizer, shared = sharded.shards.whole_model, sharded.stand_in, {}
+    live = None if join is None else LiveHost(model, communicator, settings, join)
     implementation = spec(name).load_implementation(settings, drop_in=drop_in)
 
     def build_among(workers: Communicator) -> Algorithm:
@@ -227,12 +269,14 @@ def build_algorithm(
             raise NoLockedVectorsError(f"{spec(name).title} ({name}) {error}") from None
         return algorithm
 
-    if worker == "host":
-        if not spec(name).among_hosts:
-            raise ValueError(
-                f"{spec(name).title} averages over all ranks, so hosts as workers change nothing: use process workers"
-            )
-        host_worker = HostWorker(model, optimizer, communicator, build_among, **shared)
-        host_worker.settings = settings
-        return host_worker
-    return build_among(communicator)
+    if worker != "host" and sharded is None and live is None:
+        return build_among(communicator)
+    if not spec(name).among_hosts:
+        raise ValueError(
+            f"{spec(name).title} averages over all ranks, so hosts as workers change nothing: use process workers"
+        )
+    build = partial(live.build_leader, optimizer, sharded, shared) if live else build_among
+    with sharded.handed_over() if sharded else nullcontext():
+        host = HostWorker(model, optimizer, communicator, build, weights=sharded, dealer=live, **shared)
+    host.settings = settings
+    return host

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.guards.worker import GuardedWorker
-from pushreduce.engine.sharded_worker import ShardedWorker
 
 
 def refuse_in_trainer(worker: GuardedWorker) -> None:
@@ -14,7 +13,7 @@ def refuse_in_trainer(worker: GuardedWorker) -> None:
             "Lightning, Transformers and Accelerate would give all hosts that join the same batches: write the loop "
             "yourself with a SharedBatchSampler, or remove join"
         )
-    if isinstance(worker, ShardedWorker):
+    if worker.sharded is not None:
         raise UsageError(
             "Lightning, Transformers and Accelerate cannot train a sharded model with a DistributedOptimizer: "
             "write the loop yourself, or remove fully_shard"

@@ -172,7 +172,7 @@ class TrainingLoop(Run):
         steps: list[TrialStep] = []
         stats, self.view = self.algorithm.stats, None
         self.model.train()
-        while len(steps) < limit and self.rank_model.must_step(self._has_step_left()):
+        while len(steps) < limit and self._has_step_left():
             start, bytes_before = self.clock.now(), stats.bytes_sent
             num_samples = self._step()
             self._losses.fetch_all()  # It waits for the device.
@@ -185,7 +185,7 @@ class TrainingLoop(Run):
         """Takes steps until the next milestone or a stop request, and then completes all communication."""
         progress, step_started, self._own = self.algorithm.progress, time.monotonic(), None
         with self._counting_wall_time():
-            while not progress.stop_requested and self.rank_model.must_step(self._has_step_left()):
+            while not progress.stop_requested and self._has_step_left():
                 step_started = time.monotonic()
                 self._step()
                 if self._must_stop() or self._is_checkpoint_overdue():

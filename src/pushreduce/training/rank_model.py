@@ -28,10 +28,6 @@ class RankModel:
         self.module = algorithm.model
         """The module that runs the forward passes."""
 
-    def must_step(self, has_step_left: bool) -> bool:
-        """Returns whether this rank takes another step, given whether it has one left itself."""
-        return has_step_left
-
     # Evaluation
 
     def copy_weights(self) -> Tensor:

@@ -124,10 +124,10 @@ class Run:
         )
         self._worker = Worker(list(model.parameters()), lambda _: build())
         self._sharded: RankModel | None = None
-        if settings.training.fsdp:
+        if (shards := self._worker.sharded) is not None:
             from pushreduce.training.sharding import ShardedRankModel  # FSDP is slow to import.
 
-            self._sharded = ShardedRankModel(self.algorithm, workload, settings.training.autocast)
+            self._sharded = ShardedRankModel(self.algorithm, shards, workload, settings.training.autocast)
         self.moving_average: MovingAverage | None = None
         if settings.optimizer.ema_decay is not None:
             self.moving_average = MovingAverage(

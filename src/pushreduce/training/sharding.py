@@ -19,10 +19,10 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.sharding.host_worker import ShardedHostWorker
 from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.sharding.mesh import new_host_mesh
 from pushreduce.engine.sharding.shards import local_part, reshard
+from pushreduce.engine.sharding.weights import ShardedWeights
 from pushreduce.training.compute.recasting import cast_weights_twice
 from pushreduce.training.rank_model import RankModel
 from pushreduce.workloads.batches import Batch
@@ -104,21 +104,16 @@ class ShardedRankModel(RankModel):
         AgreedError: On all ranks, if a training sample cannot be read.
     """
 
-    def __init__(self, algorithm: Algorithm, workload: Workload, precision: str) -> None:
-        assert isinstance(algorithm, ShardedHostWorker)
+    def __init__(
+        self, algorithm: Algorithm, weights: ShardedWeights, workload: Workload, precision: str
+    ) -> None:
         super().__init__(algorithm, workload, precision)
-        self._host_worker, self._shards, self._lockstep = algorithm, algorithm.shards, algorithm.lockstep
-        self.module = algorithm.shards.model
+        self._weights, self._shards, self._lockstep = weights, weights.shards, weights.lockstep
+        self.module = weights.shards.model
         parameter: Any = self._shards.parameters[0]
         self._group, self._place = parameter.device_mesh.get_group(), (parameter.device, parameter.dtype)
         # A rank that has run out of validation samples goes on making passes with this batch.
         self._filler = build_on_all(algorithm.communicator, lambda: next(workload.train_batches()))
-
-    def must_step(self, has_step_left: bool) -> bool:
-        """A rank whose own batches before the milestone are used up takes its next one early."""
-        if not self._algorithm.has_own_pace:
-            return has_step_left
-        return self._lockstep.any(Activity.DRAW, has_step_left)
 
     # Evaluation
 
@@ -193,7 +188,7 @@ class ShardedRankModel(RankModel):
         return {**state, "model": model, "optimizer": {**state["optimizer"], "state": by_parameter}}
 
     def load_consensus(self, state: dict[str, Any]) -> None:
-        self._host_worker.load_whole(state)
+        self._weights.load_whole(state)
 
 
 def _as_shard_of(whole: Any, value: Any) -> Any:

@@ -28,12 +28,14 @@ class SharedOrder:
         self._places_left: list[int] = []
         self._next_place = 0
         """The places of the first numbers, and that of the number after them."""
-        self._num_used = 0
+        self._num_used = self._num_ahead = 0
         self._drawn: deque[int] = deque()
         """The numbers from position `_num_used` on that a loader has asked for."""
 
     def request(self, position: int) -> Request:
-        while len(self._drawn) <= position - self._num_used:
+        # The ranks of a sharded host draw together, also if one has lost its loaders and no longer reads ahead.
+        self._num_ahead = max(self._num_ahead, position - self._num_used)
+        while len(self._drawn) <= self._num_ahead:
             # A host that must stop while it waits for the others gets none. Its last step is not saved.
             self._drawn.append(self._worker.batch_queue.draw() if self._worker.await_batch() else 0)
         place = self._place_of(self._drawn[position - self._num_used])
@@ -52,9 +54,13 @@ class SharedOrder:
         self._num_used += 1
 
     def has_batch_before(self, samples: int) -> bool:
-        """Returns whether this rank has a batch left that begins before that many samples of the stream."""
+        """Returns whether this rank has a batch left that begins before that many samples of the stream.
+
+        On a sharded host, it is enough that one rank has. The others then take their next batches early.
+        """
         end = self.number_at(samples)
-        return min(self._drawn, default=end) < end or self._worker.await_batch(before=end)
+        (has_drawn,) = self._worker.on_any_shard(min(self._drawn, default=end) < end)
+        return has_drawn or self._worker.await_batch(before=end)
 
     def may_get_batch_before(self, samples: int) -> bool:
         """Does the same without waiting for a deal, and returns True if that deal could bring such a batch."""

@@ -5,6 +5,7 @@ import io
 import sys
 import warnings
 from collections import Counter
+from unittest import mock
 
 import pytest
 import torch
@@ -138,6 +139,41 @@ def equals_unsharded_in_all_settings():
     for name in SETTINGS:
         compare(name)
     compare("lasgd", kind=lambda groups, lr: torch.optim.SGD(groups, lr, momentum=0.9, nesterov=True))
+
+
+def a_step_moves_only_the_weights_that_it_sends():
+    def elements_moved_by_step(name, **options):
+        model = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(4)))
+        optimizer = wrap(
+            fully_shard(model, mesh=MESH), name, plain=torch.optim.SGD(model.parameters()), **options
+        )
+        shards, moved = optimizer._worker.sharded.shards, []
+
+        def counted(only=None, pairs=shards._pairs):
+            for shard, place in pairs(only):
+                moved[-1] += shard.numel() * MESH.size()
+                yield shard, place
+
+        with mock.patch.object(shards, "_pairs", counted):
+            for _ in range(13):
+                moved.append(0)
+                model(torch.ones(8)).sum().backward()
+                optimizer.step()
+        end(model, optimizer)
+        return moved[1:]  # The first step compares the shards with the whole model.
+
+    # A fragment of 64 weights is fetched to be sent. A step later, it is fetched again, changed and put back.
+    streaming = {"local_steps": 12, "num_fragments": 4, "staleness": 1, "outer": "whitened"}
+    assert elements_moved_by_step("localsgd", **streaming) == [0, 64, 128] * 4
+    assert elements_moved_by_step("localsgd", local_steps=12) == [0] * 10 + [2 * 256, 0]
+
+
+def a_bad_gradient_on_one_shard_is_an_error_before_it_is_sent():
+    optimizer = wrap(model := new_model())
+    loss_at(model, 0).backward()
+    if RANK == 1:
+        model.layers[1].weight.grad.to_local().fill_(torch.nan)
+    optimizer.step()
 
 
 def other_placements():
@@ -318,7 +354,7 @@ def waiting_hosts_assist_the_others():
 
 
 def a_late_mean_survives_the_next_step():
-    """A leader that assists a slower host must keep that round's change until the shards have been written."""
+    """A leader that assists a slower host must bring that round's change into the shards."""
     model = new_model()
     optimizer = wrap(model, kind=torch.optim.SGD)
     train(model, optimizer, range(2))

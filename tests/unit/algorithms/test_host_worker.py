@@ -22,7 +22,7 @@ from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine import host_worker
+from pushreduce.engine import host_weights
 from pushreduce.engine.host_exchange import (
     DeviceExchange,
     HostExchange,
@@ -79,7 +79,7 @@ EXCHANGES = st.sampled_from([SharedMemoryExchange, DeviceExchange])
 def run(cluster: SimulatedCluster, exchange: type[HostExchange], body) -> list[dict]:
     """Runs `body` on all ranks, with the given kind of exchange (CPU or GPU) within each host."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(host_worker, "exchange_for", lambda parameters: exchange)
+        patch.setattr(host_weights, "exchange_for", lambda parameters: exchange)
         return cluster.run(body)
 
 

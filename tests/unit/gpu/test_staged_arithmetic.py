@@ -17,7 +17,6 @@ from pushreduce.communication.simulated.cluster.transport import simulated_clust
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.membership.host import LiveHost
 from pushreduce.engine.worker import build_algorithm
 
 STEP_SECONDS = 0.25
@@ -100,8 +99,9 @@ class VirtualLock:
 def run_joining(*, on_gpu, num_steps=9):
     def body(communicator, network, gpu=None):
         model, optimizer = new_model(gpu)
-        host = LiveHost(model, optimizer, communicator, replace(AUTO, pace="own"), lambda: network)
-        host.leader.announce, host.leader._handover.lock = lambda _: None, VirtualLock(network)
+        settings = replace(AUTO, pace="own")
+        host = build_algorithm("localsgd", model, optimizer, communicator, settings, join=lambda: network)
+        host.dealer.leader.announce, host.dealer.leader._handover.lock = lambda _: None, VirtualLock(network)
         train(host, gpu, world.hosts.index(network), num_steps, network.sleep)
         num_rounds = host.stats.messages
         host.finish()

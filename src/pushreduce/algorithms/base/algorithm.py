@@ -12,13 +12,12 @@ import torch
 from torch import nn
 from typing_extensions import Unpack
 
-from pushreduce import torch_private
 from pushreduce.algorithms.base.batch_queue import Claimant
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
 from pushreduce.algorithms.base.finite import FiniteCheck
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.initial_model import broadcast_model
-from pushreduce.algorithms.base.local_update import LocalUpdater, rate_of, refuse_closure
+from pushreduce.algorithms.base.local_update import LocalUpdater, rate_of, refuse_closure, rescale_to_mean
 from pushreduce.algorithms.base.progress import DeviceTimer, Progress, Stats, Timed
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.base.trainable_set import TrainableSet
@@ -357,9 +356,7 @@ class Algorithm(ABC):
 
     def _take_divisor(self, num_samples: int, loss_divisor: int | None) -> None:
         """Rescales the gradients so that they are the mean over this rank's samples."""
-        if loss_divisor not in (None, num_samples):
-            gradients = [each.grad for each in self.parameters.parameters if each.grad is not None]
-            torch_private.foreach_mul_(gradients, loss_divisor / num_samples)
+        rescale_to_mean(self.parameters.parameters, num_samples, loss_divisor)
 
     def _take_optimizer_step(self) -> None:
         self.updater.step()
@@ -402,7 +399,7 @@ class Algorithm(ABC):
         """Runs the optimizer on the gradients in `.grad`, and checks that the new parameters are finite."""
         with self._timed("local_update_seconds"):
             self._take_optimizer_step()
-            self.check_finite(self._finite, self.parameters.buffers)
+            self.check_finite(self._finite, self.parameters.health)
             self._late_reads.read_due()  # A bad gradient is reported first, because it would fail these checks too.
 
     def _run(self, waits: Waits[T]) -> T:

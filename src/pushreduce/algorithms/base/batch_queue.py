@@ -47,6 +47,10 @@ class BatchQueue:
         """The number that `draw` will return, or a lower bound for it if the queue is empty."""
         return self.numbers[0] if self.numbers else self.end
 
+    def has_batch(self, before: float) -> bool:
+        """Returns whether this rank has a number below `before`."""
+        return bool(self.numbers) and self.numbers[0] < before
+
     def awaits_deal(self, before: float) -> bool:
         """Returns whether this rank has no number below `before`, but may still be dealt one."""
         return not self.numbers and self.end < before

@@ -22,6 +22,13 @@ def is_plain(tensor: torch.Tensor) -> bool:
     return not (is_special or torch.nn.parameter.is_lazy(tensor)) and type(tensor.data) is torch.Tensor
 
 
+def sums_of_bits(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
+    """Returns a quick checksum of each tensor, as a vector on their device. It does not wait for that device."""
+    integers = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+    bits = [each.detach().view(integers[each.element_size()]) for each in tensors]
+    return torch.stack([each.sum(dtype=each.dtype) for each in bits])
+
+
 def checksums_of(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Returns a checksum of each plain tensor. They are computed on the device, since a frozen model may be huge."""
     factors_on = cache(lambda device: _factors().to(device))

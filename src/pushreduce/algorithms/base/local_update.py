@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.finite import sum_of
 
 
@@ -32,6 +33,13 @@ def trained_by(optimizer: torch.optim.Optimizer) -> set[torch.Tensor]:
     """Returns the parameters that have a gradient and a learning rate."""
     groups = filter(rate_of, optimizer.param_groups)
     return {each for group in groups for each in group["params"] if each.grad is not None}
+
+
+def rescale_to_mean(parameters: Sequence[nn.Parameter], num_samples: int, loss_divisor: int | None) -> None:
+    """Makes the gradients the mean over the samples. See `Algorithm.step` for the two numbers."""
+    if loss_divisor not in (None, num_samples):
+        gradients = [each.grad for each in parameters if each.grad is not None]
+        torch_private.foreach_mul_(gradients, loss_divisor / num_samples)
 
 
 def clear_gradients(optimizer: torch.optim.Optimizer, set_to_none: bool) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate, chain
+from typing import Protocol
 
 import torch
 from torch import nn
@@ -32,6 +33,16 @@ def in_cpu_pieces(*tensors: torch.Tensor) -> Iterable[Sequence[torch.Tensor]]:
     if tensors[0].device.type != "cpu":
         return [tensors]
     return zip(*(each.split(_PIECE_ELEMENTS) for each in tensors), strict=True)
+
+
+class Source(Protocol):
+    """Holds the current weights elsewhere, and writes them into the flat buffers on request."""
+
+    health: torch.Tensor
+    """A few numbers that are finite if the weights were so after the optimizer's last step."""
+
+    def fetch(self, elements: slice, *, writes: bool) -> None:
+        """Brings a range of the elements up to date. With `writes`, the caller is about to change them."""
 
 
 class FlatParameters:
@@ -82,6 +93,7 @@ class FlatParameters:
         )
         self.num_elements = sum(buffer.numel() for buffer in self._buffers)
         self._is_borrowed = False  # Memory from `move_to` may be freed by its owner.
+        self._source: Source | None = None
         self._record_addresses()
 
     def _aligned_runs(self, dtype: torch.dtype) -> list[list[nn.Parameter]]:
@@ -141,7 +153,26 @@ class FlatParameters:
     @property
     def buffers(self) -> list[torch.Tensor]:
         """The flat buffers that the parameters are views of."""
+        self._fetch(writes=True)
         return list(self._buffers)
+
+    @property
+    def health(self) -> list[torch.Tensor]:
+        """Tensors that are finite if the parameters are. Unlike `buffers`, they are never fetched from a `Source`."""
+        return self._buffers if self._source is None else [self._source.health]
+
+    @contextmanager
+    def fetched_from(self, source: Source | None) -> Iterator[None]:
+        """Makes all methods ask `source` for the elements that they use, within the context."""
+        before, self._source = self._source, source
+        try:
+            yield
+        finally:
+            self._source = before
+
+    def _fetch(self, elements: slice | None = None, *, writes: bool = False) -> None:
+        if self._source is not None:
+            self._source.fetch(elements or slice(0, self.num_elements), writes=writes)
 
     def move_to(self, buffers: Sequence[torch.Tensor]) -> None:
         """Moves the parameters into `buffers`, which must have the sizes and dtypes of the current buffers."""
@@ -159,7 +190,8 @@ class FlatParameters:
         """Makes all methods read and write `payload` [num_elements] in place of the parameters, within the context."""
         buffers, self._buffers = self._buffers, [payload]
         try:
-            yield
+            with self.fetched_from(None):
+                yield
         finally:
             self._buffers = buffers
 
@@ -174,11 +206,12 @@ class FlatParameters:
 
     def host_copies(self) -> list[torch.Tensor]:
         """Returns a copy of each buffer in host memory, because a GPU may have no room for one."""
+        self._fetch()
         return [each.to("cpu", copy=True) for each in self._buffers]
 
     def restore(self, copies: Sequence[torch.Tensor]) -> None:
         """Overwrites the parameters with a result of `host_copies`. It does nothing if there are no copies."""
-        for buffer, values in zip(self._buffers, copies, strict=False):
+        for buffer, values in zip(self.buffers, copies, strict=False):
             buffer.copy_(values)
 
     def fragment_ends(self, num_fragments: int) -> list[int]:
@@ -202,7 +235,8 @@ class FlatParameters:
             first += each.numel()
 
     def slices(self, elements: slice) -> list[torch.Tensor]:
-        """Returns the parts of the buffers that hold a range of the elements."""
+        """Returns the parts of the buffers that hold a range of the elements, for reading."""
+        self._fetch(elements)
         firsts = accumulate(map(len, self._buffers), initial=0)
         return [
             buffer[max(elements.start - first, 0) : elements.stop - first]
@@ -217,7 +251,7 @@ class FlatParameters:
 
     def copy_from(self, payload: torch.Tensor, first: int = 0, *, divisor: float = 1.0) -> None:
         """Overwrites the parameters with `payload / divisor`, starting at element `first`."""
-        for buffer, part in self._parts(payload, first):
+        for buffer, part in self._parts(payload, first, writes=True):
             if divisor == 1.0:
                 buffer.copy_(part)
             else:
@@ -230,7 +264,7 @@ class FlatParameters:
 
     def add_(self, payload: torch.Tensor, first: int = 0, *, alpha: float = 1.0) -> None:
         """Adds `alpha * payload` to the parameters, starting at element `first`. It computes in the wider dtype."""
-        for buffer, part in self._parts(payload, first):
+        for buffer, part in self._parts(payload, first, writes=True):
             buffer.add_(part.to(buffer.device), alpha=alpha)
 
     def add_step_to(self, payload: torch.Tensor, *, divisor: float) -> None:
@@ -275,6 +309,7 @@ class FlatParameters:
 
     def swap(self, payload: torch.Tensor) -> None:
         """Swaps the parameters with the first `num_elements` elements of `payload`, in pieces to save memory."""
+        self._fetch(writes=True)
         for ours, theirs in self._pieces(payload):
             kept = ours.clone()
             ours.copy_(theirs)
@@ -282,6 +317,7 @@ class FlatParameters:
 
     def are_finite(self) -> bool:
         """Returns whether no parameter is NaN or infinite."""
+        self._fetch()
         return all(
             bool(piece.isfinite().all())
             for buffer in self._buffers
@@ -306,10 +342,13 @@ class FlatParameters:
         for buffer, part in self._parts(payload, first):
             yield from zip(buffer.split(_PIECE_ELEMENTS), part.split(_PIECE_ELEMENTS), strict=True)
 
-    def _parts(self, payload: torch.Tensor, first: int = 0) -> Iterable[Sequence[torch.Tensor]]:
+    def _parts(
+        self, payload: torch.Tensor, first: int = 0, *, writes: bool = False
+    ) -> Iterable[Sequence[torch.Tensor]]:
         """Yields matching slices of each buffer and of `payload`, which starts at `first` and may be too long."""
         begin = 0  # the offset of the current buffer among all elements
         end = min(first + payload.numel(), self.num_elements)
+        self._fetch(slice(first, end), writes=writes)
         for buffer in self._buffers:
             own = slice(max(first - begin, 0), max(min(end - begin, buffer.numel()), 0))
             if own.start < own.stop:

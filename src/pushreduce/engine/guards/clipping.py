@@ -19,6 +19,7 @@ from pushreduce import patches, torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
+from pushreduce.engine.guards.guard import Guard
 from pushreduce.engine.uncompiled import uncompiled
 
 _TOLERANCE = 0.01
@@ -61,7 +62,7 @@ class _Request:
         return last[0].detach().flatten()[:: last[0].numel() // 64 + 1].double().numpy().tobytes()
 
 
-class DeferredClipping:
+class DeferredClipping(Guard):
     """Hands the limit of a script's `clip_grad_norm_` to an algorithm, for as long as this object lives."""
 
     def __init__(self, algorithm: Algorithm) -> None:

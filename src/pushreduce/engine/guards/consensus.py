@@ -9,8 +9,8 @@ Averages of the weights outside the model become those of rank 0.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 import torch
@@ -22,7 +22,9 @@ from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.engine.collectives.coordinator import without_autograd
+from pushreduce.engine.guards.parameters import checksums_of_frozen
 from pushreduce.engine.model_state.extra_state import share_extra_state
+from pushreduce.engine.model_state.merged_adapters import unmerged
 from pushreduce.engine.model_state.schedule_free import modes_of, set_modes, training_weights
 from pushreduce.engine.model_state.weight_averages import (
     averages_of_caller,
@@ -67,6 +69,12 @@ def share_further_averages(worker: GuardedWorker, averages: Sequence[object]) ->
             weights, buffers = find_averages(algorithm.model, further, _local_or_trained(worker))
             found = differing(algorithm.communicator, weights | buffers)
             broadcast_tensors(algorithm.communicator, list(found.values()), "consensus.further")
+
+
+def adapters_unmerged(worker: GuardedWorker, *, warns: bool = True) -> AbstractContextManager[None]:
+    """Returns a context in which the model's adapters are not merged, unless the ranks' adapters are equal anyway."""
+    is_like_ddp = worker.early_average is not None or worker.coordinator.communicator.size == 1
+    return nullcontext() if is_like_ddp else unmerged(worker.model, warns=warns)
 
 
 def _local_or_trained(worker: GuardedWorker) -> set[torch.Tensor]:
@@ -162,7 +170,8 @@ class _Visit:
         for tensor, value in kept:
             tensor.data.copy_(value)
         if self._checksum is not None:
-            worker.frozen_checksums = checksums_of_frozen(self._algorithm.model.parameters())
+            worker.frozen_checksums.clear()
+            worker.frozen_checksums.update(checksums_of_frozen(self._algorithm.model.parameters()))
         constrained = worker.held.unexplained() if self._algorithm.communicator.size > 1 else []
         if constrained and not is_written:
             warnings.warn(
@@ -185,16 +194,6 @@ class _Visit:
                 "ranks if it is updated outside that block: pass the object that holds it, as in consensus(ema)",
                 stacklevel=1,
             )
-
-
-def checksums_of_frozen(tensors: Iterable[torch.Tensor]) -> dict[torch.Tensor, int]:
-    """Returns a checksum for each of the tensors that is a frozen parameter."""
-    frozen = [
-        each
-        for each in tensors
-        if isinstance(each, torch.nn.Parameter) and not each.requires_grad and is_plain(each)
-    ]
-    return dict(zip(frozen, checksums_of(frozen), strict=True))
 
 
 def _warn_of_masks(differing_names: list[str]) -> None:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Iterable
 
 import torch
 from torch import nn
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.differing import checksums_of, is_plain
+from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.rank_local import rank_local_tensors, shared_tensors
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.engine.guards.guard import Guard
 
 # The classes are matched by name, so that none of these libraries has to be imported.
 _SHARDING = {
@@ -71,6 +75,42 @@ def warn_of_uncovered(algorithm: Algorithm, covered: set[nn.Parameter]) -> None:
             "or freeze the parameters that are not trained",
             stacklevel=6,
         )
+
+
+class ValueChecks(Guard):
+    """Inspects the values before an algorithm's first step, by when the script has loaded its weights.
+
+    Args:
+        frozen_checksums: It is filled then, if it is empty and the ranks' frozen parameters may come to differ.
+    """
+
+    def __init__(
+        self, algorithm: Algorithm, frozen_checksums: dict[torch.Tensor, int], *, has_outer_step: bool
+    ) -> None:
+        self._algorithm, self._frozen_checksums = algorithm, frozen_checksums
+        self._has_outer_step, self._has_checked = has_outer_step, False
+
+    def before_step(self) -> None:
+        if self._has_checked:
+            return
+        algorithm, self._has_checked = self._algorithm, True
+        check_norm_limits(algorithm, has_outer_step=self._has_outer_step)
+        refuse_extreme_values(algorithm)
+        has_mean = isinstance(algorithm, EarlyAverage) and algorithm.averages_early
+        if not has_mean and algorithm.communicator.size > 1:
+            warn_of_decisions_by_gradient(algorithm.model)
+        if not (self._frozen_checksums or algorithm.replicas_are_identical):
+            self._frozen_checksums.update(checksums_of_frozen(algorithm.model.parameters()))
+
+
+def checksums_of_frozen(tensors: Iterable[torch.Tensor]) -> dict[torch.Tensor, int]:
+    """Returns a checksum for each of the tensors that is a frozen parameter."""
+    frozen = [
+        each
+        for each in tensors
+        if isinstance(each, torch.nn.Parameter) and not each.requires_grad and is_plain(each)
+    ]
+    return dict(zip(frozen, checksums_of(frozen), strict=True))
 
 
 def check_norm_limits(algorithm: Algorithm, *, has_outer_step: bool) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -18,12 +18,18 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.collectives.coordinator import Coordinator
+from pushreduce.engine.collectives.coordinator import RESTART, Coordinator, without_autograd
+from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
+from pushreduce.engine.guards.carry_over import carry_over, places_in
+from pushreduce.engine.guards.guard import Guard
+
+if TYPE_CHECKING:
+    from pushreduce.engine.guards.worker import GuardedWorker
 
 _CALL = "the first step after unfreezing or add_param_group()"
 
 
-class KnownParameters:
+class KnownParameters(Guard):
     """The optimizer's groups and the model's buffers as they were when an algorithm was created."""
 
     def __init__(self, algorithm: Algorithm) -> None:
@@ -91,7 +97,7 @@ class KnownParameters:
             )
 
     @contextmanager
-    def earlier_groups(self) -> Iterator[None]:
+    def draining(self, *, may_defer: bool) -> Iterator[None]:
         """Gives the optimizer the groups for which the messages in flight were made, with their present options."""
         if not self._algorithm.has_outdated_parameters():
             yield
@@ -116,6 +122,43 @@ class KnownParameters:
     def buffers(self) -> set[torch.Tensor]:
         """Returns the buffers that are not new. Their values and even their sizes are each rank's own by now."""
         return {each for name, each in self._model.named_buffers() if name in self._buffer_names}
+
+
+def follow_optimizer(worker: GuardedWorker, *, in_step: bool) -> None:
+    """Replaces the worker's algorithm if the optimizer trains other parameters now. If it does, this is collective."""
+    if worker.is_in_consensus or not worker.algorithm.has_outdated_parameters():
+        return
+    if in_step or not worker.known.has_foreign():  # The script may be about to wrap a larger model.
+        with worker.coordinator.lock, without_autograd():
+            _replace_algorithm(worker)
+        if worker.coordinator.communicator.size > 1:
+            synchronise_batchnorm(worker.model, worker.coordinator, worker.algorithm.parameters.device)
+
+
+def _replace_algorithm(worker: GuardedWorker) -> None:
+    previous, wanted = worker.algorithm, worker.known.wanted()
+    # A state that was saved after such a change waits for the new algorithm.
+    its_places = worker.other_loaded_places
+    waiting = None if its_places is None else worker.loaded
+    if waiting is not None:
+        worker.loaded = waiting._replace(samples=None, own=None, common=None)
+    elif worker.loaded is not None:  # The run that saved it went through the next drain with it.
+        worker.coordinator.meet(RESTART, drains=[previous.number])
+    worker.known.agree_on(wanted, worker.coordinator)
+    own_weights = [(each, each.to("cpu", copy=True)) for each in wanted if waiting is not None]
+    state, common, places = previous.state_dict(), previous.common_state(), places_in(previous)
+    state.pop("outer_weights", None)  # They begin anew, and need not outlive their algorithm.
+    master_weights, has_grown = worker.updates.master_weights, not set(wanted) <= set(worker.parameters)
+    move_to_consensus(previous)
+    worker.rebuild(wanted)
+    if type(worker.algorithm) is type(previous):  # Before its first step, auto may choose another.
+        carry_over(worker.algorithm, state, common, places)
+        worker.updates.master_weights = master_weights
+    for parameter, values in own_weights:
+        parameter.data.copy_(values)
+    worker.loaded, worker.loaded_places = waiting, its_places
+    if has_grown and waiting is None:
+        worker.at_growth()
 
 
 def move_to_consensus(algorithm: Algorithm) -> None:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -16,11 +15,12 @@ from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.guards.drift import DriftCheck
+from pushreduce.engine.guards.guard import Guard
 from pushreduce.engine.guards.master_weights import MasterWeights
 from pushreduce.engine.guards.rank_local import LocalParameters
 
 
-class Updates:
+class Updates(Guard):
     """Installs itself as the algorithm's `step_optimizer`.
 
     Args:
@@ -63,12 +63,12 @@ class Updates:
 
         return refuse
 
-    @contextmanager
-    def stepping(self) -> Iterator[None]:
-        """Surrounds a step of the algorithm, and makes sure that it updates the rank-local parameters."""
+    def before_step(self) -> None:
         self._has_updated = False
         self._local.before_step()
-        yield
+
+    def after_step(self) -> None:
+        """Makes sure that the step has updated the rank-local parameters."""
         if not self._has_updated:
             self._local.update_alone(self._run_optimizer)
 

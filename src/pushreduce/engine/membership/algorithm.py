@@ -33,8 +33,8 @@ from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.communication.runtime.health import outage, shutdown
 from pushreduce.engine.membership.description import (
-    describe_model,
-    describe_optimizer,
+    Sharded,
+    describe_worker,
     shared_buffers,
     short_hash,
 )
@@ -74,6 +74,7 @@ class ChangingRounds(Algorithm):
     Args:
         communicator: it has only this rank.
         time_limit_seconds: how long the host waits while it is in no membership, or 0 for no limit.
+        sharded: the host's weights, if `model` is the whole copy of its shards.
     """
 
     has_own_pace = True
@@ -87,11 +88,12 @@ class ChangingRounds(Algorithm):
         network: HostNetwork,
         *,
         time_limit_seconds: float = 0,
+        sharded: Sharded | None = None,
         **shared: Unpack[Shared],
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
         self.settings, self._network, self._clock = settings, network, network.clock
-        self._time_limit_seconds = time_limit_seconds
+        self._time_limit_seconds, self._sharded = time_limit_seconds, sharded
         self.job: dict[str, str] = {}
         """Further values that all hosts must have in common. Set it and `data` before the host joins."""
         self.data: Data | None = None
@@ -174,9 +176,7 @@ class ChangingRounds(Algorithm):
         decaying = [[index, *each.decaying] for index, each in enumerate(self._parts)]
         chosen = {name: str(each) for name, each in asdict(self.settings).items() if name != "offload"}
         return {
-            **describe_model(self),
-            **describe_optimizer(self.optimizer),
-            "max_grad_norm": str(self.updater.max_grad_norm),
+            **describe_worker(self, self._sharded),
             "the checksum of the list of matrices with weight decay": short_hash(decaying),
             **{f"the algorithm's {name}": each for name, each in chosen.items()},
             "the data": self.data.description if self.data else "not shared out",

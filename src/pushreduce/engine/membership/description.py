@@ -7,7 +7,7 @@ import random
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from numbers import Real
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -15,6 +15,7 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.differing import checksums_of, is_plain
+from pushreduce.algorithms.base.local_update import LocalUpdater
 from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 
@@ -23,16 +24,30 @@ _OF_DEVICE = {"foreach", "fused", "capturable", "differentiable"}
 _NUM_COMPARED_SAMPLES = 16
 
 
-def describe_model(algorithm: Algorithm) -> dict[str, str]:
-    model, trained = algorithm.model, algorithm.parameters.parameters
+class Sharded(Protocol):
+    """What an algorithm cannot see of a host that shards its model."""
+
+    optimizer: torch.optim.Optimizer
+    frozen_checksums: list[int]
+
+    @property
+    def updater(self) -> LocalUpdater: ...
+
+
+def describe_worker(algorithm: Algorithm, sharded: Sharded | None) -> dict[str, str]:
+    """Describes the model and the optimizer, in the same way whether or not the host shards them."""
+    model, trained, real = algorithm.model, algorithm.parameters.parameters, sharded or algorithm
     layout = [(*each.shape, *each.stride(), str(each.dtype)) for each in (*trained, *shared_buffers(model))]
     kinds = [type(each).__name__ for each in unwrapped(model).modules()]
     frozen = set(model.parameters()) - {*trained, *rank_local_tensors(model)}
-    checksums = checksums_of(each for each in model.parameters() if each in frozen and is_plain(each))
+    plain = (each for each in model.parameters() if each in frozen and is_plain(each))
+    checksums = sharded.frozen_checksums if sharded else checksums_of(plain)
     return {
         "the number of trainable weights": str(algorithm.parameters.num_elements),
         "the checksum of the model's layers, shapes and types": short_hash([layout, kinds]),
         "the checksum of the frozen weights": short_hash(checksums),
+        **describe_optimizer(real.optimizer),
+        "max_grad_norm": str(real.updater.max_grad_norm),
     }
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import torch
 from torch import nn
 
 from pushreduce.algorithms.auto.candidates import Candidate, streaming
 from pushreduce.algorithms.base.algorithm import Shared
-from pushreduce.algorithms.base.batch_queue import BatchQueue, Claimant
+from pushreduce.algorithms.base.batch_queue import BatchQueue
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
@@ -22,12 +22,8 @@ from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
 from pushreduce.communication.torch_distributed.live.network import LiveNetwork
-from pushreduce.engine.host_worker import HostWorker
 from pushreduce.engine.membership.algorithm import ChangingRounds, Data
-from pushreduce.engine.membership.description import shared_buffers
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
+from pushreduce.engine.membership.description import Sharded, shared_buffers
 
 T = TypeVar("T")
 
@@ -49,7 +45,7 @@ class LiveQueue(BatchQueue):
         self.used: list[int] = []
 
     def awaits_deal(self, before: float) -> bool:
-        if self.numbers and self.numbers[0] < before:
+        if self.has_batch(before):
             return False
         if before == math.inf:
             return True
@@ -75,25 +71,23 @@ class _Deal(NamedTuple):
     is_stopping: bool
 
 
-class LiveHost(HostWorker):
-    """One rank of a host. The constructor is collective among the host's ranks.
+class LiveHost:
+    """One rank's `Dealer` on a host that may come and go. The constructor is collective among the host's ranks.
 
     Args:
         communicator: the ranks of this host.
         hosts: the user's list of hosts, or a function that returns the network.
 
     Raises:
-        ValueError: on all ranks, if they are on several hosts, or if the settings, the list or the secret do not suit.
+        ValueError: on all ranks, if they are on several hosts, or if the settings do not suit.
     """
 
     def __init__(
         self,
         model: nn.Module,
-        optimizer: torch.optim.Optimizer,
         communicator: Communicator,
         settings: object,
         hosts: str | Callable[[], HostNetwork],
-        **shared: Unpack[Shared],
     ) -> None:
         if max(communicator.allgather(communicator.local_size < communicator.size)):
             raise UsageError(
@@ -104,26 +98,36 @@ class LiveHost(HostWorker):
             raise UsageError("hosts can join only Local SGD at its own pace: choose the algorithm auto")
         self.leader: ChangingRounds | None = None
         """The algorithm, on the host's first rank."""
-
-        def build(alone: Communicator) -> ChangingRounds:
-            network = LiveNetwork(hosts) if isinstance(hosts, str) else hosts()
-            self.leader = leader = ChangingRounds(
-                model, optimizer, alone, settings, network, time_limit_seconds=time_limit_seconds(), **shared
-            )
-            if communicator.is_real:
-                shutdown.before_shut_down(leader.close, first=True)
-            return leader
-
-        super().__init__(model, optimizer, communicator, build, **shared)
-        self.settings, self.queue = settings, LiveQueue()
+        self._model, self._ranks, self._settings, self._hosts = model, communicator, settings, hosts
+        self.queue = LiveQueue()
         self.has_joined = self.is_stopping = False
         """The second says that the run must stop, so that no rank may wait for the other hosts."""
         self.generation = 0
         """It grows whenever the host starts again from the job's model."""
         self._leaders_generation, self._reserve_steps, self._num_dealt = 0, 2.0, 0
         self._dealt: frozenset[int] = frozenset()
-        rounds = self.leader.rounds if self.leader else None
-        account_of(communicator).bytes_by_process = lambda: rounds.bytes_sent if rounds else 0
+        account_of(communicator).bytes_by_process = lambda: 0
+
+    def build_leader(
+        self, optimizer: torch.optim.Optimizer, sharded: Sharded | None, shared: Shared, alone: Communicator
+    ) -> ChangingRounds:
+        """Creates `leader`. Raises ValueError if the list of hosts or the secret does not suit."""
+        network = LiveNetwork(self._hosts) if isinstance(self._hosts, str) else self._hosts()
+        self.leader = leader = ChangingRounds(
+            self._model,
+            optimizer,
+            alone,
+            self._settings,
+            network,
+            time_limit_seconds=time_limit_seconds(),
+            sharded=sharded,
+            **shared,
+        )
+        if self._ranks.is_real:
+            shutdown.before_shut_down(leader.close, first=True)
+        rounds = leader.rounds
+        account_of(self._ranks).bytes_by_process = lambda: rounds.bytes_sent
+        return leader
 
     def share_out(self, data: Data, job: Mapping[str, str]) -> None:
         """Makes the rounds deal batches. All ranks call it before the host joins. See `HostNetwork.start` for `job`."""
@@ -132,16 +136,8 @@ class LiveHost(HostWorker):
         if self.leader is not None:
             self.leader.data, self.leader.job = data, dict(job)
 
-    def deal_batches_to(self, claimant: Claimant) -> None:
-        assert claimant is self.queue
-
-    def _take_round(self, num_samples: int, *, finishing: bool = False) -> bool:
+    def publish_needs(self, *, finishing: bool) -> None:
         self.has_joined |= not finishing
-        all_finishing = super()._take_round(num_samples, finishing=finishing)
-        self._receive(self._among_ranks(self._deal(self.leader) if self.leader else None)[0])
-        return all_finishing
-
-    def _publish_needs(self, *, finishing: bool) -> None:
         queue, leader = self.queue, self.leader
         if queue.end_of_run == math.inf:
             return
@@ -155,7 +151,7 @@ class LiveHost(HostWorker):
             leader.num_batches_wanted, leader.has_all_batches = len(wanted) * max(wanted), all(have_ended)
 
     def _among_ranks(self, value: T) -> list[T]:
-        return self.communicator.allgather(value) if self.communicator.size > 1 else [value]
+        return self._ranks.allgather(value) if self._ranks.size > 1 else [value]
 
     def _deal(self, leader: ChangingRounds) -> _Deal:
         is_void, self._leaders_generation = leader.generation != self._leaders_generation, leader.generation
@@ -169,12 +165,13 @@ class LiveHost(HostWorker):
             leader.is_stopping,
         )
 
-    def _receive(self, deal: _Deal | None) -> None:
+    def take_share(self) -> None:
+        deal = self._among_ranks(self._deal(self.leader) if self.leader else None)[0]
         assert deal is not None
-        queue, ranks, self.is_stopping = self.queue, self.communicator, deal.is_stopping
+        queue, ranks, self.is_stopping = self.queue, self._ranks, deal.is_stopping
         self.generation += deal.is_void
         if deal.is_void and ranks.size > 1:
-            broadcast_tensors(ranks, shared_buffers(self.model), self._name("buffers"))
+            broadcast_tensors(ranks, shared_buffers(self._model), "joined.buffers")
         own = deal.batches[(ranks.rank - self._num_dealt) % ranks.size :: ranks.size]
         self._num_dealt += len(deal.batches)
         if deal.is_void or own:

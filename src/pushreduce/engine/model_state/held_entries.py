@@ -19,6 +19,7 @@ import numpy as np
 import torch
 
 from pushreduce import torch_private
+from pushreduce.algorithms.base.differing import sums_of_bits
 from pushreduce.communication.interface.broadcast import digest_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.host_copy import LateReads
@@ -91,7 +92,7 @@ class HeldEntries:
         self._signs_of_writes, self._agreed, self._ranges, self._zeros = signs, [], [], {}
         self._late_reads.read_all()
         if self._checksums is not None:
-            self._late_reads.add(self._take_checksums() != self._checksums, self._follow)
+            self._late_reads.add(sums_of_bits(self._parameters) != self._checksums, self._follow)
             self._checksums, self._has_missed_check = None, False
         self.before_drain()
 
@@ -102,13 +103,13 @@ class HeldEntries:
         self._steps_between_drains[1] += 1
         self._versions = self._sum_of_versions()
         if self._num_steps in _FIRST_CHECKS or self._num_steps % _CHECK_EVERY_STEPS == 0:
-            self._checksums = self._take_checksums()
+            self._checksums = sums_of_bits(self._parameters)
 
     def before_drain(self) -> None:
         if self._checksums is not None:
             # A write before a drain is usually a load, which is not worth a copy. But drains may meet every check.
             if self._has_missed_check:
-                self._follow((self._take_checksums() != self._checksums).tolist())
+                self._follow((sums_of_bits(self._parameters) != self._checksums).tolist())
             self._has_missed_check = True
         self._checksums = None
         for each in self._followed.values():
@@ -188,11 +189,6 @@ class HeldEntries:
 
     def _sum_of_versions(self) -> int:
         return sum(map(torch_private.version_of, self._parameters))
-
-    def _take_checksums(self) -> torch.Tensor:
-        integers = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-        bits = [each.detach().view(integers[each.element_size()]) for each in self._parameters]
-        return torch.stack([each.sum(dtype=each.dtype) for each in bits])
 
 
 def _extent_of(values: torch.Tensor) -> torch.Tensor:

@@ -1,7 +1,7 @@
 """Lets the ranks of a host shard a model with FSDP2, while only the hosts exchange weights.
 
 `mesh.py` connects the ranks of a host, `shards.py` copies between their shards and the host's whole model, and
-`host_worker.py` runs an algorithm on that model. Those modules are imported on demand, because FSDP is slow to import.
+`weights.py` lets an algorithm step on that model. Those modules are imported on demand, because FSDP is slow to import.
 """
 
 from __future__ import annotations

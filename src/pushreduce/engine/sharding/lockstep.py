@@ -18,7 +18,7 @@ from pushreduce.communication.interface.communicator import HostGroup
 from pushreduce.communication.interface.errors import CoordinationError, RankEndedError
 from pushreduce.engine.uncompiled import uncompiled
 
-_MAX_VALUES = 2
+_MAX_VALUES = 3
 _RULE = (
     "but FSDP needs the ranks of a host to make the same passes and steps: give them equally many batches, move "
     "calls of the model out of any `if rank == 0`, and leave bad batches to skip_non_finite=True"

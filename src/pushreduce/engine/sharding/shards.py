@@ -6,7 +6,8 @@ on gathering the old values.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import compress
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
 
+from pushreduce.algorithms.base.differing import sums_of_bits
 from pushreduce.communication.interface.communicator import HostGroup
 from pushreduce.communication.interface.flat import FlatParameters
 
@@ -71,18 +73,29 @@ class Shards:
         """The model without FSDP, which is never run. It has the same buffers, and its frozen parameters no values."""
         self.flat = FlatParameters(self.whole_of.values(), allocate=host.shared)
         self._held_back: list[torch.Tensor] = []
+        self._checksums: torch.Tensor | None = None
 
-    def write(self) -> None:
-        """Copies the shards into the whole model, together with any change that has been held back."""
+    def write(self, only: Sequence[bool] | None = None) -> None:
+        """Copies the shards into the whole model, together with any change that has been held back.
+
+        Args:
+            only: Says for each of the `parameters` whether to copy it. By default, all are copied.
+        """
         self.apply_held_back()
-        for shard, place in self._pairs():
+        for shard, place in self._pairs(only):
             place.copy_(shard)
 
-    def read(self) -> None:
-        """Overwrites the shards with their part of the whole model."""
+    def read(self, only: Sequence[bool] | None = None) -> None:
+        """Overwrites the shards with their part of the whole model. See `write` for `only`."""
         reshard(self.model)
-        for shard, place in self._pairs():
+        for shard, place in self._pairs(only):
             shard.copy_(place)
+        if only is None:
+            self._checksums = None
+
+    def note_checksums(self) -> None:
+        """Lets `are_changed` compare with the present shards, although the whole model is outdated."""
+        self._checksums = sums_of_bits(map(local_part, self.parameters))
 
     def hold_back(self) -> None:
         """Takes the place of `read` while a backward pass may still need the present weights."""
@@ -90,7 +103,7 @@ class Shards:
 
     def apply_held_back(self) -> None:
         """Adds to the shards the change that `read` would have made."""
-        for (shard, _), change in zip(self._pairs(), self._held_back, strict=False):
+        for change, (shard, _) in zip(self._held_back, self._pairs(), strict=False):
             shard.add_(change.to(shard.device))
         self._held_back = []
 
@@ -99,10 +112,12 @@ class Shards:
         self._held_back = []
 
     def are_changed(self) -> bool:
-        """Returns whether something else has changed the shards since `read`."""
-        return not self._held_back and not all(
-            torch.equal(shard, place.to(shard.device)) for shard, place in self._pairs()
-        )
+        """Returns whether something else has changed the shards since they were all read, or `note_checksums`."""
+        if self._held_back:
+            return False
+        if self._checksums is not None:
+            return not torch.equal(self._checksums, sums_of_bits(map(local_part, self.parameters)))
+        return not all(torch.equal(shard, place.to(shard.device)) for shard, place in self._pairs())
 
     def copy(self) -> torch.Tensor:
         """Returns the values of the shards as one vector on the CPU."""
@@ -127,10 +142,10 @@ class Shards:
             for shard, part in self._parts_of(values)
         )
 
-    def _pairs(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    def _pairs(self, only: Sequence[bool] | None = None) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         """Yields each shard that is not empty, and its place in the whole model."""
         parameter: Any
-        for parameter in self.parameters:
+        for parameter in self.parameters if only is None else compress(self.parameters, only):
             shard = local_part(parameter)  # FSDP replaces this tensor when it pads a loaded one.
             if shard.numel() > 0:
                 mesh, dim = parameter.device_mesh, parameter.placements[0].dim

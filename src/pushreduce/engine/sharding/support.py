@@ -33,11 +33,10 @@ def check_sharded(
         _check_optimizer(model, optimizer)
 
     agree(communicator, check)
-    check_frozen(model, communicator)
 
 
-def check_frozen(model: nn.Module, communicator: Communicator) -> None:
-    """Raises UsageError on all ranks unless they have the same frozen parameters. It is collective."""
+def check_frozen(model: nn.Module, communicator: Communicator) -> list[int]:
+    """Returns the frozen parameters' checksums, or raises UsageError on all ranks if they differ. It is collective."""
     frozen = {name: each for name, each in model.named_parameters() if not each.requires_grad}
     # Only one of them is gathered at a time.
     own = checksums_of(each.full_tensor() if isinstance(each, DTensor) else each for each in frozen.values())
@@ -47,6 +46,7 @@ def check_frozen(model: nn.Module, communicator: Communicator) -> None:
                 f"the frozen parameter '{frozen_name}' differs between ranks, and those of a sharded model are never "
                 "sent: load the same weights on all ranks, or build the model with the same seed"
             )
+    return own
 
 
 def refuse_other_shards(module: nn.Module, state: Mapping[str, Any], prefix: str, *_: object) -> None:

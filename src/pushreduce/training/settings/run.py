@@ -133,8 +133,6 @@ class Settings(Section):
             raise SettingsError(
                 "hosts that come and go have no common steps: replace --max-steps by --epochs"
             )
-        if self.training.fsdp:
-            raise SettingsError("a host that shards the model cannot come and go: remove --fsdp or --join")
 
     def _check_sharding(self) -> None:
         if self.algorithm != algorithms.AUTO and (

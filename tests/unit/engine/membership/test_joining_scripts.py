@@ -221,7 +221,6 @@ def test_a_script_without_the_sampler_is_warned_and_all_its_steps_arrive(on_host
     ("options", "message"),
     [
         ("", "add --algorithm auto"),
-        ("--algorithm auto --fsdp", "remove --fsdp or --join"),
         ("--algorithm auto --ema-decay 0.9", "moving average"),
         ("--algorithm auto --shards dirichlet", "any batch"),
     ],

@@ -14,9 +14,8 @@ from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.membership import rounds
 from pushreduce.engine.membership.algorithm import Data
-from pushreduce.engine.membership.host import LiveHost
 from pushreduce.engine.membership.roster import Roster
-from pushreduce.engine.worker import Worker
+from pushreduce.engine.worker import Worker, build_algorithm
 
 SHAPES, RATE, DECAY, SAMPLES = [(6, 4), (6,), (3, 6)], 0.05, 0.1, 8
 SIZE = sum(int(np.prod(each)) for each in SHAPES)
@@ -93,10 +92,12 @@ class Job:
         def record(event):
             self.events.append((network.name, event))
 
-        host = LiveHost(model, optimizer, communicator, self.settings, lambda: network, recorder=record)
-        host.leader.announce = lambda line: self.lines.append((start.label, line))
+        host = build_algorithm(
+            "localsgd", model, optimizer, communicator, self.settings, join=lambda: network, recorder=record
+        )
         worker, times = Worker([], lambda _: host), self.step_times.setdefault(network.name, [])
-        host.share_out(Data("", self.num_batches, lambda _: 0), {})
+        worker.live_leader.announce = lambda line: self.lines.append((start.label, line))
+        worker.live.share_out(Data("", self.num_batches, lambda _: 0), {})
         (x,) = host.parameters.buffers
         while worker.await_batch(before=self.num_batches):
             worker.batch_queue.mark_used(batch := worker.batch_queue.draw())

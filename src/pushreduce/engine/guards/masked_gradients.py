@@ -8,6 +8,7 @@ import torch
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.host_copy import LateReads
+from pushreduce.engine.guards.guard import Guard
 
 _WATCHED_STEPS, _PERIOD_STEPS = 12, 256
 _MAX_SIDE = 64
@@ -15,7 +16,7 @@ _MIN_MASKED_SHARE = 0.05
 """Two ReLUs that are never active together also leave an entry without a gradient, but such pairs are rarer."""
 
 
-class MaskedGradients:
+class MaskedGradients(Guard):
     """Watches a corner of each matrix for entries that stay zero while their row and their column do not."""
 
     def __init__(self, algorithm: Algorithm) -> None:

@@ -1,0 +1,83 @@
+"""Makes `backward()` average the gradients, as it does under DDP, for algorithms that can."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from torch import nn
+
+from pushreduce.algorithms.base.early_average import EarlyAverage
+from pushreduce.engine.guards.backward_hook import BackwardHook
+from pushreduce.engine.guards.guard import Guard
+from pushreduce.engine.worker import unfrozen
+
+if TYPE_CHECKING:
+    from pushreduce.engine.guards.worker import GuardedWorker
+
+
+class AverageInBackward(Guard):
+    """Connects the worker's algorithm, which is `early`, to autograd."""
+
+    def __init__(self, worker: GuardedWorker, early: EarlyAverage) -> None:
+        self._worker, self._early, self._hooks = worker, early, list[BackwardHook]()
+        algorithm, coordinator = worker.algorithm, worker.coordinator
+        if coordinator.communicator.size == 1:
+            return
+        if (
+            early.averages_early or early.sends_tentatively
+        ) and coordinator.communicator.can_wait_in_backward:
+            calls = early.before_accumulating, self._after_gradient, self._after_backward
+            self._hooks = [BackwardHook(worker.parameters, algorithm.number, *calls), self._watch_frozen()]
+        if coordinator.direct is not None:
+            early.gather_async = coordinator.direct.gather_async
+
+    def before_step(self) -> None:
+        self._worker.conventions.apply_to(self._worker.algorithm)
+
+    @contextmanager
+    def draining(self, *, may_defer: bool) -> Iterator[None]:
+        yield
+        self._early.after_finish()
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def _watch_frozen(self) -> BackwardHook:
+        """Returns a hook for a backward pass that reaches only parameters which have just been unfrozen."""
+        worker = self._worker
+
+        def at_end() -> None:
+            if worker.algorithm.has_outdated_parameters():
+                self._after_backward()
+
+        frozen = [
+            each
+            for each in worker.model.parameters()
+            if type(each) is nn.Parameter
+            and each.is_floating_point()
+            and not (each.requires_grad or each.is_inference())
+        ]
+        with unfrozen(frozen):
+            return BackwardHook(frozen, worker.algorithm.number, lambda: False, lambda _: None, at_end)
+
+    def _after_gradient(self, index: int) -> None:
+        worker = self._worker
+        # A loaded state restarts the algorithm when the pass ends, which would discard what has been sent.
+        if worker.syncs_after_backward and not worker.is_in_consensus and worker.loaded is None:
+            self._early.after_accumulating(index)
+
+    def _after_backward(self) -> None:
+        worker = self._worker
+        if not worker.syncs_after_backward:
+            return
+        if worker.is_in_consensus and worker.coordinator.communicator.rank > 0:
+            warnings.warn(  # Rank 0 may be computing a saliency map alone.
+                "backward() inside consensus() gives each rank its own gradients: average them with pushreduce.mean(), "
+                "or use no_sync() if that is intended",
+                stacklevel=1,
+            )
+        worker.average_gradients()

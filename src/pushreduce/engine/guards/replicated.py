@@ -1,0 +1,209 @@
+"""The guards of a script whose ranks each hold the whole model."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING
+
+import torch
+
+from pushreduce import torch_private
+from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.engine.guards.carry_over import restart_from_other_parameters
+from pushreduce.engine.guards.consensus import adapters_unmerged, share_further_averages, visit
+from pushreduce.engine.guards.guard import Drain, Guard, WeightsGuard
+from pushreduce.engine.guards.masked_gradients import MaskedGradients
+from pushreduce.engine.guards.parameters import ValueChecks
+from pushreduce.engine.guards.replaced_weights import replaced_weights_of
+from pushreduce.engine.guards.restart import LoadedState, Report, is_needed, restart
+from pushreduce.engine.guards.unfreezing import follow_optimizer
+from pushreduce.engine.model_state.held_entries import HeldEntries
+from pushreduce.engine.model_state.schedule_free import training_weights
+
+if TYPE_CHECKING:
+    from pushreduce.engine.guards.worker import GuardedWorker
+
+
+class ReplicaGuard(WeightsGuard):
+    """A small write is part of the rank's local update, and a load or a large write restarts the algorithm."""
+
+    def __init__(self, worker: GuardedWorker) -> None:
+        self._worker = worker
+        self._deferred: DeferredChange | None = None
+        self._written: list[torch.Tensor] = []
+        self._checksum_at_restart: int | None = None
+
+    def begin(self) -> list[Guard]:
+        worker, algorithm = self._worker, self._worker.algorithm
+        self._has_outer_step = getattr(getattr(algorithm, "settings", None), "outer", "none") != "none"
+        self._replaced = None
+        if worker.early_average is None:
+            self._replaced = replaced_weights_of(algorithm.parameters, watches_rows=self._has_outer_step)
+        worker.held = HeldEntries(worker.parameters)
+        checks = ValueChecks(algorithm, worker.frozen_checksums, has_outer_step=self._has_outer_step)
+        return [checks, self, MaskedGradients(algorithm), worker.known]
+
+    def close(self) -> None:
+        self._apply_deferred_change()
+
+    # -- steps -----------------------------------------------------------------------------------------------------
+
+    def needs_restart(self) -> bool:
+        return self._must_restart(in_step=True) or self._worker.coordinator.restart_is_requested()
+
+    def before_step(self) -> None:
+        if self._replaced is not None:
+            if self._has_outer_step:
+                self._replaced.warn_of_untrained(self._worker.algorithm.name_of)
+            self._replaced.note_write()
+            self._worker.held.before_step(sample_has_changed=self._replaced.has_seen_write)
+
+    def after_step(self) -> None:
+        if self._replaced is not None:
+            self._replaced.note_step()
+            self._worker.held.after_step()
+
+    def _apply_deferred_change(self) -> None:
+        if self._deferred is not None and not self._worker.is_superseded:
+            self._deferred.apply()
+        self._deferred = None
+
+    def _must_restart(self, *, in_step: bool = False) -> bool:
+        if self._worker.is_superseded:
+            return False
+        # The script may have assigned `parameter.data`, as `model.to()` does.
+        has_moved = self._worker.algorithm.parameters.reclaim()
+        self._apply_deferred_change()
+        if self._worker.loaded is not None:
+            return True
+        if self._replaced is None or (in_step and not has_moved and self._replaced.can_skip_check()):
+            return False
+        return self._replaced.are_replaced()
+
+    # -- drains ----------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def draining(self, *, may_defer: bool) -> Iterator[None]:
+        """Keeps accumulated gradients, and weights that the script has loaded, from being changed by a drain."""
+        worker, algorithm, replaced = self._worker, self._worker.algorithm, self._replaced
+        self.report, self._written = None, []
+        must_restart = self._must_restart()
+        worker.held.note_zeros(sample_has_new_zeros=replaced is not None and replaced.have_new_zeros())
+        # Without a step since the last drain, there is no local update that could carry a small write.
+        if replaced is not None and not (algorithm.is_in_flight or worker.is_superseded):
+            must_restart = must_restart or replaced.are_changed()
+        if must_restart:
+            self._prepare_restart()
+        worker.held.before_drain()
+        self._deferred = DeferredChange(algorithm.parameters) if may_defer else None
+        # The drain may apply gradients that are in flight, which belong to the state from before the load.
+        keeps_state = bool(self._written) and worker.loaded is not None and algorithm.is_in_flight
+        state = {key: copy.deepcopy(each) for key, each in worker.optimizer.state.items() if keeps_state}
+        with worker.setting_gradients_aside(worker.optimizer):
+            yield
+        if keeps_state:
+            worker.optimizer.state.clear()
+            worker.optimizer.state.update(state)
+
+    def _prepare_restart(self) -> None:
+        worker, flat, replaced = self._worker, self._worker.algorithm.parameters, self._replaced
+        has_state, (samples, own, _) = worker.loaded is not None, worker.loaded or LoadedState()
+        is_deliberate = (
+            has_state or not worker.has_stepped or (replaced is not None and replaced.are_loaded())
+        )
+        self.report = Report(flat.checksum(), is_deliberate, has_state, samples, own is not None)
+        # Delayed updates would never arrive if a script reloads its present state after every step.
+        is_stuck = (
+            self.report.checksum == self._checksum_at_restart
+            and replaced is not None
+            and not replaced.are_changed()
+        )
+        self._written = [] if is_stuck else flat.host_copies()
+        if replaced is not None and not is_deliberate:
+            replaced.note_write()  # A write that comes in every step must not cause a drain in every step.
+
+    def after_drain(self, drain: Drain) -> None:
+        worker, algorithm, reports = self._worker, self._worker.algorithm, drain.reports
+        written, self._written, self.steps_to_skip = self._written, [], 0
+        if worker.drift is not None:
+            worker.drift.settle()
+        if is_needed(algorithm, reports):
+            algorithm.parameters.restore(written)
+            with account_of(algorithm.communicator).during("resume" if drain.loaded else "drains"):
+                if drain.loaded and drain.places:
+                    restart_from_other_parameters(algorithm, reports, drain.loaded, drain.places)
+                else:
+                    restart(algorithm, reports, drain.loaded)
+            if algorithm.replicas_are_identical:
+                self._checksum_at_restart = algorithm.parameters.checksum()
+            if not all(reports) and drain.steps_behind > 0:
+                # Otherwise this rank would stay behind, and take its last steps on its own data alone.
+                self.steps_to_skip = drain.steps_behind
+                warnings.warn(
+                    f"only some ranks have loaded weights, and the others took them {drain.steps_behind} steps later, "
+                    "so those steps are dropped on all ranks: load on all ranks, or call broadcast_parameters()",
+                    stacklevel=1,
+                )
+        if any(reports) and worker.drift is not None:
+            worker.drift.check_now()
+        if self._replaced is not None:
+            worker.held.after_drain(algorithm.communicator)
+            self._replaced.accept()
+        if not drain.defers:
+            self._deferred = None
+        elif self._deferred is not None:
+            self._deferred.take_back()
+
+    @contextmanager
+    def consensus(self, averages: Sequence[object]) -> Iterator[None]:
+        """It also covers the other workers of the same model, which hold its remaining parameters."""
+        worker, coordinator = self._worker, self._worker.coordinator
+        workers = [each for each in worker.of_same_model() if not each.is_in_consensus]
+        for each in workers:
+            follow_optimizer(each, in_step=False)
+        if not workers:
+            share_further_averages(worker, averages)
+            yield
+            return
+        with account_of(coordinator.communicator).during("evaluation"), ExitStack() as stack:
+            with adapters_unmerged(worker):
+                with training_weights(each.algorithm for each in workers):
+                    coordinator.meet("consensus()", drains=[each.algorithm.number for each in workers])
+                for each in workers:
+                    stack.enter_context(visit(each, averages))
+            try:
+                yield
+            finally:
+                with adapters_unmerged(
+                    worker, warns=False
+                ):  # A script may leave them merged after its last save.
+                    stack.close()
+
+
+class DeferredChange:
+    """A drain's change to the parameters, which waits for the next step because autograd may need their old values.
+
+    Create it before the change, call `take_back` after it, and call `apply` when it is safe.
+    """
+
+    def __init__(self, flat: FlatParameters) -> None:
+        self._flat = flat
+        self._before = [buffer.clone() for buffer in flat.buffers]
+        self._after: list[torch.Tensor] = []
+        self._versions = tuple(torch_private.version_of(parameter) for parameter in flat.parameters)
+
+    def take_back(self) -> None:
+        """Restores the parameters, and the version counters by which autograd would detect the change."""
+        self._after = [buffer.clone() for buffer in self._flat.buffers]
+        for buffer, before in zip(self._flat.buffers, self._before, strict=True):
+            buffer.copy_(before)
+        torch_private.set_versions(tuple(self._flat.parameters), self._versions)
+
+    def apply(self) -> None:
+        """Makes the change, except in the elements that the script has written since."""
+        for buffer, before, after in zip(self._flat.buffers, self._before, self._after, strict=False):
+            torch.where(buffer == before, after, buffer, out=buffer)
