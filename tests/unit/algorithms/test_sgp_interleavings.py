@@ -138,6 +138,27 @@ def test_skipping_messages_equals_the_replay_by_event(drawn, chosen):
         assert max(algorithm.stats.distributions["staleness"], default=0) <= chosen.tau
 
 
+def test_a_slow_rank_that_the_others_pass_over_keeps_enough_weight():
+    """Its steps move z by 1 / w times their length, so it would diverge if it went on giving half of w away."""
+    chosen = SGPSettings(tau=1, graph="bipartite-exponential", slot_patience_seconds=0.0)
+
+    def body(communicator):
+        model, weights = Quadratic(), []
+        algorithm = SGP(model, torch.optim.SGD(model.parameters(), lr=0.1), communicator, chosen)
+        for step in range(40):
+            model.set_gradient(communicator.rank, step)
+            communicator.clock.sleep(5e-3 if communicator.rank == 0 else 1e-6)
+            algorithm.step(1)
+            weights.append(algorithm.weight)
+        algorithm.finish()
+        algorithm.close()
+        return min(weights), float(model.z.detach().abs().max())
+
+    weights, sizes = zip(*SimulatedCluster(8, jitter=0.0).run(body), strict=True)
+    assert 1 / 8 <= min(weights) < 1 / 4
+    assert max(sizes) < 3
+
+
 @pytest.mark.slow
 @given(clusters(), sgp_settings(st.sampled_from([None, 0.0])))
 def test_without_gradients_mass_is_conserved_and_weights_stay_in_bounds(drawn, chosen):

@@ -24,7 +24,7 @@ from pushreduce.communication.interface.mailbox import Bytes, Mailbox, Message
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.compression.wire import StagedMailbox, Wire
 
-_SMALLEST_WEIGHT = 1e-9
+_SMALLEST_WEIGHT, _SMALLEST_SENDING_WEIGHT = 1e-9, 0.25
 
 
 class PushSum:
@@ -167,7 +167,11 @@ class PushSum:
         """Waits for a slot at rank `to`, and returns whether the message may be sent.
 
         A rank whose receivers are always late would accumulate all the mass, so only a rank with w <= 1 may time out.
+        A rank that the others pass over would lose all of it, and its steps move z by 1 / w times their length. So a
+        rank with a small w keeps its shares.
         """
+        if patience_seconds is not None and self.weight < _SMALLEST_SENDING_WEIGHT:
+            return False
         if patience_seconds is None or self.weight > 1.0:
             patience_seconds = math.inf
         with self._blocked():
