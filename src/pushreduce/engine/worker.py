@@ -101,7 +101,8 @@ class Worker:
         while True:
             has_own, awaits = queue.has_batch(before), queue.awaits_deal(before)
             has_batch, awaits, is_empty = self.on_any_shard(has_own, awaits, awaits and not queue.numbers)
-            # At the end of a run with join, a rank without a batch waits for hosts that may be waiting for its own.
+            # With join, the last wait ends only when the other hosts have used their batches. A sharded host must
+            # use its own first, or two such hosts would wait for each other.
             if not (is_empty or (awaits and not has_batch)):
                 break
             if self.live and self.live.is_stopping:
@@ -130,7 +131,7 @@ class Worker:
         The ranks of a sharded host divide their batches' samples evenly, because at an epoch's end some may have none.
         """
         queue, own = self.batch_queue, -1
-        if queue.has_batch(before):
+        if self.sharded is None or queue.has_batch(before):
             queue.mark_used(own := queue.draw())
         if self.sharded is None:
             return batch_at(own)

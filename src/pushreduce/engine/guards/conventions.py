@@ -69,9 +69,9 @@ class Conventions:
                 )
                 break
 
-    def apply_to(self, algorithm: Algorithm) -> None:
-        if isinstance(algorithm, EarlyAverage):  # No other algorithm copies buffers during training.
-            algorithm.copies_buffers = self._copies_buffers()
+    def apply_to(self, algorithm: EarlyAverage) -> None:
+        """No other kind of algorithm copies buffers during training."""
+        algorithm.copies_buffers = self._copies_buffers()
 
     def _copies_buffers(self) -> bool:
         return all(

@@ -35,7 +35,7 @@ class AverageInBackward(Guard):
             early.gather_async = coordinator.direct.gather_async
 
     def before_step(self) -> None:
-        self._worker.conventions.apply_to(self._worker.algorithm)
+        self._worker.conventions.apply_to(self._early)
 
     @contextmanager
     def draining(self, *, may_defer: bool) -> Iterator[None]:

@@ -102,7 +102,9 @@ class ReplicaGuard(WeightsGuard):
         self._deferred = DeferredChange(algorithm.parameters) if may_defer else None
         # The drain may apply gradients that are in flight, which belong to the state from before the load.
         keeps_state = bool(self._written) and worker.loaded is not None and algorithm.is_in_flight
-        state = {key: copy.deepcopy(each) for key, each in worker.optimizer.state.items() if keeps_state}
+        state = (
+            {key: copy.deepcopy(each) for key, each in worker.optimizer.state.items()} if keeps_state else {}
+        )
         with worker.setting_gradients_aside(worker.optimizer):
             yield
         if keeps_state:
@@ -178,9 +180,8 @@ class ReplicaGuard(WeightsGuard):
             try:
                 yield
             finally:
-                with adapters_unmerged(
-                    worker, warns=False
-                ):  # A script may leave them merged after its last save.
+                # A script may leave them merged after its last save.
+                with adapters_unmerged(worker, warns=False):
                     stack.close()
 
 

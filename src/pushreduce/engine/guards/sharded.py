@@ -84,7 +84,7 @@ class ShardGuard(WeightsGuard):
         self._is_at_rest = False
 
     def after_step(self) -> None:
-        if self._has_peers:  # Only their warning in `consensus` needs this.
+        if self._has_peers:  # Only the warning in `consensus` needs them, and a host alone never gives it.
             self._shards.note_checksums()
 
     @contextmanager
@@ -148,7 +148,8 @@ class ShardGuard(WeightsGuard):
         communicator = worker.coordinator.communicator
         self._lockstep.awaits_backward = False
         with account_of(communicator).during("evaluation"), ExitStack() as at_exit:
-            was_written = not (self._is_at_rest or worker.loaded) and self._shards.are_changed()
+            may_warn = self._has_peers and not (self._is_at_rest or worker.loaded)
+            was_written = may_warn and self._shards.are_changed()
             worker.coordinator.meet("consensus()", drains=[worker.algorithm.number])
             self._is_at_rest = True
             kept: list[tuple[torch.Tensor, torch.Tensor]] = []
@@ -169,7 +170,7 @@ class ShardGuard(WeightsGuard):
                 worker.consensus_seconds += communicator.clock.now() - start
             changes = zip(buffers, checksums, checksums_of(buffers), strict=True)
             kept += [(each, each.clone()) for each, before, now in changes if worker.loaded or before != now]
-            if was_written and self._has_peers and not self._shards.are_changed():
+            if was_written and not self._shards.are_changed():
                 warnings.warn(
                     "the script has changed the weights after its last step, but the consensus is computed later: if "
                     "that change enforces a constraint or restores weights, repeat it inside consensus()",

@@ -158,12 +158,8 @@ class GuardedWorker(Worker):
             self._clipping = None if is_like_ddp else DeferredClipping(algorithm)
         self.updates = Updates(algorithm, self.drift, is_averaged_in_backward=is_like_ddp)
         averaging = None if early is None else AverageInBackward(self, early)
-        self._guards = [
-            *filter(None, [averaging]),
-            *self._weights.begin(),
-            *filter(None, [self._clipping]),
-            self.updates,
-        ]
+        guards = averaging, *self._weights.begin(), self._clipping, self.updates
+        self._guards = [each for each in guards if each is not None]
 
     def _stop(self) -> None:
         for guard in self._guards:
@@ -235,7 +231,7 @@ class GuardedWorker(Worker):
         if early is not None and early.averages_early and not early.is_averaged and not self.is_in_consensus:
             with self.coordinator.lock:
                 self._restart_if_needed()
-                self.conventions.apply_to(self.algorithm)
+                self.conventions.apply_to(early)
                 with self.coordinator.stepping(self.algorithm, "backward()"), torch.no_grad():
                     early.average_gradients()
 

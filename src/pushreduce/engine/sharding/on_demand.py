@@ -2,7 +2,8 @@
 
 While the leader's algorithm takes a step, the other ranks wait for its orders. The whole model is outdated at first.
 When the algorithm reads or writes some weights, all ranks write their shards of those parameters. When it runs its
-optimizer, they read back what it has changed, and update their shards. So a step that sends nothing moves no weights.
+optimizer, they read back what it has changed, and update their shards. So a step that neither sends weights nor
+applies a mean moves none.
 """
 
 from __future__ import annotations
@@ -92,7 +93,8 @@ class OnDemand:
                 self._shards.write((self._states == _WANTED).tolist())
         else:
             with timed("local_update_seconds"):
-                self._shards.read(self.are_changed)
+                if any(are_changed := self.are_changed):
+                    self._shards.read(are_changed)
                 self.health[self._host.rank] = 0.0 if self._update() else math.nan
         with timed("blocked_seconds"):
             self._host.barrier()

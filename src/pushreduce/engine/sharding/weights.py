@@ -215,7 +215,7 @@ class ShardedWeights(HostWeights):
         finally:
             self.is_updating = False
         shards = [local_part(each) for each in self.shards.parameters]
-        if self._worker.has_own_pace:  # A CPU that is ahead of its GPU would take a mean for late.
+        if self._worker.has_own_pace:  # Otherwise the CPU runs ahead, and a punctual mean seems late.
             synchronise(shards[0].device)
         return self._finite.look(shards, self._num_updates) is None
 

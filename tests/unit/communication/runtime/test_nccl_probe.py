@@ -26,7 +26,8 @@ RANKS = range(3)
         ("version", "NCCL is 2.0 on rank 0 but 2.1 on rank 1"),
         (
             "shared",
-            "share a GPU, which NCCL refuses: start one rank per GPU, and in a script call torch.cuda.set",
+            "two ranks share a GPU, which NCCL refuses: start one rank per GPU, and in a script call "
+            "torch.cuda.set_device(pushreduce.local_rank())",
         ),
     ],
 )
