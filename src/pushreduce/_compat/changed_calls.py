@@ -177,3 +177,21 @@ INTERCEPTED_CALLS: dict[str, str] = {
     "workloads:workload_of_rank": "workload_settings:workload_of_rank",
 }
 """Like `OLD_SIGNATURES`, but the adapter handles every call, because old calls fit the current signature too."""
+
+CALLED_IN_STEPS = {
+    "algorithms.base.progress:Timed.__init__",
+    "algorithms.base.trainable_set:TrainableSet.check",
+    "algorithms.components.averaged_gradients:Contributions.at_mean_rates",
+    "algorithms.components.averaged_gradients:Contributions.place",
+    "algorithms.components.control_counters:CountedMessage.average_async",
+    "communication.interface.mailbox:Mailbox.outgoing",
+    "communication.mpi.horovod_mpi:HorovodHandle.__init__",
+    "communication.mpi.horovod_mpi:HorovodMPI.broadcast",
+    "communication.simulated.communicator:SimulatedCommunicator.broadcast",
+    "training.reporting.metrics:MetricsRecord.step",
+    "workloads.batches:SampleStream.request",
+}
+"""These keys of the tables take effect only once a program has used an old import path, name or signature.
+
+Without one of those, no program of the releases that had the old call could get hold of the object.
+"""

@@ -73,6 +73,7 @@ class _RemovedModuleLoader:
         return CallableModule(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
+        patches.note_old_program()
         _add_old_names(module)
 
     def get_code(self, fullname: str) -> CodeType:
@@ -123,6 +124,7 @@ def _add_old_names(module: ModuleType) -> None:
 
     def find(name: str) -> Any:
         if name in targets:
+            patches.note_old_program()
             return patches.resolve(targets[name])
         if name == "__all__":
             return public_names()
@@ -130,6 +132,7 @@ def _add_old_names(module: ModuleType) -> None:
         if f"{old_path}.{name}" in _OLD_PATHS:
             return import_module(f"{module.__name__}.{name}")
         if successor and not name.startswith("__") and hasattr(patches.load_module(successor), name):
+            patches.note_old_program()
             return patches.resolve(f"{successor}:{name}")
         if own_getattr is not None:
             return own_getattr(name)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from functools import reduce, wraps
+from functools import partial, reduce, wraps
 from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any, TypeVar
 
 from pushreduce._compat.changed_calls import (
+    CALLED_IN_STEPS,
     INTERCEPTED_CALLS,
     OLD_ATTRIBUTES,
     OLD_SIGNATURES,
@@ -25,6 +26,8 @@ PATCHED_MODULES = {
     for table in (OLD_ATTRIBUTES, OLD_SIGNATURES, RENAMED_ARGUMENTS, INTERCEPTED_CALLS)
     for target in table
 }
+_postponed: list[Callable[[], None]] | None = []
+"""The patches for `CALLED_IN_STEPS`. It is None once the program is known to be an old one."""
 
 
 def absolute_name(path: str) -> str:
@@ -63,25 +66,38 @@ def resolve_adapter(adapter: str) -> Any:
 
 def apply(module: ModuleType) -> None:
     """Applies all table entries that refer to `module`."""
-    for owner, name, source in _entries(OLD_ATTRIBUTES, module):
+    for _, owner, name, source in _entries(OLD_ATTRIBUTES, module):
         setattr(owner, name, OldAttribute(source))
         if ":" not in source and isinstance(vars(owner).get(source), FunctionType):
             _forward_overrides(owner, name, source)
-    for owner, name, adapter in _entries(INTERCEPTED_CALLS, module):
-        _wrap(owner, name, _intercepted, adapter)
-    for owner, name, adapter in _entries(OLD_SIGNATURES, module):
-        _wrap(owner, name, _with_old_signature, adapter)
-    for owner, name, new_names in _entries(RENAMED_ARGUMENTS, module):
-        _wrap(owner, name, _with_old_keywords, new_names)
+    tables: list[tuple[Mapping[str, Any], Callable[[Function, Any], Function]]] = [
+        (INTERCEPTED_CALLS, _intercepted),
+        (OLD_SIGNATURES, _with_old_signature),
+        (RENAMED_ARGUMENTS, _with_old_keywords),
+    ]
+    for table, wrapper in tables:
+        for target, owner, name, entry in _entries(table, module):
+            if target in CALLED_IN_STEPS and _postponed is not None:
+                _postponed.append(partial(_wrap, owner, name, wrapper, entry))
+            else:
+                _wrap(owner, name, wrapper, entry)
 
 
-def _entries(table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[Any, str, T]]:
-    """Yields the class or module, the attribute's name and the table's value for each entry of `module`."""
+def note_old_program() -> None:
+    """Applies the patches that a program with today's names is spared."""
+    global _postponed
+    patches, _postponed = _postponed or [], None
+    for patch in patches:
+        patch()
+
+
+def _entries(table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[str, Any, str, T]]:
+    """Yields the key, the class or module, the attribute's name and the table's value for each entry of `module`."""
     for target, value in table.items():
         path, _, qualified_name = target.partition(":")
         if f"pushreduce.{path}" == module.__name__:
             *classes, name = qualified_name.split(".")
-            yield reduce(getattr, classes, module), name, value
+            yield target, reduce(getattr, classes, module), name, value
 
 
 def _wrap(owner: Any, name: str, wrapper: Callable[[Function, T], Function], entry: T) -> None:
@@ -162,6 +178,7 @@ def _with_old_signature(current: Function, adapter: str) -> Function:
                 raise
             if not _accepts(resolve_adapter(adapter), (current, *args), kwargs):
                 raise
+        note_old_program()
         return resolve_adapter(adapter)(current, *args, **kwargs)
 
     return call
