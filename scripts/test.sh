@@ -145,19 +145,34 @@ on_ranks_of_other_mpi() {
   )
 }
 
-# Runs tests side by side, one on each core.
+# on_cores NUM_WORKERS PYTEST_ARGUMENTS...: runs tests side by side. A single worker needs no process to direct it.
 # shellcheck disable=SC2317
-on_all_cores() { OMP_NUM_THREADS=1 python -m pytest -n "$num_workers" "$@"; }
+on_cores() { OMP_NUM_THREADS=1 python -m pytest -n "$(($1 > 1 ? $1 : 0))" "${@:2}"; }
+
+# The tests of one file stay in one process, because several of them look at the same runs.
+# shellcheck disable=SC2317
+tests_of_commands() {
+  part "end-to-end, compatibility and conformance tests" yielding on_cores "$1" --dist loadfile \
+    tests/end_to_end tests/compatibility tests/conformance --ignore tests/end_to_end/test_soak.py
+}
+
+# shellcheck disable=SC2317
+tests_in_one_process() {
+  part "unit and simulated tests" on_cores "$1" --dist worksteal tests/unit tests/parallel --hypothesis-profile "$extent"
+}
 
 # These parts keep all cores busy.
 # shellcheck disable=SC2317
 parts_that_compute() {
-  if [ "$extent" != fast ]; then
-    # The tests of one file stay in one process, because several of them look at the same runs.
-    part "end-to-end, compatibility and conformance tests" yielding on_all_cores --dist loadfile \
-      tests/end_to_end tests/compatibility tests/conformance --ignore tests/end_to_end/test_soak.py
+  if [ "$extent" = short ] && [ "$num_workers" -gt 1 ]; then
+    # Here they take about equally long, and on half of the cores each, fewer workers import the same libraries.
+    # Unlike a job in the background, a part of a pipeline heeds SIGINT.
+    tests_in_one_process $((num_workers / 2)) >"$logs/unit" 2>&1 | tests_of_commands $((num_workers - num_workers / 2)) </dev/null
+    cat "$logs/unit"
+    return
   fi
-  part "unit and simulated tests" on_all_cores --dist worksteal tests/unit tests/parallel --hypothesis-profile "$extent"
+  [ "$extent" = fast ] || tests_of_commands "$num_workers"
+  tests_in_one_process "$num_workers"
 }
 
 # These parts spend much of their time waiting for other ranks, slow links and time-outs. They run one at a time.

@@ -52,7 +52,15 @@ def test_programs_that_use_an_algorithm_directly(release: str, tmp_path: Path) -
     assert float(percent) > 95
 
 
-@pytest.mark.parametrize("release", [pytest.param("0a30a58", marks=pytest.mark.slow), "a5a8bcc"])
+def test_the_programs_for_plain_loops(tmp_path: Path) -> None:
+    """The next test adds the trainers, which tests/conformance covers in the short run."""
+    folder = RELEASES / "a5a8bcc" / "programs"
+    output = run_in_one_launch([folder / f"documented_{name}.py" for name in ("ddp", "horovod")], tmp_path)
+    assert float(re.findall(r"([\d.]+) % (?:right|accuracy)", output)[0]) > 90
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["0a30a58", "a5a8bcc"])
 def test_programs_that_use_the_distributed_optimizer(release: str, tmp_path: Path) -> None:
     folder = RELEASES / release / "programs"
     programs = sorted(set(folder.glob("*.py")) - {folder / "documented_script.py"})

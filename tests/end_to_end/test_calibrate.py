@@ -18,6 +18,7 @@ def calibrate(tmp_path: Path, num_ranks: int, options: str):
     return run_command(launched(num_ranks, python(CALIBRATE, *options.split())), cwd=tmp_path)
 
 
+@pytest.mark.slow
 def test_a_cluster_file_and_the_times_behind_it(tmp_path: Path) -> None:
     options = "--output cluster.yaml --budget-seconds 1 --dataset digits --batch-size-per-rank 4"
     finished = calibrate(tmp_path, 2, options)

@@ -40,7 +40,7 @@ def _one_thread() -> Iterator[None]:
     torch.set_num_threads(number)
 
 
-@pytest.mark.slow_except("lasgd-cosine")
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "schedule"), [("lasgd", "cosine"), ("allreduce", "step")])
 def test_one_worker_is_a_plain_loop(algorithm, schedule, tmp_path):
     arguments = ARGUMENTS.format(schedule=schedule).split()

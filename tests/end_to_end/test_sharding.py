@@ -149,7 +149,8 @@ def test_the_manuals_script_saves_a_whole_model(hosts, tmp_path):
 @pytest.mark.parametrize(
     ("hosts", "options"),
     [
-        ("2,1", f"--model mlp {STREAMING} --optimizer adamw --base-lr 0.01 --max-grad-norm 0.5"),
+        ("2", f"--model mlp {STREAMING} --optimizer adamw --base-lr 0.01 --max-grad-norm 0.5"),
+        slow("2,1", f"--model mlp {STREAMING} --optimizer adamw --base-lr 0.01 --max-grad-norm 0.5"),
         slow("1,3", "--model cnn --compression 2bit --accumulation-steps 2"),
         slow(
             "2", "--model resnet18-cifar --batch-norm reestimate --dtype float32 --epochs 0.1 --base-lr 0.01"

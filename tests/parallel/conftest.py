@@ -11,10 +11,11 @@ Tests that apply to every algorithm run with its default settings on all cluster
 `variants.EXTRA_SETTINGS` on simulated clusters of 1 and 3 ranks, and on real ranks unless `--default-settings` is
 given. Comparisons, which have "equals" in their names, run with all settings on all clusters.
 
-The short run simulates 1 and 3 ranks. It has all settings in the comparisons of `CENTRAL_FILES`, and elsewhere the
-default ones and those of `variants.ONE_PER_FAMILY`. Outside those comparisons, a test with parameters of its own runs
-on 3 ranks only. On real ranks, the short run has the tests that are marked `real`, those of the communicator, and
-`ON_REAL_RANKS` with the default settings. All other cases are marked `slow` here.
+The short run simulates 1 and 3 ranks. It has all settings in the comparisons of `CENTRAL_FILES`, on one of these
+sizes, and elsewhere the default ones and those of `variants.ONE_PER_FAMILY`. Outside those comparisons, a test with
+parameters of its own runs on 3 ranks only. On real ranks, the short run has the tests that are marked `real`, those
+of the communicator, and `ON_REAL_RANKS` with the default settings. Hosts are workers only of LASGD there. All other
+cases are marked `slow` here.
 
 A test that neither requests `ranks` nor is marked `real` does not need a launcher, and runs under plain pytest only.
 """
@@ -85,11 +86,12 @@ def _is_in_short_run(item: pytest.Function) -> bool:
     is_central, is_default = item.path.name in CENTRAL_FILES, not item.get_closest_marker("further_settings")
     if ranks is not None and ranks.real:
         is_needed = item.path.name == "test_communicator.py" or item.originalname in ON_REAL_RANKS
-        return is_central and is_needed and is_default
+        is_repeated = item.callspec.params.get("worker") == "host" and "lasgd" not in item.callspec.id
+        return is_central and is_needed and is_default and not is_repeated
     if ranks is not None and ranks.size not in SIZES_FOR_ALL_SETTINGS:
         return False
     if is_central and "equals" in item.name:
-        return True
+        return is_default or ranks is None or (ranks.size == 1) == ("one_rank" in item.name)
     if ranks is not None and ranks.size == 1 and len(item.callspec.params) > 1:
         return False
     return is_default or any(trial in item.callspec.id for trial in ONE_PER_FAMILY)

@@ -77,7 +77,7 @@ def run(algorithm, settings, capacities=(1e3, 1e3), rate=0.1):
         gc.enable()
 
 
-@pytest.mark.parametrize(("rate", "outer"), [(0.1, "whitened"), slow(1e-5, "nesterov")])
+@pytest.mark.parametrize(("rate", "outer"), [slow(0.1, "whitened"), (1e-5, "nesterov")])
 @pytest.mark.parametrize(
     ("capacities", "offloads", "max_copies"),
     [((3, 1e3), True, 0.25), slow((7.5, 7.5), False, 4), slow((1e3, 1e3), False, 4)],

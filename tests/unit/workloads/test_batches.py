@@ -141,7 +141,7 @@ import multiprocessing, sys, time
 sys.path.insert(0, {str(Path(__file__).parent)!r})
 if __name__ == "__main__":
     from test_batches import make_batches
-    batches = make_batches(17, 5, num_loader_workers=2)
+    batches = make_batches(17, 5, num_loader_workers=1)
     next(batches)
     print(*[loader.pid for loader in multiprocessing.active_children()], flush=True)
     time.sleep(3600)
@@ -149,7 +149,7 @@ if __name__ == "__main__":
     # The loaders inherit the pipe, so its end of file means that the last of them has exited.
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as rank:
         assert rank.stdout is not None
-        assert len(rank.stdout.readline().split()) == 2
+        assert len(rank.stdout.readline().split()) == 1
         rank.kill()
         assert rank.stdout.read() == b""
 

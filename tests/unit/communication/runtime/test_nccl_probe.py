@@ -16,6 +16,7 @@ from pushreduce.communication.torch_distributed.groups import Groups
 RANKS = range(3)
 
 
+@pytest.mark.slow_except("job-*", "host-hang-*", "host-error-*", "auto-shared-*")
 @pytest.mark.parametrize(
     ("fault", "note"),
     [
