@@ -13,6 +13,7 @@ nav:
       - Your own data: docs/own_data.md
       - Fine-tuning: docs/fine_tuning.md
       - Automatic choice: docs/automatic_choice.md
+      - What combines with what: docs/combinations.md
       - Unequal hosts: docs/unequal_hosts.md
       - Hosts that come and go: docs/joining.md
       - Sharding with FSDP2: docs/sharding.md

@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+from pushreduce.algorithms.components.control_counters import CountedMessage
 from pushreduce.algorithms.families.weight_averaging import WeightAveraging
 from pushreduce.algorithms.localsgd.algorithm import LocalSGD
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
@@ -68,3 +69,12 @@ def test_an_own_algorithm_with_the_streaming_arguments_still_averages():
     with pytest.warns(UserWarning, match="ignores streams and offload"):
         weights = train(lambda *arguments: Averaging(*arguments[:3], streams=True, offload=True))[1]
     assert torch.equal(weights, train(lambda *arguments: Averaging(*arguments[:3]))[1])
+
+
+@pytest.mark.parametrize("keywords", [{}, {"compressed": None}, {"rounded": None}])
+def test_a_counted_message_is_still_averaged_by_its_old_method(keywords):
+    def body(communicator):
+        message = CountedMessage(torch.full((3,), float(communicator.rank)), 1)
+        return message.average_async(communicator, "x", **keywords).wait().tolist()
+
+    assert SimulatedCluster(2).run(body) == [[0.5] * 3] * 2

@@ -8,17 +8,22 @@ import pytest
 from launch import launched, python, run_command
 
 from pushreduce.simulation.self_test.checks import all_checks
+from pushreduce.simulation.self_test.features import FEATURES
 
 ALL_PASSED = f"result:   {len(all_checks())} passed, 0 failed, 0 skipped"
 MAIN = "import sys\n{}\nfrom pushreduce.cli.main import main\nmain()\n"
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_all_checks_pass_alone_without_mpi_or_horovod(tmp_path: Path) -> None:
     (script := tmp_path / "main.py").write_text(MAIN.format("sys.modules.update(mpi4py=None, horovod=None)"))
-    finished = run_command(["python", str(script), "self-test", "--device", "cpu"], cwd=tmp_path)
+    finished = run_command(
+        ["python", str(script), "self-test", "--device", "cpu"], cwd=tmp_path, timeout_seconds=850
+    )
     assert finished.exit_code == 0, finished.output
-    assert ALL_PASSED in finished.output
+    assert f"result:   {len(all_checks()) + len(FEATURES)} passed, 0 failed, 0 skipped" in finished.output
+    assert finished.output.count("times the plain step time") == len(FEATURES)
     assert "No GPU was tested" in finished.output
 
 

@@ -3,7 +3,8 @@
     pushreduce self-test                    simulates four ranks on one device, and needs neither MPI nor Horovod
     mpirun -np 2 pushreduce self-test       uses real ranks with one device each, which tests the backend too
 
-It also runs under horovodrun and torchrun. It prints one line for each check, and a summary to paste into a bug report.
+Without a launcher, it also checks and times auto's settings, offloading, torch.compile, FSDP2 and join.
+The command runs under horovodrun and torchrun too. It prints one line for each check, and a summary for a bug report.
 The exit code is 0 if no check fails, 1 if one does, and 2 if an option is wrong or the device is missing.
 """
 
@@ -35,6 +36,11 @@ def build_parser() -> Parser:
         default="auto",
         help="The backend to check on two or more ranks, as for `pushreduce train`. (default: %(default)s)",
     )
+    parser.add_argument(
+        "--only",
+        choices=("algorithms", "features"),
+        help="Check only the algorithms, or only the features, which take a few minutes. (default: both)",
+    )
     return parser
 
 
@@ -54,10 +60,13 @@ def _alone(argv: Sequence[str] | None) -> int:
     # These import torch, which takes seconds that --help should not wait for.
     from pushreduce.communication.interface.agreement import AgreedError
     from pushreduce.simulation.self_test.checks import all_checks
+    from pushreduce.simulation.self_test.features import FEATURES
     from pushreduce.simulation.self_test.report import check_alone
 
+    checks = [] if arguments.only == "features" else all_checks()
+    features = [] if arguments.only == "algorithms" else FEATURES
     try:
-        return 0 if check_alone(all_checks(), arguments.device) else 1
+        return 0 if check_alone(checks, arguments.device, features) else 1
     except AgreedError as error:
         fail(str(error))
 
@@ -68,6 +77,8 @@ def _on_ranks(argv: Sequence[str] | None) -> int:
         arguments = build_parser().parse_or_raise(argv)
     except SettingsError as error:
         problem = str(error)
+    if arguments.only == "features":
+        problem = "the features start their own ranks: run --only features without a launcher"
     communicator = connection.connect(
         problem, worker="host", settings={"--device": arguments.device}, backend=arguments.backend
     )

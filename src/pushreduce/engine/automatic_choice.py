@@ -1,18 +1,15 @@
-"""Runs `auto`: it times the steps, asks the `Chooser`, and applies the result.
+"""Runs `auto` for `train` and for scripts: it gets the step times, asks the `Chooser`, and applies the result.
 
-A caller that can run its model on demand, as `pushreduce train` can, chooses before training, by trial steps that leave
-the model unchanged.
-
-A script's step time is known only once it trains, so it starts with the choice for steps of one second. After a few
-steps, the ranks choose again with the measured time, and replace the algorithm if the result differs.
+Training starts with the choice for steps of one second. After a few steps, the ranks choose again with the measured
+time, and replace the algorithm if the result differs. A caller that can run its model on demand, as `pushreduce train`
+can, times trial steps before training instead.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
-from statistics import fmean, median_low
+from collections.abc import Callable, Collection, Sequence
+from statistics import median_low
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -20,12 +17,11 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import Choice, Chooser
+from pushreduce.algorithms.auto.joining_choice import JoiningChooser
 from pushreduce.algorithms.auto.sharded_choice import ShardedChooser
-from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.accounting import account_of
-from pushreduce.communication.runtime.devices.gpus import synchronise
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.collectives.coordinator import RESTART, without_autograd
 from pushreduce.engine.guards.backward_hook import BackwardHook
@@ -34,103 +30,9 @@ from pushreduce.engine.guards.restart import broadcast_optimizer_state
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.step_timer import StepTimer
+from pushreduce.engine.trial_steps import TrialSteps
 
 _ASSUMED_STEP_SECONDS = 1.0
-_LONG_PASS_SECONDS = 1.0
-
-
-def choose_by_trial(
-    communicator: Communicator,
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer,
-    passes: Iterator[Callable[[], None]],
-    *,
-    passes_per_step: int,
-    pace: Literal["equal", "any"] = "equal",
-    peak_for: Callable[[int], float] | None = None,
-) -> Choice:
-    """Measures the link and the step time, and returns the same choice on all ranks. It is collective.
-
-    Args:
-        optimizer: An optimizer at its peak learning rate, which cannot be used afterwards.
-        passes: Yields functions that each run one forward and backward pass on a batch that is already loaded.
-        pace: See `Chooser`.
-        peak_for: Returns the peak learning rate for a choice's `num_fast_ranks`, if that changes it.
-    """
-    chooser, device = _chooser_for(communicator, model, optimizer, pace), next(model.parameters()).device
-
-    def seconds_of(action: Callable[[], object]) -> float:
-        start = communicator.clock.now()
-        action()
-        synchronise(device)
-        return communicator.clock.now() - start
-
-    def time_update() -> float:
-        optimizer.zero_grad(set_to_none=False)  # Even a learning rate of 0 would pass on an overflow.
-        return seconds_of(optimizer.step)
-
-    def time_pass() -> float:
-        model.zero_grad()
-        return seconds_of(next(passes))
-
-    def is_long(pass_seconds: float) -> bool:
-        """A long pass dominates the step, and a CPU needs no update to show its peak memory."""
-        # The ranks that share a model must make equally many passes, whatever their clocks say.
-        return device.type == "cpu" and pass_seconds > _LONG_PASS_SECONDS and not is_sharded(model)
-
-    def time_first_step() -> float:
-        return passes_per_step * seconds if is_long(seconds := time_pass()) else 0.0
-
-    def time_step() -> float:
-        if is_long(seconds := time_pass()):
-            return passes_per_step * seconds
-        time_update()  # The first update only warms up.
-        return passes_per_step * fmean([seconds, seconds_of(next(passes))]) + time_update()
-
-    def choose(seconds_by_rank: list[float]) -> Choice:
-        return chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank)
-
-    if communicator.size == 1:
-        return chooser.choose(0.0)
-    for group in optimizer.param_groups:
-        group["lr"] = 0.0
-    model.train()
-    with _keeping_buffers(model):
-        seconds_by_rank = agree(communicator, time_first_step)
-        # The first pass includes a warm-up, so it is enough only if half its time would lead to the same choice. A
-        # wrong choice of all-reduce SGD would cost too much to take that risk.
-        choices = {
-            choose([share * each for each in seconds_by_rank]).candidate.options for share in (0.5, 1.0)
-        }
-        choices.add(
-            choose([max(seconds_by_rank)] * communicator.size).candidate.options
-        )  # Warm-ups differ too.
-        is_unsure = len(choices) > 1 or choose(seconds_by_rank).num_fast_ranks
-        if is_unsure or ALL_REDUCE.options in choices or not all(seconds_by_rank):
-            seconds_by_rank = agree(communicator, time_step)
-    model.zero_grad()
-    optimizer.state.clear()
-    if peak_for is not None and (num_fast_ranks := choose(seconds_by_rank).num_fast_ranks):
-        chooser.learning_rate = peak_for(num_fast_ranks)
-    chooser.measure(has_trained=True)
-    return chooser.with_warning(choose(seconds_by_rank), seconds_by_rank)
-
-
-def _chooser_for(
-    communicator: Communicator,
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer,
-    pace: Literal["equal", "own", "any"],
-) -> Chooser:
-    return (ShardedChooser if is_sharded(model) else Chooser)(communicator, model, optimizer, pace=pace)
-
-
-@contextmanager
-def _keeping_buffers(model: nn.Module) -> Iterator[None]:
-    buffers = [(each, each.clone()) for each in model.buffers()]
-    yield
-    for buffer, before in buffers:
-        buffer.copy_(before)
 
 
 class Chosen(NamedTuple):
@@ -162,24 +64,32 @@ class _PassCounter:
 
 
 class AutomaticChoice:
-    """Holds the current choice, by which the worker builds its algorithm. The constructor is collective."""
+    """Holds the current choice, by which the worker builds its algorithm. The constructor is collective.
+
+    Args:
+        pace: See `Chooser`.
+        joins: Whether the hosts come and go. Their rounds then measure the link, so the first choice is final.
+    """
 
     def __init__(
         self,
         communicator: Communicator,
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
-        pace: Literal["equal", "own"] = "equal",
+        pace: Literal["equal", "own", "any"] = "equal",
+        *,
+        joins: bool = False,
     ) -> None:
         self._pace = pace
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
+        kind = JoiningChooser if joins else ShardedChooser if is_sharded(model) else Chooser
         with account_of(communicator).during("measurement"):
-            self._chooser = _chooser_for(communicator, model, optimizer, pace)
+            self._chooser = kind(communicator, model, optimizer, pace=pace)
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
         self._passes: _PassCounter | None = None
         self.chosen = _as_data(self._choose())
-        self.is_final = self._has_begun = False
+        self.is_final, self._has_begun = joins, False
         self._timer = StepTimer()
         self._own_seconds: float | None = None
         self._seconds_by_rank: list[float | None] = []
@@ -195,6 +105,31 @@ class AutomaticChoice:
         if not self._has_begun:
             self.chosen = _as_data(self._choose())
         return self.chosen
+
+    def by_trial(self, trial: TrialSteps, peak_for: Callable[[int], float] | None = None) -> Choice:
+        """Makes the final choice before training. It is collective, and the optimizer cannot be used afterwards.
+
+        Args:
+            peak_for: Returns the peak learning rate for a choice's `num_fast_ranks`, if that changes it.
+        """
+        if self.is_final or self._communicator.size == 1:
+            return self._choose()
+
+        def choose(seconds_by_rank: Sequence[float]) -> Choice:
+            return self._chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank)
+
+        def are_enough(first_seconds: list[float]) -> bool:
+            """They include a warm-up, which differs between the ranks, so other times must give the same choice."""
+            others = [each / 2 for each in first_seconds], [max(first_seconds)] * len(first_seconds)
+            choice = choose(first_seconds)
+            is_same = all(choose(each).candidate.options == choice.candidate.options for each in others)
+            # A wrong choice of all-reduce SGD would cost too much to take that risk.
+            return is_same and not choice.num_fast_ranks and choice.candidate is not ALL_REDUCE
+
+        seconds_by_rank = trial.seconds_by_rank(self._communicator, self._model, self._optimizer, are_enough)
+        if peak_for is not None and (num_fast_ranks := choose(seconds_by_rank).num_fast_ranks):
+            self._chooser.learning_rate = peak_for(num_fast_ranks)
+        return self._choose_finally(seconds_by_rank)
 
     def after_step(self, worker: GuardedWorker) -> None:
         """Times the step that has just ended, and makes the final choice when enough steps have been timed."""
@@ -213,14 +148,11 @@ class AutomaticChoice:
         worker.coordinator.meet(RESTART, drains=[worker.algorithm.number])
         self._own_seconds = None
         if None not in self._seconds_by_rank:
-            self._chosen_for_seconds = seconds_by_rank = [each or 0.0 for each in self._seconds_by_rank]
-            with worker.coordinator.lock, account_of(self._communicator).during("measurement"):
-                self._chooser.measure(has_trained=True)
-            choice = self._choose()
+            with worker.coordinator.lock:
+                choice = self._choose_finally([each or 0.0 for each in self._seconds_by_rank])
             self._adopt(worker, _as_data(choice))
-            warning = self._chooser.with_warning(choice, seconds_by_rank).warning
-            if warning and self._communicator.rank == 0:
-                say(f"pushreduce: {warning}")
+            if choice.warning and self._communicator.rank == 0:
+                say(f"pushreduce: {choice.warning}")
 
     def at_drain(self) -> None:
         """Finds out whether all ranks are ready to choose. All ranks call it."""
@@ -287,6 +219,12 @@ class AutomaticChoice:
         """Times further steps, because unfreezing has changed both the size of messages and the step time."""
         if self.is_final:
             self.is_final, self._timer, self._passes = False, StepTimer(), None
+
+    def _choose_finally(self, seconds_by_rank: list[float]) -> Choice:
+        self._chosen_for_seconds = seconds_by_rank
+        with account_of(self._communicator).during("measurement"):
+            self._chooser.measure(has_trained=True)
+        return self._chooser.with_warning(self._choose(), seconds_by_rank)
 
     def _choose(self) -> Choice:
         seconds = self._chosen_for_seconds

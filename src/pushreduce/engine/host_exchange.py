@@ -56,8 +56,8 @@ class HostExchange(ABC):
         """
 
     @abstractmethod
-    def sum(self) -> None:
-        """Sums the rows into `total`. It is collective."""
+    def sum(self, *, for_all: bool = True) -> None:
+        """Sums the rows into `total`. It is collective. Without `for_all`, the others may get only the counters."""
 
     @abstractmethod
     def adopt(self, parameters: FlatParameters) -> None:
@@ -87,7 +87,7 @@ class SharedMemoryExchange(HostExchange):
         first = num_elements - self._num_counters
         self.counters, self.total_counters = self.row[first:], self.total[first:]
 
-    def sum(self) -> None:
+    def sum(self, *, for_all: bool = True) -> None:
         self._host.sum_rows(self._rows)
 
     def adopt(self, parameters: FlatParameters) -> None:
@@ -117,9 +117,10 @@ class DeviceExchange(HostExchange):
         self._counter_rows = rows[:, : self._num_counters]
         self.counters, self.total_counters = self._counter_rows[host.rank], self._counter_rows[0]
 
-    def sum(self) -> None:
+    def sum(self, *, for_all: bool = True) -> None:
         self._host.sum_rows(self._counter_rows)
-        self._devices.sum_in_place(self.row[: self._num_elements - self._num_counters])
+        add_up = self._devices.sum_in_place if for_all else self._devices.sum_on_first
+        add_up(self.row[: self._num_elements - self._num_counters])
 
     def adopt(self, parameters: FlatParameters) -> None:
         """Does nothing, because the parameters are broadcast from their current memory."""

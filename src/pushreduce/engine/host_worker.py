@@ -172,6 +172,10 @@ class HostWorker(Algorithm):
         self.weights.check_parameters()
         super().refuse_moved_parameters()
 
+    def accumulating(self) -> AbstractContextManager[None]:
+        with self._algorithm_group.lock:
+            return self._inner.accumulating() if self._inner else nullcontext()
+
     def _take_divisor(self, num_samples: int, loss_divisor: int | None) -> None:
         self._loss_divisor = loss_divisor  # With shards, the factor depends on the other ranks' samples too.
 

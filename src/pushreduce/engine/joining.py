@@ -5,32 +5,19 @@ from __future__ import annotations
 import warnings
 from typing import Any
 
-import torch
-
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.choice import peak_rate, whitens_at
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.guards.worker import GuardedWorker, workers_of
-from pushreduce.engine.keywords import check_automatic
-from pushreduce.engine.membership.host import automatic_candidate
 
 
-def settings_for(
-    algorithm: str, given: dict[str, Any], optimizer: torch.optim.Optimizer
-) -> tuple[str, dict[str, Any]]:
-    """Returns the name and the keywords of the algorithm."""
+def settings_for(algorithm: str, given: dict[str, Any]) -> dict[str, Any]:
+    """Returns the keywords of the algorithm."""
     if algorithm not in (algorithms.AUTO, "localsgd") or given.get("pace", "own") != "own":
         raise UsageError(
             'hosts can join only Local SGD at their own pace: pass algorithm="auto", and no pace'
         )
-    if algorithm != algorithms.AUTO:
-        return algorithm, given | {"pace": "own"}
-    check_automatic(given, "host")
-    # A host that has loaded a late checkpoint must make the same choice as a new one.
-    rate = peak_rate(optimizer, float(optimizer.defaults.get("lr") or 0.0))
-    candidate = automatic_candidate(whitens=whitens_at(optimizer, rate))
-    return candidate.algorithm, dict(candidate.settings)
+    return given | {"pace": "own"}
 
 
 def refuse_second(coordinator: Coordinator, *, is_rebuilt: bool) -> None:

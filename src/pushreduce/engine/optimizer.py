@@ -127,9 +127,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         if join is not None:
             join = join if isinstance(join, str) else ",".join(map(str, join))
-            algorithm, settings = build_on_all(
-                ranks, lambda: joining.settings_for(algorithm, settings, wrapped)
-            )
+            settings = build_on_all(ranks, lambda: joining.settings_for(algorithm, settings))
         is_automatic = algorithm == algorithms.AUTO
 
         def choose() -> tuple[Any, ...]:
@@ -141,6 +139,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 raise ValueError(f"samples_per_step is {samples_per_step}: it must be at least 1")
             if is_automatic:
                 check_automatic(settings, worker)
+            elif settings.get("measure_link") and join is None:
+                raise ValueError('measure_link has no effect without join: pass algorithm="auto" instead')
             refuse_unsupported_sharding(coordinator, model, wrapped)
             layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
             return (
@@ -179,7 +179,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.name = algorithm
         """The name of the running algorithm."""
         self._automatic = automatic = (
-            AutomaticChoice(ranks, model, wrapped, chosen[0][1]) if is_automatic else None
+            AutomaticChoice(ranks, model, wrapped, chosen[0][1], joins=join is not None)
+            if is_automatic
+            else None
         )
         self._notice = notice = EqualStepsNotice()
         self.leave_trainers_consensus: Callable[[], None] = lambda: None
@@ -219,7 +221,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         with keeping_own(model, wrapped, all(are_own)):
             self._worker = GuardedWorker(coordinator, model, wrapped, build)
             self._worker.at_drain = at_drain
-            self.part_keeper = PartKeeper(self._worker, algorithm, automatic)
+            # With join, no state may bring back a choice that the other hosts do not have.
+            self.part_keeper = PartKeeper(self._worker, self.name, automatic if join is None else None)
             if outlines[0]:
                 self.part_keeper.load(loaded if all(are_own) or ranks.rank == 0 else outlines[0])
             elif plain_optimizer.has_trained(wrapped):

@@ -20,7 +20,6 @@ import torch
 from torch import nn
 
 from pushreduce import algorithms, workloads
-from pushreduce.algorithms.auto.candidates import whitening_helps
 from pushreduce.algorithms.auto.choice import Choice
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
@@ -28,8 +27,8 @@ from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.environment import describe_environment, describe_host
 from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.runtime.launch import is_torchrun
-from pushreduce.engine.automatic_choice import choose_by_trial
-from pushreduce.engine.membership.host import automatic_candidate
+from pushreduce.engine.automatic_choice import AutomaticChoice
+from pushreduce.engine.trial_steps import TrialSteps
 from pushreduce.training import console, first_look, memory
 from pushreduce.training.adaptation import adapt_to_ranks
 from pushreduce.training.compute.autocast import autocast, precision_on
@@ -145,13 +144,7 @@ def run_rank(
     batch_size = workload.batch_size_per_rank
     settings = replace(settings, data=replace(settings.data, batch_size_per_rank=batch_size))
     choice = None
-    if settings.algorithm == algorithms.AUTO and settings.join is not None:
-        # The rate of one rank decides, because the hosts may have different numbers of them.
-        own = settings.optimizer
-        rate = own.learning_rate or own.base_lr * batch_size / own.reference_batch_size
-        whitens = whitening_helps(settings.optimizer.optimizer in ("adam", "adamw"), rate)
-        settings = with_algorithm(settings, automatic_candidate(whitens=whitens).options)
-    elif settings.algorithm == algorithms.AUTO:
+    if settings.algorithm == algorithms.AUTO:
         with account_of(communicator).during("measurement"):
             choice = choose_algorithm(settings, communicator, workload, model)
         settings = with_algorithm(settings, choice.candidate.options)
@@ -319,17 +312,15 @@ def choose_algorithm(
         num_ranks = communicator.size if settings.optimizer.lr_scaling_ranks else num_ranks
         return LearningRate.of_run(settings, workload, num_ranks).peak
 
-    for group in optimizer.param_groups:
-        group["lr"] = peak_for(communicator.size)
-    return choose_by_trial(
-        communicator,
-        model,
-        optimizer,
-        _trial_passes(settings, communicator, workload, model),
-        passes_per_step=settings.optimizer.accumulation_steps,
-        pace="any" if settings.may_share_data and workload.whole_stream() is not None else "equal",
-        peak_for=peak_for,
-    )
+    own, joins = settings.optimizer, settings.join is not None
+    # Hosts that join may have different numbers of ranks, so the rate of one rank decides.
+    of_one_rank = own.learning_rate or own.base_lr * workload.batch_size_per_rank / own.reference_batch_size
+    for options in (optimizer.defaults, *optimizer.param_groups):
+        options["lr"] = of_one_rank if joins else peak_for(communicator.size)
+    may_share = settings.may_share_data and workload.whole_stream() is not None
+    automatic = AutomaticChoice(communicator, model, optimizer, "any" if may_share else "equal", joins=joins)
+    passes = _trial_passes(settings, communicator, workload, model)
+    return automatic.by_trial(TrialSteps(passes, own.accumulation_steps), peak_for)
 
 
 def _trial_passes(

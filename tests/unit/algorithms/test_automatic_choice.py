@@ -16,9 +16,10 @@ from pushreduce.algorithms.components.combined_optimizer import CombinedOptimize
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.automatic_choice import NUM_TIMED_STEPS, choose_by_trial
+from pushreduce.engine.automatic_choice import NUM_TIMED_STEPS, AutomaticChoice
 from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.trial_steps import TrialSteps
 from pushreduce.settings.section import SettingsError
 from pushreduce.simulation.planning import choice_of_auto
 from pushreduce.simulation.simulated_run import train_simulated
@@ -194,7 +195,7 @@ def test_a_trial_ends_after_one_long_pass_if_its_warm_up_cannot_change_the_choic
     def body(communicator):
         model = network()
         passes = iter([lambda each=each: communicator.clock.sleep(each * seconds) for each in (1.9, 1, 1)])
-        choice = choose_by_trial(communicator, model, OPTIMIZERS["adam"](model), passes, passes_per_step=1)
+        choice = AutomaticChoice(communicator, model, OPTIMIZERS["adam"](model)).by_trial(TrialSteps(passes))
         return choice.candidate, 3 - len(list(passes))
 
     expected = choice_of(OPTIMIZERS["adam"], bits * seconds).candidate

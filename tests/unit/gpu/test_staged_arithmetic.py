@@ -40,7 +40,7 @@ def new_model(gpu, dtype=torch.float32):
     return model, torch.optim.SGD(model.parameters(), 0.1, weight_decay=0.01)
 
 
-def train(algorithm, gpu, seed, num_steps, sleep, step_seconds=STEP_SECONDS):
+def train(algorithm, gpu, seed, num_steps, sleep, num_passes=1):
     """Half of the tall matrix only decays, and the wide one is frozen after two steps."""
     generator, model = torch.Generator().manual_seed(seed), algorithm.model
     gradients = [torch.randn(each.shape, generator=generator, dtype=each.dtype) for each in model]
@@ -48,7 +48,13 @@ def train(algorithm, gpu, seed, num_steps, sleep, step_seconds=STEP_SECONDS):
     gradients = [each.to(model[0].device) for each in gradients]
     for step in range(num_steps):
         with gpu.step() if gpu else nullcontext():
-            (gpu.compute if gpu else sleep)(step_seconds)
+            for _ in range(num_passes - 1):
+                with algorithm.accumulating():
+                    sleep(STEP_SECONDS / num_passes)  # The CPU cannot queue a whole long step ahead.
+            if gpu:
+                seen = getattr(algorithm, "_is_oldest_applied", None), algorithm.progress.agreed_samples
+                vars(gpu).setdefault("before_step", []).append(seen)
+            (gpu.compute if gpu else sleep)(STEP_SECONDS / num_passes)
             for index, each in enumerate(model):
                 each.grad = None if index == 2 and step >= 2 else gradients[index]
             algorithm.step(8)
@@ -60,12 +66,14 @@ def weights_of(algorithm):
     return torch.cat([each.detach().cpu().flatten() for each in algorithm.model])
 
 
-def run_fixed(settings, *, on_gpu, num_steps=9, dtype=torch.float32, seconds_per_round=0.01, size=2):
+def run_fixed(
+    settings, *, on_gpu, num_steps=9, dtype=torch.float32, seconds_per_round=0.01, size=2, num_passes=1
+):
     def body(communicator, gpu=None):
         model, optimizer = new_model(gpu, dtype)
         algorithm = build_algorithm("localsgd", model, optimizer, communicator, settings)
         algorithm.relative_batch_size = 1.0 if dtype == torch.float32 else (0.5, 1.5, 1.0)[communicator.rank]
-        train(algorithm, gpu, communicator.rank, num_steps, communicator.clock.sleep)
+        train(algorithm, gpu, communicator.rank, num_steps, communicator.clock.sleep, num_passes)
         num_rounds = algorithm.stats.messages
         algorithm.finish()
         return weights_of(algorithm), num_rounds, gpu
@@ -132,6 +140,18 @@ def test_a_gpu_computes_in_pieces_what_a_cpu_computes_at_once(settings, size):
         for each in (True, False)
     )
     torch.testing.assert_close(on_gpu, on_cpu, rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    "settings", [slow(AUTO), replace(AUTO, local_steps=8, delay_steps=2), slow(replace(AUTO, pace="own"))]
+)
+def test_the_outer_step_starts_between_the_passes_of_its_step_and_gives_the_same_weights(settings):
+    (late, _, alone), (early, _, gpu) = (
+        run_fixed(settings, on_gpu=True, num_steps=4, num_passes=each) for each in (1, 8)
+    )
+    assert (alone.before_step[-1][0], gpu.before_step[-1][0]) == (False, True)
+    assert [samples for _, samples in alone.before_step] == [samples for _, samples in gpu.before_step]
+    assert torch.equal(early, late)
 
 
 def assert_host_only_stores_and_sends(gpu):

@@ -254,6 +254,7 @@ OTHER_VALUES = {
     "outer": "slowmo",
     "always_compress": True,
     "offload": True,
+    "measure_link": True,
     "pace": "own",
     "outer_lr": 0.5,
     "outer_momentum": 0.9,
@@ -272,6 +273,7 @@ NEEDED = {
     "offload": {"low_memory": True},
     "pace": OF_OWN_PACE,
     "max_staleness": OF_OWN_PACE,
+    "measure_link": OF_OWN_PACE | {"compression": "4bit"},
     **{
         name: {"lora_rank": 8}
         for name in ("load_in_4bit", "lora_alpha", "lora_dropout", "lora_target_modules", "merge_adapters")

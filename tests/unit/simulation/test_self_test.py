@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 
 import pytest
@@ -16,7 +17,7 @@ from pushreduce.cli import self_test
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster, SimulatedCommunicator
 from pushreduce.communication.simulated.exchange import CollectiveOperation
 from pushreduce.compression.wire import Wire
-from pushreduce.simulation.self_test import checks, report, running
+from pushreduce.simulation.self_test import checks, features, report, running
 from pushreduce.training.settings.command_line import parse
 
 CHECKS = checks.all_checks()
@@ -34,7 +35,7 @@ def command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str])
 
     def run(chosen: list[checks.Check]) -> tuple[int, list[str]]:
         monkeypatch.setattr(checks, "all_checks", lambda: chosen)
-        code = self_test.main(["--device", "CPU"])
+        code = self_test.main(["--device", "CPU", "--only", "algorithms"])
         return code, capsys.readouterr().out.split("\n\n")[1].splitlines()
 
     return run
@@ -211,3 +212,35 @@ def test_all_ranks_learn_of_a_failure(monkeypatch) -> None:
 
     monkeypatch.setattr(Algorithm, "finish", spoiling)
     assert on_ranks(named("lasgd"), monkeypatch) == [False, False]
+
+
+@pytest.mark.parametrize(
+    ("second", "verdict"),
+    [
+        ({}, "ok"),
+        ({"change": [3, 3]}, "FAILED"),
+        ({"change": [3, float("nan")]}, "FAILED"),
+        ({"has_learnt": False}, "FAILED"),
+    ],
+)
+def test_a_feature_fails_if_either_rank_has_a_wrong_result(monkeypatch, second, verdict) -> None:
+    def run_ranks(feature, device, folder):
+        first = {"change": [3, 4], "reference": [3, 4], "has_learnt": True, "seconds": 3, "plain_seconds": 2}
+        for rank, results in enumerate((first, first | second)):
+            (folder / f"{rank}.json").write_text(json.dumps(results))
+
+    monkeypatch.setattr(features, "_run_ranks", run_ranks)
+    result = features.check_feature(features.FEATURES[0], torch.device("cpu"))
+    assert result.verdict == verdict
+    assert result.detail.endswith("1.50 times the plain step time")
+
+
+def test_a_feature_whose_rank_crashes_fails_with_its_output(monkeypatch, capsys, tmp_path) -> None:
+    (python := tmp_path / "python").write_text(
+        '#!/bin/sh\n[ "$RANK" = 0 ] && exec sleep 100\necho crash; exit 3\n'
+    )
+    python.chmod(0o755)
+    monkeypatch.setattr("sys.executable", str(python))
+    result = features.check_feature(features.FEATURES[0], torch.device("cpu"))
+    assert result == ("FAILED", "a rank has ended with exit code 3")
+    assert "crash" in capsys.readouterr().err

@@ -25,6 +25,7 @@ from collections import Counter
 from contextlib import contextmanager
 from functools import cache, partial
 from types import SimpleNamespace
+from weakref import WeakSet
 
 import pytest
 import torch
@@ -125,6 +126,8 @@ class _FakeGpus(TorchDispatchMode):
         return _tagged(tensor, memory)
 
     def __torch_dispatch__(self, operator, types, arguments=(), keywords=None):
+        if any(each.__name__ == "DTensor" for each in types):
+            return NotImplemented  # It calls the operator again, on its shards.
         keywords = keywords or {}
         result = operator(*arguments, **keywords)
         # In inference mode, `to` arrives here as a view operator, even if it has made a copy.
@@ -268,8 +271,13 @@ def _patch_factories(patch, mode: _FakeGpus) -> None:
 
     for name in _FACTORIES:
         patch(torch, name, partial(create, name, getattr(torch, name)))
-    from_dlpack = torch.from_dlpack
-    patch(torch, "from_dlpack", lambda tensor: _tagged(from_dlpack(tensor), _memory(tensor)))
+
+    def from_dlpack(tensor, original=torch.from_dlpack):
+        view = _tagged(original(tensor), _memory(tensor))
+        vars(tensor.untyped_storage()).setdefault("fake_views", WeakSet()).add(view.untyped_storage())
+        return view
+
+    patch(torch, "from_dlpack", from_dlpack)
 
 
 def _patch_cuda(patch, mode: _FakeGpus) -> None:
@@ -285,6 +293,13 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
     def on_cpu(original):
         return lambda device="cuda", *arguments, **keywords: original("cpu", *arguments, **keywords)
 
+    def pin(buffer):
+        """Each view is a separate record, because the ranks write some parameters while the GPU reads others."""
+        for storage in (buffer.untyped_storage(), *getattr(buffer.untyped_storage(), "fake_views", ())):
+            storage.fake_memory = Memory(is_pinned=True)
+
+    if shards := sys.modules.get("pushreduce.engine.sharding.shards"):
+        patch(shards, "pin", pin)
     patch(torch.cuda, "Stream", lambda device=None, priority=0: Stream(mode.gpu))
     patch(torch.cuda, "Event", lambda **keywords: Event(mode.gpu, **keywords))
     patch(torch.cuda, "current_stream", lambda device=None: mode.gpu.stream)

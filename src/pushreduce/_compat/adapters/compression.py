@@ -73,3 +73,8 @@ def _stacks(slots: Any) -> list[Stack]:
 
 
 stacks = property(_stacks)
+
+
+def average_async(self: Any, communicator: Communicator, name: str, compressed: Any = None) -> Any:
+    """The old name of `CountedMessage.start`. It is a function of its own, so that it can take an old keyword."""
+    return self.start(communicator, name, compressed)

@@ -31,6 +31,7 @@ from pushreduce.algorithms.auto.measurement import (
     measure_arithmetic,
     measure_link,
     measure_links_of_hosts,
+    measure_within_hosts,
     obstacle_within_hosts,
     spare_bytes,
 )
@@ -42,10 +43,10 @@ from pushreduce.communication.interface.errors import UsageError
 
 _OVERLAPPED_SHARE = 0.2
 """The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
-_NEGLIGIBLE_SECONDS = 0.02
+NEGLIGIBLE_SECONDS = 0.02
 """An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
 _NOISE_IN_SPEEDS = 1.25
-"""Step times that differ by less than this factor, or by less than `_NEGLIGIBLE_SECONDS`, are taken to be equal."""
+"""Step times that differ by less than this factor, or by less than `NEGLIGIBLE_SECONDS`, are taken to be equal."""
 _MAX_FAST_RATIO = 1.5
 """A worker keeps up with the fastest if its steps take at most this many times as long."""
 _MAX_EXTRA_COPIES = 4
@@ -80,6 +81,7 @@ def decide(
     *,
     speeds: Speeds = EQUAL,
     may_all_reduce: bool = True,
+    host_seconds: float = 0.0,
 ) -> Decision:
     """Takes that of all-reduce SGD and `candidates` whose step time times its `relative_steps` is the smallest.
 
@@ -87,17 +89,17 @@ def decide(
         arithmetic_seconds: the time of a candidate's compression and outer step for the whole model.
         step_seconds, num_passes: see `Chooser.choose`.
         speeds: those of the workers, if `candidates` let each take its own pace.
+        host_seconds: the time that the exchange within a host adds to each step of the `candidates`.
     """
     seconds = link.average_seconds(num_elements) * max(num_passes, 1)
     blocked = max(seconds - _OVERLAPPED_SHARE * step_seconds, 0.0)
     decisions = [Decision(ALL_REDUCE, _share(blocked, step_seconds), blocked)]
-    is_needless = seconds < _NEGLIGIBLE_SECONDS and speeds == EQUAL and may_all_reduce
+    is_needless = seconds < NEGLIGIBLE_SECONDS and speeds == EQUAL and may_all_reduce
     for each in () if is_needless else candidates:
         transfer = link.average_seconds(num_elements / each.num_fragments, each.compression)
-        blocked = max(transfer / each.staleness - step_seconds, 0.0)
-        decisions.append(
-            Decision(each, _share(blocked, step_seconds), blocked + arithmetic_seconds / each.period)
-        )
+        blocked = max(transfer / each.staleness - step_seconds - host_seconds, 0.0)
+        lost = blocked + arithmetic_seconds / each.period + host_seconds
+        decisions.append(Decision(each, _share(blocked, step_seconds + host_seconds), lost))
 
     def price(decision: Decision) -> float:
         gain = 1.0 if decision.candidate is ALL_REDUCE else speeds.gain
@@ -181,17 +183,26 @@ class Chooser:
         """The device of the weights that the algorithm works on."""
         return self._parameters[0].device
 
-    def _obstacle_within(self, hosts: HostSplit) -> str:
-        return obstacle_within_hosts(self._communicator, hosts, self._parameters)
+    def _measure_within(self, hosts: HostSplit) -> tuple[str, float]:
+        """Returns why a host's ranks cannot be one worker, or else their time per element for the exchange."""
+        job = self._communicator, hosts, self._parameters
+        obstacle = obstacle_within_hosts(*job)
+        return obstacle, 0.0 if obstacle else measure_within_hosts(*job)
+
+    def _spare_copies(self, *, has_trained: bool) -> float:
+        """Returns how many copies of the float32 weights every GPU has room for."""
+        room = spare_bytes(self._device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
+        num_bytes = 4 * sum(each.numel() for each in self._parameters)
+        return float(min(self._communicator.allgather(room))) / num_bytes
 
     def measure_new_model(self) -> None:
         """Starts afresh with the parameters that are trainable now, but remembers the peak rate. It is collective."""
         self._parameters = [each for each in self._model.parameters() if each.requires_grad]
-        self._link, self._lasting_obstacle = None, ""
+        self._link, self._lasting_obstacle, self._host_seconds_per_element = None, "", 0.0
         if self._has_large_hosts and not self._communicator.can_split_by_host:
             self._lasting_obstacle = 'the script has not called init(worker="host")'
         elif self._split is not None and self._parameters:
-            self._lasting_obstacle = self._obstacle_within(self._split)
+            self._lasting_obstacle, self._host_seconds_per_element = self._measure_within(self._split)
         self.measure(has_trained=False)
 
     def measure(self, *, has_trained: bool) -> None:
@@ -205,8 +216,7 @@ class Chooser:
             return
         communicator, device = self._communicator, self._device
         num_elements = sum(each.numel() for each in self._parameters)
-        room = spare_bytes(device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
-        spare_copies = min(communicator.allgather(room)) / (4 * num_elements)
+        spare_copies = self._spare_copies(has_trained=has_trained)
         self._obstacle = self._lasting_obstacle
         if self._split is not None and spare_copies < 1:
             self._obstacle = "a GPU has no room for the sum of its host's gradients"
@@ -268,12 +278,21 @@ class Chooser:
         arithmetic_seconds = self._seconds_per_element * num_elements
         seconds, speeds = self._link.average_seconds(num_elements), self._speeds(seconds_by_rank)
         repeats = f" (for each of {num_passes} backward passes, unless you use no_sync())" * (num_passes > 1)
-        steps = f"{_duration(step_seconds / speeds.ratio)} to " * (speeds != EQUAL) + _duration(step_seconds)
-        facts = f"an all-reduce takes {_duration(seconds)}{repeats} and a step {steps}"
+        steps = f"{duration(step_seconds / speeds.ratio)} to " * (speeds != EQUAL) + duration(step_seconds)
+        facts = f"an all-reduce takes {duration(seconds)}{repeats} and a step {steps}"
+        if host_seconds := self._host_seconds_per_element * num_elements if self._hosts else 0.0:
+            facts += f", plus {duration(host_seconds)} if a host's GPUs are one worker"
         job = num_elements, self._num_workers, step_seconds, arithmetic_seconds, num_passes
         candidates = all_streaming(offload=self._offloads, whitens=self._whitens, speed_ratio=speeds.ratio)
         may_all_reduce = self._can_all_reduce and self._pace != "own"
-        decision = decide(self._link, candidates, *job, speeds=speeds, may_all_reduce=may_all_reduce)
+        decision = decide(
+            self._link,
+            candidates,
+            *job,
+            speeds=speeds,
+            may_all_reduce=may_all_reduce,
+            host_seconds=host_seconds,
+        )
         candidate = self._for_this_job(decision.candidate)
         unknown = [type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each))]
         if unknown and self._pace == "own":
@@ -314,7 +333,7 @@ class Chooser:
         if not seconds_by_rank or self._pace == "equal" or (self._pace == "any" and is_one_host):
             return EQUAL
         seconds = self._seconds_of_workers(seconds_by_rank)
-        is_noise = max(seconds) < max(_NOISE_IN_SPEEDS * min(seconds), min(seconds) + _NEGLIGIBLE_SECONDS)
+        is_noise = max(seconds) < max(_NOISE_IN_SPEEDS * min(seconds), min(seconds) + NEGLIGIBLE_SECONDS)
         return EQUAL if is_noise else speeds_of(seconds)
 
     def with_warning(self, choice: Choice, seconds_by_rank: Sequence[float]) -> Choice:
@@ -346,7 +365,7 @@ class Chooser:
         if best is ALL_REDUCE:
             if share <= MAX_BLOCKED_SHARE:
                 return "so the link is fast enough"
-            is_short = all_reduce_seconds < _NEGLIGIBLE_SECONDS
+            is_short = all_reduce_seconds < NEGLIGIBLE_SECONDS
             return "and hiding such a short wait would cost about as much as it saves" if is_short else waits
         why = waits if share > MAX_BLOCKED_SHARE else "and this setting hides the communication"
         memory = ", with its state in host memory because a GPU has no room for it" * self._offloads
@@ -403,7 +422,8 @@ def _is_local(optimizer_class: type) -> bool:
     )
 
 
-def _duration(seconds: float) -> str:
+def duration(seconds: float) -> str:
+    """Returns a time with three digits and its unit."""
     return (
         f"{1e3 * seconds:.3g} ms"
         if seconds < 0.9995

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
@@ -166,6 +167,28 @@ def obstacle_within_hosts(
     num_bytes = (hosts.host.size + 2) * sum(each.numel() * max(each.element_size(), 4) for each in parameters)
     own = hosts.host.obstacle_to_averages(parameters[0].device, num_bytes) if hosts.host.size > 1 else ""
     return next(filter(None, communicator.allgather(own)), "")
+
+
+def measure_within_hosts(
+    communicator: Communicator, hosts: HostSplit, parameters: Sequence[torch.Tensor]
+) -> float:
+    """Returns the slowest host's time per element to sum its GPUs' gradients and return the weights. It is collective.
+
+    Ranks on CPUs share their memory, which costs little beside their steps.
+    """
+    host, trials = hosts.host, [0.0]
+    if host.size > 1 and parameters[0].device.type == "cuda":
+        size = min(sum(each.numel() for each in parameters), _MAX_ELEMENTS)
+        values, trials = torch.zeros(size, dtype=torch.float32, device=parameters[0].device), []
+        with closing(host.on_devices(values)) as devices:
+            for _ in range(1 + _NUM_TRIALS):  # The first waits for the other ranks.
+                start = communicator.clock.now()
+                devices.sum_on_first(values)
+                host.barrier()
+                devices.broadcast(values)
+                values[-1].item()  # This waits for the GPU.
+                trials.append((communicator.clock.now() - start) / size)
+    return float(max(communicator.allgather(min(trials))))
 
 
 def spare_bytes(device: torch.device) -> float:

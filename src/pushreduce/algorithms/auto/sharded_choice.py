@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import torch
+import math
 
 from pushreduce.algorithms.auto.candidates import Candidate
 from pushreduce.algorithms.auto.choice import Chooser
@@ -11,7 +11,7 @@ from pushreduce.communication.interface.communicator import HostSplit
 
 
 class ShardedChooser(Chooser):
-    """The workers are always the hosts, and they work on weights in CPU memory. No rank has whole gradients to send."""
+    """The workers are always the hosts. No rank has whole gradients to send."""
 
     _can_all_reduce = False
     _for_one_worker = Candidate("lasgd", {"worker": "host"})  # Alone, it only runs the optimizer.
@@ -19,12 +19,13 @@ class ShardedChooser(Chooser):
     def _split_by_host(self) -> HostSplit:
         return group_of(self._communicator).split_by_host(self._communicator)
 
-    @property
-    def _device(self) -> torch.device:
-        return torch.device("cpu")
+    def _spare_copies(self, *, has_trained: bool) -> float:
+        """A GPU that holds only shards has no room for the whole outer state."""
+        return 1.0 if self._device.type == "cuda" else math.inf
 
-    def _obstacle_within(self, hosts: HostSplit) -> str:
-        return ""
+    def _measure_within(self, hosts: HostSplit) -> tuple[str, float]:
+        """FSDP's own exchange is part of the measured step."""
+        return "", 0.0
 
     def measure(self, *, has_trained: bool) -> None:
         if max(self._split_by_host().host_of_rank) > 0:

@@ -111,7 +111,7 @@ class Algorithm(ABC):
         """The worker that each rank belongs to. Each rank is one worker, unless whole hosts are (`host_worker.py`)."""
         self.progress = Progress(size=communicator.size)
         self.stats = Stats()
-        device = self.parameters.device
+        device = self.parameters.computes_on
         self.device_timer = DeviceTimer(self.stats, device) if device.type == "cuda" else None
         """The timer of `stats` on a GPU. On a CPU, the communicator's clock is used."""
         self._late_reads = LateReads()

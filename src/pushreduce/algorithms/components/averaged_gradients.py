@@ -217,7 +217,7 @@ class AveragedGradients:
             self._payload.new(), self._payload.contributions.num_elements
         )
         self._payload.write(num_samples, message.values, message.counters)
-        return message.average_async(self._communicator, self._name)
+        return message.start(self._communicator, self._name)
 
     def apply(self, num_samples: int, handle: Handle) -> None:
         """Replaces this rank's gradients by the mean. See `GradientPayload.read`."""

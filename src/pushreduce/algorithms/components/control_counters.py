@@ -76,7 +76,7 @@ class CountedMessage:
         if self._is_split:
             self.counters = self.mean_counters = torch.empty(num_counters, dtype=message.dtype, device="cpu")
 
-    def average_async(
+    def start(
         self, communicator: Communicator, name: str, compressed: CompressedWeights | None = None
     ) -> Handle:
         """Starts averaging the values and the counters. If `compressed` is given, it sends the values."""

@@ -169,7 +169,7 @@ class WeightAveraging(CountedRounds):
             name = self._name(f"weights.{index}")
             # Small messages go first, so that they can be fused.
             others = self._send_beside(fragment, name, finishing=finishing)
-            handle = fragment.counted.average_async(self.communicator, name, fragment.compressed)
+            handle = fragment.counted.start(self.communicator, name, fragment.compressed)
             if others:
                 handle = CombinedHandle([handle, *others], handle.wait)
         self._in_flight.append(InFlight(handle, counters.samples, counters.learning_rate))

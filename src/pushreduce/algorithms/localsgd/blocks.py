@@ -76,10 +76,15 @@ class Blocks(CountedRounds):
         local_steps = self.settings.local_steps
         return block * local_steps + -(-(turn + 1) * local_steps // self._num_fragments)
 
-    def _have_moved(self, fragment: int) -> bool:
-        """Returns whether any rank has taken a step since the fragment with this index was last averaged."""
-        before, self._samples_before[fragment] = self._samples_before[fragment], self.progress.agreed_samples
-        return self.progress.agreed_samples > before
+    def _have_moved(self, fragment: int, uncounted_samples: int = 0) -> bool:
+        """Returns whether any rank has taken a step since the fragment with this index was last averaged.
+
+        Args:
+            uncounted_samples: those of the round, if `progress` does not have them yet.
+        """
+        samples = self.progress.agreed_samples + uncounted_samples
+        before, self._samples_before[fragment] = self._samples_before[fragment], samples
+        return samples > before
 
     def _finish_blocks(self) -> Waits[None]:
         yield from super()._finish()

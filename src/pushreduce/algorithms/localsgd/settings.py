@@ -52,6 +52,10 @@ class LocalSGDSettings(WireSettings):
     """
     max_staleness: int = field(default=64, kw_only=True)
     """At its own pace, a worker waits for an average after this many steps, as it must during a long outage."""
+    measure_link: bool = field(default=False, kw_only=True)
+    """With --join, time the first rounds of every membership, and continue with the --compression, --outer-lr and
+    --outer-momentum that auto has for such a link.
+    """
 
     ALIASES = (Alias(STALENESS, "delay_steps"), Alias(ALLREDUCE_WARMUP_STEPS, "averaged_steps"))
     INTERVALS: ClassVar[dict[str, str]] = {
@@ -70,7 +74,7 @@ class LocalSGDSettings(WireSettings):
             ("slowmo", "nesterov", "isoloco", "sparseloco", "whitened"),
         ),
         OnlyWith(("low_memory", "offload"), "outer", ("nesterov", "whitened")),
-        OnlyWith(("max_staleness",), "pace", ("own",)),
+        OnlyWith(("max_staleness", "measure_link"), "pace", ("own",)),
     )
     COMPANIONS: ClassVar[dict[tuple[str, str], dict[str, object]]] = {
         ("outer", "sparseloco"): {"compression": "topk:0.03"},
@@ -132,6 +136,10 @@ class LocalSGDSettings(WireSettings):
         if not 0 < self.delay_steps <= self.max_staleness:
             raise SettingsError(
                 f"with --pace own, steps continue during an average: give a --staleness from 1 to {self.max_staleness}"
+            )
+        if self.measure_link and "bit" not in self.chosen_compression.name:
+            raise SettingsError(
+                "--measure-link chooses a number of bits: start with --compression 4bit:hadamard"
             )
         if self.averaged_steps:
             raise SettingsError(

@@ -137,7 +137,7 @@ class PipeSGD(GradientAveraging):
                 counters
             )
             name = self._name(f"gradients.{slot}")
-            handle = payload.average_async(self.communicator, name)
+            handle = payload.start(self.communicator, name)
             if self._elementwise:
                 handle = self._elementwise[slot].average_async(num_samples, f"{name}.compressed", handle)
                 self.stats.bytes_sent += self._elementwise[slot].compressor.num_bytes

@@ -221,7 +221,7 @@ class PowerSGD(GradientAveraging):
                 torch.cat(list(counters), out=message.counters)
             self.stats.messages += 1
             self.stats.bytes_sent += whole.nbytes
-            handle = message.average_async(self.communicator, self._name(what))
+            handle = message.start(self.communicator, self._name(what))
         with self._timed("blocked_seconds"):
             yield Wait(handle.done)
         handle.wait()

@@ -38,7 +38,8 @@ from pushreduce.algorithms.base.local_update import trained_by
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.fragment import Fragment, Offer
 from pushreduce.communication.interface.communicator import Handle
-from pushreduce.communication.interface.host_copy import LateReads
+from pushreduce.communication.interface.flat import in_cpu_pieces
+from pushreduce.communication.interface.host_copy import HostCopy, LateReads
 from pushreduce.communication.interface.staging import Staging
 from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.compression.compressors import CombinedHandle
@@ -82,7 +83,7 @@ class StreamingLocalSGD:
     Args:
         owner: the algorithm that takes the local steps and decides when to call the methods.
         num_workers: their number, or None if it may change. A worker then needs no y in order to take part in a round.
-        offloads: whether everything but x is stored in host memory.
+        offloads: whether everything but x is stored in host memory. It always is if x is a copy of a GPU's shards.
         late_reads: reports the drift, and a change that does not fit float16. The default is a new one.
     """
 
@@ -98,7 +99,9 @@ class StreamingLocalSGD:
         self._flat = flat = owner.parameters
         self._optimizer, self._gauges = owner.optimizer, owner.stats.gauges
         self.late_reads = late_reads or LateReads()
-        self.staging = staging = Staging(flat.device, flat.num_elements if offloads else None)
+        self._is_x_stored, self._is_fixed = flat.device != flat.computes_on, num_workers is not None
+        offloaded_elements = flat.num_elements if offloads or self._is_x_stored else None
+        self.staging = staging = Staging(flat.computes_on, offloaded_elements)
         compression = settings.chosen_compression
         self.format = None if compression.is_none or num_workers == 1 else format_named(compression.name)
         self.fragments = [
@@ -117,19 +120,31 @@ class StreamingLocalSGD:
         self._num_spare = num_rounds * (1 + (not self._is_blocking) + (self.format is not None))
         self._spare = [staging.empty(self._length, flat.payload_dtype) for _ in range(self._num_spare)]
 
+    def change_format(self, settings: LocalSGDSettings) -> None:
+        """Continues with another number of bits and its outer step. All rounds that were sent must be over."""
+        self.staging.wait()
+        self.format = format_named(settings.chosen_compression.name)
+        for fragment in self.fragments:
+            fragment.change_format(settings, self.format)
+
     def count_step(self) -> None:
         for fragment in self.fragments:
             self.unsent_steps[fragment] += 1
 
     def offer(self, fragment: Fragment) -> Offer:
         """Runs line 1. The fragment must have no earlier offer, and nothing to `follow`."""
-        snapshot, first, trained = self._take(fragment), fragment.elements.start, trained_by(self._optimizer)
-        with self.staging.between_steps():
-            for (piece,) in self.staging.pieces(snapshot, writes=1, creates=1):
-                self._flat.copy_to(piece, first)
-                first += len(piece)
+        snapshot, staging, sums = self._take(fragment), self.staging, []
+        pairs, trained = self._beside_x(fragment, snapshot), trained_by(self._optimizer)
+        with staging.aside() if self._is_x_stored else staging.between_steps():
+            for x, s in pairs:
+                for target, source in staging.pieces(s, x, writes=1, creates=1):
+                    target.copy_(source)
+                    sums += [] if self._is_fixed else [target.sum()]
+            total = HostCopy(torch.stack(sums).sum()) if sums else None
+            if self._is_x_stored:
+                self._flat.last_read = torch.cuda.current_stream(staging.device).record_event()
         untrained = [index for index in fragment.layout if self._flat.parameters[index] not in trained]
-        self._offers[fragment] = Offer(snapshot, self.unsent_steps[fragment], untrained)
+        self._offers[fragment] = Offer(snapshot, self.unsent_steps[fragment], untrained, total)
         self.unsent_steps[fragment] = 0
         return self._offers[fragment]
 
@@ -198,14 +213,25 @@ class StreamingLocalSGD:
         """Runs line 5 for the rounds that have been applied, and returns their fragments. Call it between two steps."""
         due = [each for each in self.fragments if each in self._moves and each not in self._offers]
         for fragment in due:
-            move, first = self._moves.pop(fragment), fragment.elements.start
+            move, staging = self._moves.pop(fragment), self.staging
             source = self.outer.weights[fragment.elements] if move is None else move
-            with self.staging.between_steps():
-                for (piece,) in self.staging.pieces(source):
-                    (self._flat.copy_from if move is None else self._flat.add_)(piece, first)
-                    first += len(piece)
+            pairs = self._beside_x(fragment, source, writes=True)
+            with staging.between_steps():
+                for pair in pairs:
+                    for pieces in staging.pieces(*pair, writes=1, creates=move is None):
+                        for x, piece in in_cpu_pieces(*pieces):
+                            x.copy_(piece) if move is None else x.add_(piece)
+            if self._is_x_stored:  # The host's other ranks read it next.
+                staging.wait()
             self._release(move)
         return due
+
+    def _beside_x(
+        self, fragment: Fragment, vector: torch.Tensor, *, writes: bool = False
+    ) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Returns each contiguous part of x in a fragment, with the matching part of a vector."""
+        parts = self._flat.slices(fragment.elements, writes=writes)
+        return list(zip(parts, vector.split(list(map(len, parts))), strict=True))
 
     def catch_up(self, wait_for_round: Callable[[float], bool]) -> None:
         """Waits until a GPU has finished the current step, unless a round ends first.
@@ -215,8 +241,8 @@ class StreamingLocalSGD:
         Args:
             wait_for_round: waits for at most the given seconds, and returns whether the round has ended.
         """
-        if self._flat.device.type == "cuda":
-            step_end = torch.cuda.current_stream(self._flat.device).record_event()
+        if self.staging.device.type == "cuda":
+            step_end = torch.cuda.current_stream(self.staging.device).record_event()
             while not (step_end.query() or wait_for_round(_POLL_SECONDS)):
                 pass
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -57,6 +57,7 @@ class FixedRounds(Blocks):
         )
         self._num_fragments, self._keeps_residual = len(self._rule.fragments), self._rule.format is not None
         self._sent: deque[tuple[Round, Handle]] = deque()  # Each has the average of its counters.
+        self._is_oldest_applied = False
         self._pace = OwnPace(communicator, settings) if settings.pace == "own" else None
         if self._pace is not None:
             self.has_own_pace = True
@@ -75,7 +76,7 @@ class FixedRounds(Blocks):
 
     def _after_local_step(self, *, may_run_ahead: bool = False) -> None:
         self._num_local_steps += 1
-        self._rule.follow()  # Rounds may have been applied since the last step, by `assist`.
+        self._rule.follow()  # Rounds may have been applied since the last step, by `assist` or `accumulating`.
         while self._is_mean_due or self._is_message_due:
             if not self._is_mean_due:
                 self._send()
@@ -84,6 +85,19 @@ class FixedRounds(Blocks):
                 return
             else:
                 self._synchronise()
+
+    def accumulating(self) -> AbstractContextManager[None]:
+        """Starts the outer step that is due after this step, so that an offloading GPU copies beside the passes.
+
+        A script sees no sign of that, because neither the weights nor `progress` change before the step.
+        """
+        with self._algorithm_group.lock:
+            is_due = self._num_local_steps + 1 >= self._start_of_round(0) + self.settings.delay_steps
+            may_start = self._rule.staging.is_offloaded and self._in_flight and not self._is_oldest_applied
+            if may_start and is_due and self._in_flight[0].handle.done():
+                with self._timed("communication_seconds"):
+                    self._take_outer_step()
+        return nullcontext()
 
     def _send(self, *, finishing: bool = False, offers: bool = True) -> None:
         rule, number = self._rule, self._round + len(self._in_flight)
@@ -110,19 +124,32 @@ class FixedRounds(Blocks):
         if self._recorder is not None:
             self._record("post", round=number, **self._describe(fragment, own, is_first=number == index))
 
-    def _receive_mean(self, *, follows: bool = True) -> bool:
-        oldest, (sent, counters) = self._in_flight.popleft(), self._sent.popleft()
-        with self._timed("communication_seconds"), torch.no_grad():
+    @torch.no_grad()
+    def _take_outer_step(self) -> None:
+        """Applies the oldest round, which is done, to y and u."""
+        self._in_flight[0].handle.wait()
+        sent, counters = self._sent[0]
+        if self._pace is None:
             totals = ControlCounters.sum_from(counters.wait(), self.communicator.size)
+            gain = float(self._have_moved(self._round % self._num_fragments, totals.samples))
+        else:
+            gain = self._pace.receive()
+        self._rule.apply(sent, gain)
+        self._is_oldest_applied = True
+
+    def _receive_mean(self, *, follows: bool = True) -> bool:
+        with self._timed("communication_seconds"):
+            if not self._is_oldest_applied:
+                self._take_outer_step()
+            oldest, (_, counters) = self._in_flight.popleft(), self._sent.popleft()
+            totals, self._is_oldest_applied = (
+                ControlCounters.sum_from(counters.wait(), self.communicator.size),
+                False,
+            )
             self._apply_counters(totals, oldest.own_samples, oldest.learning_rate, self._round)
-            if self._pace is None:
-                gain = float(self._have_moved(self._round % self._num_fragments))
-            else:
-                if not totals.finishing:
-                    share = self._pace.share_after(oldest.own_samples, totals.samples)
-                    self.progress.share = share or self.progress.share
-                gain = self._pace.receive()
-            self._rule.apply(sent, gain)
+            if self._pace is not None and not totals.finishing:
+                share = self._pace.share_after(oldest.own_samples, totals.samples)
+                self.progress.share = share or self.progress.share
             if follows:
                 self._rule.follow()
         self._end_round()

@@ -19,7 +19,7 @@ from pushreduce.algorithms.localsgd.outer_step import OuterStep
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.whitening import whiten
 from pushreduce.communication.interface.flat import in_cpu_pieces
-from pushreduce.communication.interface.host_copy import LateReads
+from pushreduce.communication.interface.host_copy import HostCopy, LateReads
 from pushreduce.communication.interface.staging import Staging
 from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.compression.differences import refuse_overflow
@@ -34,6 +34,8 @@ class Offer(NamedTuple):
     num_steps: int
     untrained: list[int]
     """The indices of the parameters that the last step has not trained."""
+    total: HostCopy | None = None
+    """A number that is finite if the snapshot is. Only workers that may come and go have it."""
 
 
 class _Group(NamedTuple):
@@ -69,7 +71,7 @@ class Fragment:
     ) -> None:
         self._flat = flat = owner.parameters
         self.elements, self.length = elements, elements.stop - elements.start
-        self._staging, self._format, self._is_fixed = staging, wire_format, num_workers is not None
+        self._staging, self._is_fixed = staging, num_workers is not None
         # A mean of more than two equal weights is rounded, but a mean of zeros is not.
         self._sends_changes = wire_format is not None or num_workers not in (1, 2)
         self._whitens, self._keeps_snapshot = settings.outer == "whitened", settings.delay_steps > 0
@@ -78,6 +80,13 @@ class Fragment:
         """The shape and the strides of each parameter's part, by the parameter's index."""
         is_quantised = wire_format is not None and "bit" in wire_format.name
         self.decaying = decaying_in(layout, flat, owner.optimizer) if is_quantised else []
+        self.unchanged: dict[int, torch.Tensor] = {}
+        """Whether the last offer has left each untrained parameter at y. Its rounding error is then not sent."""
+        self.change_format(settings, wire_format)
+
+    def change_format(self, settings: LocalSGDSettings, wire_format: WireFormat | None) -> None:
+        """Takes over a number of bits with its outer rate and momentum, and forgets the errors of the mixed blocks."""
+        flat, layout, staging, self._format = self._flat, self.layout, self._staging, wire_format
         matrices = {index for index in layout if self._whitens and flat.parameters[index].dim() > 1}
         self.outer_step = OuterStep(settings, layout, matrices)
         self._groups = list(self._grouped(settings, matrices))
@@ -89,8 +98,6 @@ class Fragment:
         self._places = self._places_on_host.to(staging.device)
         self.mixed_places = self._places_on_host if staging.is_offloaded else self._places
         self.mixed_errors = staging.empty(len(places), flat.payload_dtype).zero_()
-        self.unchanged: dict[int, torch.Tensor] = {}
-        """Whether the last offer has left each untrained parameter at y. Its rounding error is then not sent."""
         sent_bytes = wire_format.num_bytes(self.length) if wire_format else 0
         self.num_bytes = (
             sent_bytes + (len(self.decaying) if wire_format else self.length) * flat.payload_dtype.itemsize

@@ -50,13 +50,17 @@ class DeviceGroup(ABC):
     """The ranks of one host, each with its own device. All ranks must call the collectives in the same order.
 
     A collective is ordered with the work on the device's current stream, and may still be running when the call
-    returns. Only a host barrier detects a rank that has exited, so one must precede each collective. `sum_in_place`
-    includes that barrier.
+    returns. Only a host barrier detects a rank that has exited, so one must precede each collective. The sums
+    include that barrier.
     """
 
     @abstractmethod
     def sum_in_place(self, tensor: torch.Tensor) -> None:
         """Replaces `tensor` with its sum over all ranks. Its shape and dtype must be the same on all of them."""
+
+    def sum_on_first(self, tensor: torch.Tensor) -> None:
+        """Works like `sum_in_place`, but only the host's rank 0 is sure to get the sum, which halves the traffic."""
+        self.sum_in_place(tensor)
 
     @abstractmethod
     def broadcast(self, tensor: torch.Tensor) -> None:

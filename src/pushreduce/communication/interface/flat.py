@@ -91,9 +91,13 @@ class FlatParameters:
         self._buffers: list[torch.Tensor] = (
             before.buffers if before else [_alias(each, allocate) for each in self.by_buffer]
         )
+        self.computes_on: torch.device = before.computes_on if before else self.device
+        """The device that trains these weights. It differs from `device` for the whole copy of a GPU's shards."""
         self.num_elements = sum(buffer.numel() for buffer in self._buffers)
         self._is_borrowed = False  # Memory from `move_to` may be freed by its owner.
         self._source: Source | None = None
+        self.last_read: torch.cuda.Event | None = None
+        """It marks the end of a side stream's reads. Whoever writes to buffers in host memory must wait for it."""
         self._record_addresses()
 
     def _aligned_runs(self, dtype: torch.dtype) -> list[list[nn.Parameter]]:
@@ -234,9 +238,9 @@ class FlatParameters:
             yield index_of[each], each, first
             first += each.numel()
 
-    def slices(self, elements: slice) -> list[torch.Tensor]:
-        """Returns the parts of the buffers that hold a range of the elements, for reading."""
-        self._fetch(elements)
+    def slices(self, elements: slice, *, writes: bool = False) -> list[torch.Tensor]:
+        """Returns the parts of the buffers that hold a range of the elements. To change them, pass `writes`."""
+        self._fetch(elements, writes=writes)
         firsts = accumulate(map(len, self._buffers), initial=0)
         return [
             buffer[max(elements.start - first, 0) : elements.stop - first]
@@ -331,8 +335,9 @@ class FlatParameters:
     def partial_distances(self, payload: torch.Tensor, first: int = 0) -> torch.Tensor:
         """Returns a short float64 vector on the device whose norm is ||payload - parameters||. It does not wait."""
         # This works in pieces because torch also makes a float64 copy of the values that it sums.
+        device = self.device if payload.device.type == "cpu" else payload.device
         norms = [
-            torch.linalg.vector_norm(theirs.to(ours.device) - ours, dtype=torch.float64)
+            torch.linalg.vector_norm(theirs.to(device) - ours.to(device), dtype=torch.float64)
             for ours, theirs in self._pieces(payload, first)
         ]
         return torch.stack(norms) if norms else payload.new_zeros(0, dtype=torch.float64)

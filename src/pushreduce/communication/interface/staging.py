@@ -96,8 +96,8 @@ class Staging:
     def pieces(
         self, tensor: torch.Tensor, *others: torch.Tensor | None, writes: int = 0, creates: int = 0
     ) -> Iterator[Sequence[Any]]:
-        """Yields matching rows of tensors of one shape as `fetched` does. Those on the device are yielded whole."""
-        if self.holds(tensor):
+        """Yields matching rows of tensors of one shape as `fetched` does. If the device holds all, they stay whole."""
+        if all(each is None or self.holds(each) for each in (tensor, *others)):
             yield [tensor, *others]
             return
         num_rows = max(1, self.max_elements * len(tensor) // max(tensor.numel(), 1))

@@ -24,9 +24,9 @@ import torch.distributed as dist
 from pushreduce import patches, torch_private
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import backend, launch
+from pushreduce.communication.runtime.devices.nccl import HOST_GROUP
 from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import Coordinator
-from pushreduce.engine.sharding import HOST_GROUP
 
 BACKEND = "pushreduce"
 _Tensors = Sequence[torch.Tensor]

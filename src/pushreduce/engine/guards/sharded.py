@@ -96,6 +96,7 @@ class ShardGuard(WeightsGuard):
     @contextmanager
     def draining(self, *, may_defer: bool) -> Iterator[None]:
         loaded, self.report = self._worker.loaded, None
+        self._weights.await_reads()
         if self._lockstep.any(Activity.DRAIN, self._must_restart()):
             samples, own, _ = loaded or LoadedState()
             # `begin_at` makes the hosts' weights equal, so no checksum has to show whether they are.

@@ -22,14 +22,12 @@ from torch import nn
 from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
-from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
 from pushreduce.communication.interface.broadcast import digest_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import JoinError
-from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.communication.runtime.health import outage, shutdown
 from pushreduce.engine.membership.description import (
@@ -174,7 +172,8 @@ class ChangingRounds(Algorithm):
 
     def _describe(self) -> dict[str, str]:
         decaying = [[index, *each.decaying] for index, each in enumerate(self._parts)]
-        chosen = {name: str(each) for name, each in asdict(self.settings).items() if name != "offload"}
+        of_host = ("offload", "measure_link")
+        chosen = {name: str(each) for name, each in asdict(self.settings).items() if name not in of_host}
         return {
             **describe_worker(self, self._sharded),
             "the checksum of the list of matrices with weight decay": short_hash(decaying),
@@ -344,7 +343,7 @@ class ChangingRounds(Algorithm):
             ),
         }
         offer, self._num_offered = self._rule.offer(part) if unsent_steps[part] else None, step
-        total = None if offer is None else HostCopy(sum_of(self.parameters.slices(part.elements)))
+        total = None if offer is None else offer.total
 
         def check() -> None:
             if total is not None and not math.isfinite(total.wait()):

@@ -10,7 +10,6 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import Candidate, streaming
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.batch_queue import BatchQueue
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
@@ -26,11 +25,6 @@ from pushreduce.engine.membership.algorithm import ChangingRounds, Data
 from pushreduce.engine.membership.description import Sharded, shared_buffers
 
 T = TypeVar("T")
-
-
-def automatic_candidate(*, whitens: bool) -> Candidate:
-    """Returns the choice of `auto`. It needs no measurement, because a round lasts as long as the link needs."""
-    return streaming(4, 1, 4, False, whitens=whitens).with_settings(pace="own")
 
 
 class LiveQueue(BatchQueue):

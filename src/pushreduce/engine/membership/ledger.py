@@ -41,6 +41,9 @@ class Row(NamedTuple):
     """Whether the host has been suspended since it last was in a majority. The others may have gone on without it."""
     has_waited: bool = False
     """Whether the host has been in a minority for as long as an outage may last."""
+    link_times: Sequence[float] = ()
+    bits: int = 0
+    """These two belong to `link_timer.py`."""
 
 
 class Version(NamedTuple):

@@ -30,6 +30,7 @@ from pushreduce.algorithms.streaming.fragment import Fragment, Offer
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.engine.membership.ledger import Claim, Ledger, Row, Version, elect
+from pushreduce.engine.membership.link_timer import LinkTimer
 from pushreduce.engine.membership.members import Members, MembershipLostError
 from pushreduce.engine.membership.report import Report
 from pushreduce.engine.membership.roster import Roster
@@ -118,6 +119,7 @@ class Rounds:
         self._parts = rule.fragments
         self._clock, self._outage_seconds, self._record = network.clock, outage_seconds, record
         self.roster, self.report = Roster(network), Report()
+        self._link, self._waited_seconds = LinkTimer(rule, settings, self.report.lines.append), 0.0
         self.applied = network.new_signal()
         """It is set whenever training may be able to go on."""
         self.is_closing = False
@@ -170,6 +172,11 @@ class Rounds:
                 return False
             self._network.news.wait(min(left, _POLL_SECONDS))
 
+    def _await_others(self, condition: Callable[[], bool]) -> None:
+        start = self._clock.now()
+        self._wait(condition)
+        self._waited_seconds += self._clock.now() - start
+
     def _is_needed(self) -> bool:
         """Returns whether a joiner would be left without the final model."""
         handover = self._handover
@@ -187,7 +194,9 @@ class Rounds:
         roster.switch()
         assert roster.current is not None
         assert roster.mesh is not None
-        members = Members(roster.current, self._network.name, roster.mesh, self._wait, self._count_bytes)
+        members = Members(
+            roster.current, self._network.name, roster.mesh, self._await_others, self._count_bytes
+        )
         own, pending = self._handover.model.ledger.version, self._pending
         is_own_pending = pending is not None and self._copy is None
         later = pending.ledger.version if pending and is_own_pending else None
@@ -242,11 +251,13 @@ class Rounds:
 
     def _serve(self, members: Members) -> None:
         """Takes rounds until all members are connected to the next membership."""
+        self._link.begin_membership()
         while True:
             start, number = self._clock.now(), self._followed.ledger.round
             index = number % len(self._parts)
             part, offer = self._parts[index], self._await_offer(index)
-            rows = _without_drifted([Row(*each) for each in members.allgather(self._own_row(part, offer))])
+            own_row = self._link.completed(self._own_row(part, offer))
+            rows = _without_drifted([Row(*each) for each in members.allgather(own_row)])
             if all(row.is_switching for row in rows):
                 self.roster.abandon()  # If the next membership has failed meanwhile, this one is repaired.
                 return
@@ -254,6 +265,8 @@ class Rounds:
                 self._begin_fetching(self._handover.model.ledger)
             self._record("send", token=members.membership.token, round=number, has_offer=offer is not None)
             self._pass_pieces(members, rows)
+            self._link.follow(rows)
+            self._waited_seconds = 0.0
             samples = [row.num_samples for row in rows]
             gain, sent = gain_of(samples, [row.num_steps for row in rows], max(samples)), None
             if gain:
@@ -265,7 +278,10 @@ class Rounds:
             by_name = dict(zip(members.membership.hosts, rows, strict=True))
             ledger = self._followed.ledger.after(members.membership.token, by_name)
             self._pending = _Pending(ledger, by_name, index, offer, sent, gain)
+            message_seconds = self._waited_seconds
             members.barrier()
+            if gain:
+                self._link.add(rows, message_seconds, self._waited_seconds - message_seconds, part.num_bytes)
             self._round_seconds.append(self._clock.now() - start)
             self._apply(self._pending)
 

@@ -10,9 +10,6 @@ import sys
 
 from torch import nn
 
-HOST_GROUP = "pushreduce_host"
-"""The description of the process group behind a host's mesh."""
-
 
 def is_sharded(model: nn.Module) -> bool:
     """Returns whether `fully_shard` has been applied to the model or to a part of it."""

@@ -13,8 +13,8 @@ from pushreduce.algorithms.base.group import group_of
 from pushreduce.communication.interface.agreement import AgreedError, agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator, HostGroup
 from pushreduce.communication.runtime.devices.host_memory import open_store
+from pushreduce.communication.runtime.devices.nccl import HOST_GROUP
 from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
-from pushreduce.engine.sharding import HOST_GROUP
 
 _BACKENDS = {"cpu": "gloo", "cuda": "cpu:gloo,cuda:nccl"}
 

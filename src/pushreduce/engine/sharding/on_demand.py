@@ -45,10 +45,10 @@ class OnDemand:
         self._order = host.shared(1, torch.int64).numpy()
         self.health = host.shared(host.size, torch.float32)
 
-    @property
-    def are_changed(self) -> list[bool]:
-        """For each parameter, whether the shards have yet to read it from the whole model."""
-        return (self._states == _CHANGED).tolist()
+    def read_changed(self) -> None:
+        """Gives the shards the parameters that the leader has changed in the whole model."""
+        if (are_changed := self._states == _CHANGED).any():
+            self._shards.read(are_changed.tolist())
 
     @contextmanager
     def leading(self, parameters: FlatParameters) -> Iterator[None]:
@@ -93,8 +93,7 @@ class OnDemand:
                 self._shards.write((self._states == _WANTED).tolist())
         else:
             with timed("local_update_seconds"):
-                if any(are_changed := self.are_changed):
-                    self._shards.read(are_changed)
+                self.read_changed()
                 self.health[self._host.rank] = 0.0 if self._update() else math.nan
         with timed("blocked_seconds"):
             self._host.barrier()

@@ -18,6 +18,8 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from pushreduce.algorithms.base.differing import sums_of_bits
 from pushreduce.communication.interface.communicator import HostGroup
 from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.staging import synchronise_stream
+from pushreduce.communication.runtime.devices.gpus import pin
 
 
 def local_part(tensor: torch.Tensor) -> torch.Tensor:
@@ -72,6 +74,9 @@ class Shards:
         self.whole_model = _plain_copy(model, self.whole_of, {})
         """The model without FSDP, which is never run. It has the same buffers, and its frozen parameters no values."""
         self.flat = FlatParameters(self.whole_of.values(), allocate=host.shared)
+        self.flat.computes_on = self._device = local_part(self.parameters[0]).device
+        for buffer in self.flat.buffers if self._device.type == "cuda" else ():
+            pin(buffer)
         self._held_back: list[torch.Tensor] = []
         self._checksums: torch.Tensor | None = None
 
@@ -83,13 +88,15 @@ class Shards:
         """
         self.apply_held_back()
         for shard, place in self._pairs(only):
-            place.copy_(shard)
+            place.copy_(shard, non_blocking=place.is_contiguous())
+        synchronise_stream(self._device)
 
     def read(self, only: Sequence[bool] | None = None) -> None:
         """Overwrites the shards with their part of the whole model. See `write` for `only`."""
         reshard(self.model)
         for shard, place in self._pairs(only):
-            shard.copy_(place)
+            shard.copy_(place, non_blocking=place.is_contiguous())
+        synchronise_stream(self._device)
         if only is None:
             self._checksums = None
 

@@ -16,7 +16,7 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of, p
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.sharding import HOST_GROUP
+from pushreduce.communication.runtime.devices.nccl import HOST_GROUP
 from pushreduce.engine.sharding.shards import reshard
 
 

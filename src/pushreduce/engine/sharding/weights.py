@@ -30,11 +30,10 @@ from pushreduce.communication.interface.agreement import AgreedError, build_on_a
 from pushreduce.communication.interface.broadcast import broadcast_differing
 from pushreduce.communication.interface.communicator import Communicator, HostGroup
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime.devices.gpus import synchronise
 from pushreduce.engine.host_weights import Call, HostWeights
 from pushreduce.engine.sharding.lockstep import Activity, Lockstep
 from pushreduce.engine.sharding.on_demand import OnDemand
-from pushreduce.engine.sharding.shards import Shards, local_part, roots_of, shard_state
+from pushreduce.engine.sharding.shards import Shards, local_part, reshard, roots_of, shard_state
 from pushreduce.engine.sharding.support import check_frozen, check_sharded
 
 
@@ -169,6 +168,7 @@ class ShardedWeights(HostWeights):
         # One bad gradient reaches the shards of only some ranks, so -1 tells the others.
         is_bad = own.samples and self._skips_non_finite and not self.updater.gradients_are_finite()
         with self._timed("blocked_seconds"):
+            self.await_reads()
             samples, stops = self.lockstep.gather(activity, -1 if is_bad else own.samples, own.stop_wanted)
             publish()
             self._host.barrier()
@@ -176,6 +176,11 @@ class ShardedWeights(HostWeights):
         if has_gradient := min(samples) > 0:
             self._weigh_gradients(samples, loss_divisor)
         return ControlCounters(sum(samples) * has_gradient, own.finishing * len(samples), sum(stops))
+
+    def await_reads(self) -> None:
+        """Waits until the leader's GPU has read the whole model. After the next barrier, the ranks may write to it."""
+        if (event := self._worker.parameters.last_read) is not None:
+            event.synchronize()
 
     def _weigh_gradients(self, samples: list[int], loss_divisor: int | None) -> None:
         """Turns FSDP's mean over the ranks into the mean over their samples, if the losses had a common divisor."""
@@ -215,8 +220,6 @@ class ShardedWeights(HostWeights):
         finally:
             self.is_updating = False
         shards = [local_part(each) for each in self.shards.parameters]
-        if self._worker.has_own_pace:  # Otherwise the CPU runs ahead, and a punctual mean seems late.
-            synchronise(shards[0].device)
         return self._finite.look(shards, self._num_updates) is None
 
     def _publish(self) -> None:
@@ -229,7 +232,8 @@ class ShardedWeights(HostWeights):
     def copy_from_leader(self) -> None:
         with self._timed("communication_seconds"):
             if self._is_after_step:
-                self.shards.read(self._on_demand.are_changed)
+                reshard(self.shards.model)
+                self._on_demand.read_changed()
             elif not self.drain_leaves_shards:
                 self.shards.read()
         self._is_after_step = False

@@ -15,6 +15,7 @@ from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.environment import describe_environment
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.simulation.self_test.checks import Check
+from pushreduce.simulation.self_test.features import FEATURES, Feature, check_feature
 from pushreduce.simulation.self_test.running import Result, judge, record, why_skipped
 from pushreduce.training.device import choose_device
 
@@ -24,8 +25,8 @@ _JITTER = 3.0
 """Messages are delayed at random by several steps, so that stale ones occur."""
 
 
-def check_alone(checks: Sequence[Check], wanted_device: str) -> bool:
-    """Runs the checks on simulated ranks that share one device, and returns whether none has failed.
+def check_alone(checks: Sequence[Check], wanted_device: str, features: Sequence[Feature] = ()) -> bool:
+    """Runs the checks on simulated ranks that share one device, and then the features. Returns whether none has failed.
 
     Raises:
         AgreedError: if the wanted device is missing.
@@ -33,7 +34,9 @@ def check_alone(checks: Sequence[Check], wanted_device: str) -> bool:
     (device,) = SimulatedCluster(1).run(partial(choose_device, wanted_device))
     _use_full_precision()
     cluster = SimulatedCluster(_NUM_SIMULATED_RANKS, ranks_per_host=_SIMULATED_RANKS_PER_HOST, jitter=_JITTER)
-    report = _Report(checks, [_describe(device)], f"{cluster.num_ranks} simulated ranks in one process")
+    backends = [f"{cluster.num_ranks} simulated ranks in one process"] * bool(checks)
+    backends += ["torch.distributed for the features"] * bool(features)
+    report = _Report(checks, [_describe(device)], ", and ".join(backends))
     for check in checks:
         if check.spec.oracle is None:
             report.add(check, Result("skipped", "it has no oracle"))
@@ -46,8 +49,10 @@ def check_alone(checks: Sequence[Check], wanted_device: str) -> bool:
             traceback.print_exc()
             result = _failure(error)
         report.add(check, result)
+    for feature in features:
+        report.add_feature(feature, check_feature(feature, device))
     report.conclude(device)
-    print("No network backend was tested. For that, start this command on two or more ranks with a launcher.")
+    print("The algorithms were not checked on a backend. For that, start two or more ranks with a launcher.")
     return report.has_passed
 
 
@@ -80,6 +85,7 @@ def check_on_ranks(checks: Sequence[Check], wanted_device: str, communicator: Co
             communicator.abort(f"{traceback.format_exc()}FAILED  {where}: {_failure(error).detail}")
     if report:
         report.conclude(device)
+        print("To check offloading, torch.compile, FSDP2 and join, run this command without a launcher.")
     return all(communicator.allgather(report is None or report.has_passed))
 
 
@@ -87,7 +93,7 @@ class _Report:
     """Prints the results as they arrive. The set-up comes first, so that it is there even if a check crashes."""
 
     def __init__(self, checks: Sequence[Check], devices: Sequence[str], backend: str) -> None:
-        self._width = max(len(check.title) for check in checks)
+        self._width = max((len(check.title) for check in checks), default=0)
         self._counts: Counter[str] = Counter()
         kinds = ", ".join(f"{count} x {name}" for name, count in Counter(devices).items())
         self._set_up = f"devices:  {kinds}\nbackend:  {backend}\nversions: {_describe_versions()}"
@@ -100,6 +106,11 @@ class _Report:
     def add(self, check: Check, result: Result) -> None:
         self._counts[result.verdict] += 1
         print(f"{result.verdict:7} {check.title:{self._width}}  {check.dtype}  {result.detail}", flush=True)
+
+    def add_feature(self, feature: Feature, result: Result) -> None:
+        self._counts[result.verdict] += 1
+        width = max(len(each.title) for each in FEATURES)
+        print(f"{result.verdict:7} {feature.title:{width}}  {result.detail}", flush=True)
 
     def conclude(self, device: torch.device) -> None:
         counts = self._counts

@@ -242,6 +242,10 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
     settings = with_values(
         base, {**given, **_values_of_shared_names(given, given.get("algorithm", base.algorithm))}
     )
+    if settings.join is None:  # A run may continue without the hosts that it had joined.
+        if given.get("measure_link"):
+            raise SettingsError("--measure-link has no effect without --join: use --algorithm auto instead")
+        settings = with_values(settings, {"measure_link": False})
     if file is not None and settings.evaluate is not None:
         _refuse_ignored(settings, base)
     for name, value in leaves(settings):

@@ -14,8 +14,9 @@ from small_loop import SETTINGS, build
 from pushreduce.communication.runtime.accounting import Account, account_of
 from pushreduce.communication.runtime.waiting import WallClock
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.automatic_choice import choose_by_trial
+from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.trial_steps import TrialSteps
 from pushreduce.training.settings.training import EmulationSettings
 
 
@@ -81,7 +82,7 @@ def test_auto_warns_if_one_host_alone_is_predicted_to_be_faster(step_seconds, av
         model = torch.nn.Linear(4, 4)
         passes = iter([lambda: communicator.clock.sleep(step_seconds[communicator.rank])] * 3)
         optimizer = torch.optim.RMSprop(model.parameters())
-        return choose_by_trial(communicator, model, optimizer, passes, passes_per_step=1).warning
+        return AutomaticChoice(communicator, model, optimizer).by_trial(TrialSteps(passes)).warning
 
     cluster = SimulatedCluster(2, ranks_per_host=1, average_seconds=lambda *_: average_seconds)
     (found,) = set(cluster.run(body))

@@ -145,6 +145,10 @@ class HostDevices(DeviceGroup):
         self._host.barrier()
         self._group.allreduce(tensor).wait()
 
+    def sum_on_first(self, tensor: torch.Tensor) -> None:
+        self._host.barrier()
+        self._group.reduce(tensor, 0).wait()
+
     def broadcast(self, tensor: torch.Tensor) -> None:
         self._group.broadcast(tensor, 0).wait()
 

@@ -20,6 +20,9 @@ USED_BY_SCRIPT = (
     'pushreduce.init() provides, or give yours the backend "gloo"'
 )
 
+HOST_GROUP = "pushreduce_host"
+"""The description of the process group behind a host's mesh for FSDP2."""
+
 is_left_to_script = False
 """Whether any rank's script has made an NCCL group. All ranks set it together, while no average is in flight."""
 
@@ -53,17 +56,20 @@ def sizes_of_scripts_groups() -> list[int]:
     Two groups can deadlock unless all ranks launch their operations in the same order. Ours start in the background,
     and many of the script's cannot be intercepted, such as those of a DDP wrapper. So only one side may use NCCL.
     """
+    return [each.size() for each in _groups_of_script()]
+
+
+def _groups_of_script() -> list[Any]:
     # Torch lists a group under the backend that was asked for, even if our default group has made one of its own kind.
-    return [
-        group.size()
-        for group, backends in torch_private.backends_by_group().items()
-        if "nccl" in backends and group.name() != "pushreduce"
-    ]
+    groups = torch_private.backends_by_group().items()
+    return [group for group, backends in groups if "nccl" in backends and group.name() != "pushreduce"]
 
 
 @cache
 def announce_fallback(route: str, problem: str) -> None:
     """Says once that GPU tensors take another route. `problem` gives the cause and the remedy."""
+    if problem == USED_BY_SCRIPT and any(each.group_desc == HOST_GROUP for each in _groups_of_script()):
+        return  # FSDP2 needs that group, and the messages of a sharded host are in host memory in any case.
     shutdown.say(f"note: GPU tensors are sent through {route} instead of NCCL, because {problem}")
 
 

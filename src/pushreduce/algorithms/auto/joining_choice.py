@@ -1,0 +1,106 @@
+"""The choice for hosts that come and go.
+
+A host may start before it has a link to measure, and a round lasts as long as it needs, so the local steps follow the
+link by themselves. That leaves the number of bits, which the hosts choose from the first rounds of each membership.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.auto.candidates import Candidate, all_streaming, streaming
+from pushreduce.algorithms.auto.choice import (
+    NEGLIGIBLE_SECONDS,
+    Choice,
+    Chooser,
+    decide,
+    duration,
+    peak_rate,
+    whitens_at,
+)
+from pushreduce.algorithms.auto.measurement import Link
+from pushreduce.algorithms.auto.speeds import speeds_of
+from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.compression.formats import format_named
+
+_NUM_FRAGMENTS, _FIRST_BITS = 4, 4
+
+
+class JoiningChooser(Chooser):
+    """Makes the choice with which a host starts. It must be the same on all hosts, whatever their state."""
+
+    def __init__(
+        self,
+        communicator: Communicator,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        *,
+        pace: str = "own",
+    ) -> None:
+        # A host that has loaded a late checkpoint has a lower rate in its groups than a new one.
+        rate = peak_rate(optimizer, float(optimizer.defaults.get("lr") or 0.0))
+        self._whitens = whitens_at(optimizer, rate)
+
+    def choose(
+        self,
+        step_seconds: float,
+        parameters: Sequence[nn.Parameter] | None = None,
+        num_passes: int = 1,
+        *,
+        seconds_by_rank: Sequence[float] = (),
+    ) -> Choice:
+        first = _candidate(_FIRST_BITS, whitens=self._whitens)
+        candidate = first.with_settings(pace="own", measure_link=True)
+        return Choice(candidate, f"auto starts with `{candidate.options}`")
+
+
+def _candidate(bits: int, *, whitens: bool) -> Candidate:
+    return streaming(_NUM_FRAGMENTS, 1, bits, False, whitens=whitens)
+
+
+def with_bits(settings: LocalSGDSettings, bits: int) -> LocalSGDSettings:
+    """Returns the settings with the compression and the outer step that `auto` has for this number of bits."""
+    chosen = _candidate(bits, whitens=settings.outer == "whitened").settings
+    return replace(settings, **{name: chosen[name] for name in ("compression", "outer_lr", "outer_momentum")})
+
+
+def choose_bits(
+    settings: LocalSGDSettings,
+    num_elements: int,
+    latency_seconds: float,
+    seconds_per_byte: float,
+    seconds_by_host: Sequence[float],
+) -> tuple[int, str]:
+    """Applies the rule for fixed hosts to the times of a round, and returns the number of bits and the reason.
+
+    Args:
+        num_elements: the length of a fragment.
+        latency_seconds, seconds_per_byte: the time of a round without a message, and for each byte of one.
+        seconds_by_host: the time of each host's step.
+    """
+    speeds, step_seconds = speeds_of(seconds_by_host), max(seconds_by_host)
+    candidates = [
+        each
+        for each in all_streaming(whitens=settings.outer == "whitened")
+        if each.num_fragments == _NUM_FRAGMENTS
+    ]
+    seconds_per_element = {
+        each.compression: seconds_per_byte
+        * format_named(each.compression).num_bytes(num_elements)
+        / num_elements
+        for each in candidates
+    }
+    link, best = Link(latency_seconds, {"none": 0.0, **seconds_per_element}), candidates[0]
+    seconds = link.average_seconds(num_elements, best.compression)
+    if seconds - latency_seconds >= NEGLIGIBLE_SECONDS:
+        job = num_elements * _NUM_FRAGMENTS, len(seconds_by_host), step_seconds, 0.0
+        best = decide(link, candidates, *job, speeds=speeds, may_all_reduce=False).candidate
+    return int(best.compression.partition("bit")[0]), (
+        f"auto chose `--compression {best.compression}`, because a round in {_FIRST_BITS} bits waits "
+        f"{duration(seconds)} for the link, and the slowest host's step takes {duration(step_seconds)}"
+    )

@@ -1,0 +1,70 @@
+"""Times the first rounds of a membership, from which `auto` chooses the number of bits (`--measure-link`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from statistics import fmean, median_low
+
+from pushreduce.algorithms.auto.joining_choice import choose_bits, with_bits
+from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
+from pushreduce.engine.membership.ledger import Row
+
+_NUM_TIMED_ROUNDS = 5
+_TRIPS_OF_MESSAGE, _TRIPS_OF_ROUND = 2, 4
+"""How often a message, and a whole round, has to cross the link."""
+
+
+class LinkTimer:
+    """One host's side. All hosts follow the first row of a round, so they always send in the same format."""
+
+    def __init__(
+        self, rule: StreamingLocalSGD, settings: LocalSGDSettings, announce: Callable[[str], object]
+    ) -> None:
+        self._rule, self._settings, self._announce = rule, settings, announce
+        self._in_use = settings
+        self._bits = self._wanted_bits = 0  # 0 stands for the given settings.
+        self.begin_membership()
+
+    def begin_membership(self) -> None:
+        self._times: list[tuple[float, float, int]] = []
+        self._has_chosen = not self._settings.measure_link
+
+    def add(
+        self, rows: Sequence[Row], message_seconds: float, barrier_seconds: float, num_bytes: int
+    ) -> None:
+        """Notes how long this host has waited for the others in a round. A joiner's pieces would slow it down."""
+        if len(self._times) < _NUM_TIMED_ROUNDS and all(row.num_fetched is None for row in rows):
+            self._times.append((message_seconds, barrier_seconds, num_bytes))
+
+    def completed(self, row: Row) -> Row:
+        """Returns this host's row with its times and the number of bits that it wants."""
+        is_due = not self._has_chosen and len(self._times) == _NUM_TIMED_ROUNDS
+        times = list(map(median_low, zip(*self._times, strict=True))) if is_due else []
+        return row._replace(link_times=times, bits=self._wanted_bits)
+
+    def follow(self, rows: Sequence[Row]) -> None:
+        """Switches to the format of the round that begins with these rows, and chooses once all have their times."""
+        # A host alone rounds nothing, so the outer step must not make up for 2 bits.
+        bits = next(row.bits for row in rows if row.num_fetched is None) if len(rows) > 1 else 0
+        if bits != self._bits:
+            before, self._in_use = self._in_use, with_bits(self._settings, bits) if bits else self._settings
+            if self._in_use != before:
+                self._rule.change_format(self._in_use)
+        self._bits = self._wanted_bits = bits
+        if len(rows) == 1 or not all(row.link_times and row.step_seconds for row in rows):
+            return
+        messages, barriers, sizes = zip(*(row.link_times for row in rows), strict=True)
+        # The host with the slowest arithmetic waits only for the link. The hosts reach a barrier at different times,
+        # so only their mean is the time of one trip.
+        trip_seconds = fmean(barriers)
+        self._wanted_bits, reason = choose_bits(
+            self._settings,
+            self._rule.fragments[0].length,
+            _TRIPS_OF_ROUND * trip_seconds,
+            max(min(messages) - _TRIPS_OF_MESSAGE * trip_seconds, 0.0) / max(sizes),
+            [row.step_seconds for row in rows],
+        )
+        self._has_chosen = True
+        if self._wanted_bits != bits:
+            self._announce(reason)

@@ -1,0 +1,79 @@
+"""Times steps that leave the model unchanged, so that `auto` can choose before training."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from statistics import fmean
+
+import torch
+from torch import nn
+
+from pushreduce.communication.interface.agreement import agree
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime.devices.gpus import synchronise
+from pushreduce.engine.sharding import is_sharded
+
+_LONG_PASS_SECONDS = 1.0
+
+
+@dataclass(frozen=True)
+class TrialSteps:
+    passes: Iterator[Callable[[], None]]
+    """Yields functions that each run one forward and backward pass on a batch that is already loaded."""
+    passes_per_step: int = 1
+
+    def seconds_by_rank(
+        self,
+        communicator: Communicator,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        are_enough: Callable[[list[float]], bool],
+    ) -> list[float]:
+        """Returns each rank's step time. It is collective, and leaves the optimizer with a rate of 0.
+
+        Args:
+            are_enough: Says whether the times of the first pass will do, if that pass is long.
+        """
+        device = next(model.parameters()).device
+
+        def seconds_of(action: Callable[[], object]) -> float:
+            start = communicator.clock.now()
+            action()
+            synchronise(device)
+            return communicator.clock.now() - start
+
+        def time_update() -> float:
+            optimizer.zero_grad(set_to_none=False)  # Even a learning rate of 0 would pass on an overflow.
+            return seconds_of(optimizer.step)
+
+        def time_pass() -> float:
+            model.zero_grad()
+            return seconds_of(next(self.passes))
+
+        def is_long(pass_seconds: float) -> bool:
+            """A long pass dominates the step, and a CPU needs no update to show its peak memory."""
+            # The ranks that share a model must make equally many passes, whatever their clocks say.
+            return device.type == "cpu" and pass_seconds > _LONG_PASS_SECONDS and not is_sharded(model)
+
+        def time_first_step() -> float:
+            return self.passes_per_step * seconds if is_long(seconds := time_pass()) else 0.0
+
+        def time_step() -> float:
+            if is_long(seconds := time_pass()):
+                return self.passes_per_step * seconds
+            time_update()  # The first update only warms up.
+            return self.passes_per_step * fmean([seconds, seconds_of(next(self.passes))]) + time_update()
+
+        for group in optimizer.param_groups:
+            group["lr"] = 0.0
+        model.train()
+        buffers = [(each, each.clone()) for each in model.buffers()]
+        seconds_by_rank = agree(communicator, time_first_step)
+        if not (all(seconds_by_rank) and are_enough(seconds_by_rank)):
+            seconds_by_rank = agree(communicator, time_step)
+        for buffer, before in buffers:
+            buffer.copy_(before)
+        model.zero_grad()
+        optimizer.state.clear()
+        return seconds_by_rank

@@ -1,0 +1,151 @@
+"""The script that `features.py` starts. It trains with one feature, through the same calls as a user's script."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Iterable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.auto.candidates import streaming
+from pushreduce.communication.runtime.devices import gpus
+from pushreduce.engine import process
+from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.sampler import SharedBatchSampler
+from pushreduce.simulation.self_test.features import FEATURES, NUM_RANKS, Feature
+from pushreduce.training.compute.autocast import autocast
+
+_NUM_INPUTS = 33
+"""An odd size would leave the following parameters unaligned in a flat buffer."""
+_NUM_STEPS, _NUM_UNTIMED_STEPS = 24, 8
+_NUM_COMPARED = 1 << 12
+
+
+class _Size(NamedTuple):
+    width: int
+    depth: int
+    batch_size: int
+    num_passes: int = 1
+    dtype: torch.dtype = torch.float32
+
+
+_EXACT = _Size(32, 2, 16, 2, dtype=torch.float64)
+_TIMED = {"cpu": _Size(256, 4, 2048), "cuda": _Size(2048, 24, 4096, num_passes=12)}
+"""On a GPU, that is 100 million weights and 49,152 samples per step."""
+
+
+class _Block(nn.Linear):
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x + 0.1 * super().forward(x).tanh()
+
+
+class _Training:
+    """A model with the feature's sharding and compilation, and its plain optimizer."""
+
+    def __init__(self, feature: Feature, size: _Size, device: torch.device) -> None:
+        self._feature, self._size, self._device = feature, size, device
+        torch.manual_seed(0)
+        ends = nn.Linear(_NUM_INPUTS, _NUM_INPUTS), nn.Linear(_NUM_INPUTS, size.width)
+        blocks = [_Block(size.width, size.width) for _ in range(size.depth)]
+        self._model = model = nn.Sequential(*ends, *blocks, nn.Linear(size.width, _NUM_INPUTS))
+        model.to(device, size.dtype)
+        self._initial = self._some_weights()
+        if feature.shards:
+            from torch.distributed.fsdp import fully_shard  # FSDP is slow to import.
+
+            for each in (*blocks, model):
+                fully_shard(each, mesh=process.host_mesh(device.type))
+        if feature.compiles:
+            model.compile()
+        self._optimizer: Any = torch.optim.AdamW(model.parameters(), 0.25 / size.width)
+        self._inputs = torch.randn(2 * size.batch_size, _NUM_INPUTS, dtype=size.dtype).to(device)
+        self.step_seconds = 0.0
+
+    def run_together(self, hosts: str, worker: str) -> tuple[list[float], bool]:
+        """Returns how some weights of the consensus model have changed, and whether its loss has fallen by half."""
+        feature, loss_before = self._feature, self._final_loss()
+        options: dict[str, Any] = {"algorithm": "auto", "join": hosts if feature.joins else None}
+        if not feature.is_automatic:
+            chosen = streaming(4, 1, 4, feature.offloads)
+            options = {"algorithm": chosen.algorithm, **chosen.settings}
+        options["worker"] = worker
+        self._optimizer = optimizer = DistributedOptimizer(self._optimizer, self._model, **options)
+        sampler = SharedBatchSampler(range(NUM_RANKS * _NUM_STEPS), 1, optimizer, epochs=1)
+        self.run(number for (number,) in sampler)
+        with optimizer.consensus():
+            results = (self._some_weights() - self._initial).tolist(), self._final_loss() < loss_before / 2
+        optimizer.close()
+        return results
+
+    def run(self, batches: Iterable[int]) -> None:
+        """Takes a step for each batch, and sets `step_seconds`."""
+        ends: list[Any] = []
+        for number in batches:
+            self._optimizer.zero_grad()
+            for _ in range(self._size.num_passes - 1):
+                with getattr(self._optimizer, "no_sync", nullcontext)():
+                    self._loss(number).backward()
+            self._loss(number).backward()
+            self._optimizer.step()
+            # Waiting for the GPU after every step would hide what the CPU does beside it.
+            ends.append(_timed_event() if self._device.type == "cuda" else time.perf_counter())
+        gpus.synchronise(self._device)
+        first, *_, last = ends = ends[min(_NUM_UNTIMED_STEPS, len(ends) // 2) :]
+        seconds = first.elapsed_time(last) / 1e3 if self._device.type == "cuda" else last - first
+        self.step_seconds = seconds / (len(ends) - 1)
+
+    def _loss(self, number: int) -> torch.Tensor:
+        inputs = self._inputs[number % self._size.batch_size :][: self._size.batch_size]
+        with autocast(self._device, "auto" if self._size.dtype == torch.float32 else "none"):
+            return nn.functional.mse_loss(self._model(inputs), inputs + 1)
+
+    @torch.no_grad()
+    def _final_loss(self) -> float:
+        return float(self._loss(0))
+
+    def _some_weights(self) -> torch.Tensor:
+        tensors: Iterable[Any] = self._model.state_dict().values()
+        whole = (each.full_tensor() if hasattr(each, "full_tensor") else each for each in tensors)
+        return torch.cat([each.flatten()[:_NUM_COMPARED].cpu().double() for each in whole])
+
+
+def _timed_event() -> torch.cuda.Event:
+    event = torch.cuda.Event(enable_timing=True)
+    event.record()
+    return event
+
+
+def main(title: str, device_type: str, rank: str, hosts: str, folder: str) -> None:
+    """Writes this rank's results into `folder`."""
+    feature, device = next(each for each in FEATURES if each.title == title), torch.device(device_type)
+    worker: Any = "host" if feature.shards else "process"
+    process.init(worker=worker)
+    assert process.size() == (1 if feature.joins else NUM_RANKS)
+    if device_type == "cuda":
+        torch.cuda.set_device(device := gpus.gpu_of(int(rank)) or torch.device("cuda", 0))
+    timed = _Training(feature, _TIMED[device_type], device)
+    change, has_learnt = timed.run_together(hosts, worker)
+    seconds, reference = (
+        timed.step_seconds,
+        change,
+    )  # Hosts that join depend on timing, so they must only agree.
+    del timed
+    # Both ranks do this at once, so they share a device just as they did before.
+    (plain := _Training(feature, _TIMED[device_type], device)).run(range(_NUM_STEPS))
+    if not feature.joins:
+        change, _ = _Training(feature, _EXACT, device).run_together(hosts, worker)
+        simplest = Feature(title, feature.is_automatic)
+        reference, _ = _Training(simplest, _EXACT, torch.device("cpu")).run_together(hosts, worker)
+    results = {"change": change, "reference": reference, "has_learnt": has_learnt}
+    times = {"seconds": seconds, "plain_seconds": plain.step_seconds}
+    (Path(folder) / f"{rank}.json").write_text(json.dumps(results | times))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

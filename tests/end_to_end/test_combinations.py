@@ -1,0 +1,94 @@
+"""Trains every cell of docs/combinations.md that says yes, and checks that the others are refused."""
+
+import json
+import re
+import socket
+from contextlib import ExitStack
+from itertools import combinations
+
+import pytest
+from launch import ROOT, launched, python, start_command
+from test_sharding import ENVIRONMENT, PROGRAMS, command_on, succeed
+
+ROWS = {
+    "Streaming Local SGD": {
+        "algorithm": "localsgd",
+        "outer": "whitened",
+        "local_steps": 4,
+        "num_fragments": 4,
+        "staleness": 1,
+    },
+    "The papers' Local SGD": {"algorithm": "localsgd", "outer": "slowmo", "local_steps": 4},
+    "LASGD": {"algorithm": "lasgd"},
+    "SGP": {"algorithm": "sgp"},
+    "All-reduce SGD": {"algorithm": "allreduce"},
+}
+COLUMNS = {
+    "Own pace": {"pace": "own"},
+    "Join": {"join": "localhost:1,localhost:2"},
+    "FSDP2": {"is_sharded": True},
+    "Hosts as workers": {"worker": "host"},
+    "Compression": {"compression": "bfloat16"},
+    "Offloading": {"offload": True},
+}
+PROGRAM = str(PROGRAMS / "combinations.py")
+
+
+def read_table():
+    """Returns the options of each job, and the result that the manual promises."""
+    lines = [
+        each for each in (ROOT / "docs" / "combinations.md").read_text().splitlines() if each.startswith("| ")
+    ]
+    assert re.findall(r"\[(.*?)\]", lines[0]) == list(COLUMNS)
+    cells = {}
+    for row, *answers in (line.strip("| ").split(" | ") for line in lines[1:]):
+        for column, answer in zip(COLUMNS, answers, strict=True):
+            cells[row, column] = {"yes": "trained", "no": "refused"}[answer]
+    assert {row for row, _ in cells} == set(ROWS)
+    cells |= {("Streaming Local SGD", *each): "trained" for each in (*combinations(COLUMNS, 2), COLUMNS)}
+    return {
+        ", ".join((row, *columns)): (
+            ROWS[row] | {name: each for column in columns for name, each in COLUMNS[column].items()},
+            result,
+        )
+        for (row, *columns), result in cells.items()
+    }
+
+
+def cells_that_join(joins):
+    return {title: each for title, each in read_table().items() if ("join" in each[0]) == joins}
+
+
+def assert_results(output, cells):
+    assert dict(re.findall(r"result of (.*?): (.*)", output)) == {
+        title: each[1] for title, each in cells.items()
+    }
+
+
+@pytest.mark.slow
+def test_the_cells_with_fixed_hosts(tmp_path):
+    cells = cells_that_join(False)
+    (tmp_path / "jobs.json").write_text(json.dumps({title: each[0] for title, each in cells.items()}))
+    assert_results(succeed(command_on("2,1", PROGRAM, "jobs.json"), tmp_path), cells)
+
+
+@pytest.mark.slow
+def test_the_cells_with_hosts_that_come_and_go(tmp_path):
+    cells, jobs = cells_that_join(True), {}
+    with ExitStack() as stack:
+        for title, (options, _) in cells.items():
+            servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)]
+            jobs[title] = options | {"join": [f"localhost:{each.getsockname()[1]}" for each in servers]}
+    (tmp_path / "jobs.json").write_text(json.dumps(jobs))
+    variables = ENVIRONMENT | {"PUSHREDUCE_SECRET": "a secret for tests"}
+    with ExitStack() as stack:
+        commands = [launched(size, python(PROGRAM, "jobs.json"), "torchrun") for size in (2, 1)]
+        hosts = [
+            stack.enter_context(
+                start_command(each, log=tmp_path / f"{index}.log", cwd=tmp_path, env=variables)
+            )
+            for index, each in enumerate(commands)
+        ]
+        for done in [each.finish(280) for each in hosts]:
+            assert done.exit_code == 0, done.output
+            assert_results(done.output, cells)

@@ -1,0 +1,82 @@
+"""Which code a step enters, in a new process that has used none of the old names. With -s, it prints the counts."""
+
+import json
+import re
+
+import pytest
+from launch import ROOT, launched, python, run_command
+from slow_cases import slow
+
+PROGRAM = """
+import contextlib, json, os, sys, threading
+import torch
+import pushreduce
+from pushreduce import algorithms
+from pushreduce.algorithms.auto.candidates import streaming
+
+entered, is_in_step = set(), False
+
+
+def note(frame, event, _):
+    if is_in_step and event == "call" and frame.f_globals.get("__name__", "").startswith("pushreduce."):
+        entered.add((frame.f_code.co_filename.rpartition("/pushreduce/")[2], frame.f_code.co_qualname))
+
+
+def watched(step, *arguments):
+    global is_in_step
+    sys.setprofile(note)
+    is_in_step = True
+    result = step(*arguments)
+    is_in_step = False
+    sys.setprofile(None)
+    return result
+
+
+def step(model, optimizer):
+    model(torch.randn(4, 64)).square().mean().backward()
+    optimizer.step()
+
+
+threading.setprofile(note)
+if sys.argv[1] == "train":
+    from pushreduce.cli.train import main
+    from pushreduce.training.loop import TrainingLoop
+
+    TrainingLoop._step = lambda self, step=TrainingLoop._step: watched(step, self) if self.num_steps else step(self)
+    with contextlib.suppress(SystemExit):
+        main("--model mlp --epochs 0.5 --run-dir run".split())
+else:
+    pushreduce.init()
+    auto = [("localsgd", streaming(4, 1, 4, False).settings)]
+    for name, settings in auto if sys.argv[1] == "auto" else [(each, {}) for each in algorithms.specs()]:
+        model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 64))
+        optimizer = pushreduce.DistributedOptimizer(torch.optim.SGD(model.parameters()), model, name, **settings)
+        for _ in range(7):
+            step(model, optimizer)
+        watched(step, model, optimizer)
+        optimizer.finish()
+        optimizer.close()
+with open(f"entered{os.getpid()}", "w") as file:
+    json.dump(sorted(entered), file)
+"""
+
+
+@pytest.mark.parametrize(
+    ("caller", "launcher"), [slow("auto", "torchrun"), ("algorithms", "mpirun"), slow("train", "mpirun")]
+)
+def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tmp_path):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    command = launched(2, python("program.py", caller), launcher)
+    done = run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
+    assert done.exit_code == 0, done.output
+    entered = [each for path in tmp_path.glob("entered*") for each in json.loads(path.read_text())]
+    files = {path for path, _ in entered}
+    classes = {(path, name.partition(".")[0]) for path, name in entered if re.match(r"_?[A-Z]", name)}
+    print(f"{caller}: {len(files)} files and {len(classes)} classes")
+    assert len(files) > 20
+    assert [each for each in files if each.startswith("_compat")] == []
+    if caller == "auto":
+        tour = (ROOT / "docs" / "code.md").read_text().split("## One step of `auto`")[1].split("\n## ")[0]
+        named = set(re.findall(r"\(\.\./src/pushreduce/(\S+\.py)\)", tour.split("\n\n")[2]))
+        assert 0 < len(named) <= 8
+        assert named <= files

@@ -1,0 +1,169 @@
+"""Calculates the share of its time that a GPU trains, from the work that the fake GPU counts in one average.
+
+`pytest -s tests/unit/gpu/test_gpu_share.py` prints the tables of docs/gpus.md. Each model has the layers of a real one
+at 1/32 of its width, and all limits on the size of pieces are scaled to match, so the numbers of kernels carry over.
+"""
+
+from collections import Counter, defaultdict
+from dataclasses import replace
+from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
+import torch
+from fake_device import CUDA, run_on_fake_gpus
+from sharded_on_one_rank import Weights, like, mesh_of_one_rank, sharded
+from test_staged_arithmetic import VirtualLock
+
+from pushreduce.algorithms.auto.candidates import streaming
+from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.communication.simulated.host_network import SimulatedHosts
+from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.sharding.shards import Shards
+from pushreduce.engine.worker import build_algorithm
+
+SCALE, PERIOD = 32, 4
+MODELS = {"124 M": (768, 12, 50_257), "1 B": (2048, 18, 50_257), "8 B": (4096, 36, 128_256)}
+"""The width, the layers and the vocabulary."""
+CASES = [
+    ("124 M", "state on the GPU"),
+    ("124 M", "offloading"),
+    ("124 M", "join"),
+    ("1 B", "state on the GPU"),
+    ("1 B", "offloading"),
+    ("1 B", "join"),
+    ("8 B", "FSDP2"),
+]
+PIECES = (
+    "algorithms.streaming.whitening._BATCH_ELEMENTS",
+    "communication.interface.chunk_batches._MIN_ELEMENTS",
+    "communication.interface.chunk_batches._MAX_ELEMENTS",
+    "communication.interface.compressed_average._MAX_CHUNK_ELEMENTS",
+    "communication.interface.flat._PIECE_ELEMENTS",
+    "communication.interface.staging._MIN_ELEMENTS",
+    "communication.interface.staging._MAX_ELEMENTS",
+)
+STEP_SECONDS_PER_WEIGHT = 0.25 / 124e6
+PCIE_BYTES_PER_SECOND, MEMORY_BYTES_PER_SECOND, KERNEL_SECONDS = 25e9, 1.5e12, 5e-6
+WHITENING_SECONDS_PER_WEIGHT = 4 * 128 / 15e12
+GPUS_PER_SHARDED_HOST = 8
+
+
+def count_work(model_name, mode, monkeypatch, mesh):
+    """Returns the number of weights, one host's work in an average by phase, and its waits per step."""
+    width, num_layers, vocabulary = MODELS[model_name]
+    width //= SCALE
+    shapes = [(vocabulary // SCALE, width)]
+    shapes += [(3 * width, width), (width, width), (4 * width, width), (width, 4 * width)] * num_layers
+    for path in PIECES:
+        monkeypatch.setattr(f"pushreduce.{path}", resolve_name(f"pushreduce.{path}") // SCALE**2)
+    monkeypatch.setattr("pushreduce.algorithms.streaming.whitening._MAX_BLOCK_ROWS", 128 // SCALE)
+    work, gpus, nested = defaultdict(Counter), [], [Counter()]
+
+    def count_as(phase, owner, name):
+        """No other rank runs during these calls, because the copies of the fake GPU take no time."""
+
+        call = getattr(owner, name)
+
+        def counted(*arguments, **keywords):
+            before = gpus[0].work.copy() if gpus else Counter()
+            nested.append(Counter())
+            result = call(*arguments, **keywords)
+            own = gpus[0].work - before if gpus else Counter()
+            work[phase] += own - nested.pop() + Counter(calls=1)
+            nested[-1] += own
+            return result
+
+        monkeypatch.setattr(owner, name, counted)
+
+    for name in ("offer", "apply", "follow"):
+        count_as(name, StreamingLocalSGD, name)
+    count_as("optimizer", torch.optim.SGD, "step")
+    for name in ("read", "write"):
+        count_as("shards", Shards, name)
+    marks = []
+
+    def body(communicator, *rest):
+        *network, gpu = rest
+        generator = torch.Generator().manual_seed(0)
+        values = [torch.randn(each, generator=generator) for each in shapes]
+        model = sharded(values, mesh, gpu) if mode == "FSDP2" else Weights(values).to(CUDA)
+        settings = settings_of("localsgd", streaming(PERIOD, 1, 4, mode == "offloading").settings)
+        algorithm = build_algorithm(
+            "localsgd",
+            model,
+            torch.optim.SGD(model.parameters(), 0.1, weight_decay=0.01),
+            communicator,
+            replace(settings, pace="own" if network else "equal"),
+            join=(lambda: network[0]) if network else None,
+        )
+        if network:
+            algorithm.dealer.leader.announce = lambda _: None
+            algorithm.dealer.leader._handover.lock = VirtualLock(network[0])
+        for each in model:
+            each.grad = like(each, torch.randn(each.shape, generator=generator))
+        gpus.append(gpu)
+        for _ in range(PERIOD + 4):
+            with gpu.step():
+                gpu.compute(1.0)
+                algorithm.step(8)
+            if gpu is gpus[0]:
+                marks.append({"all": gpu.work.copy()} | {name: each.copy() for name, each in work.items()})
+        algorithm.finish()
+        algorithm.close()
+
+    hosts = SimulatedHosts("ab", "ab", round_trip_seconds=0.02, jitter=0.0)
+    run_on_fake_gpus(
+        hosts if mode == "join" else SimulatedCluster(2, ranks_per_host=1), body, copy_seconds=0.0
+    )
+    first, last = marks[-1 - PERIOD], marks[-1]
+    by_phase = defaultdict(Counter, {phase: totals - first[phase] for phase, totals in last.items()})
+    by_phase["all"] -= by_phase["optimizer"]
+    num_averages = by_phase["offer"]["calls"] / PERIOD  # The counts are those of both hosts.
+    for totals in by_phase.values():
+        for name in totals:
+            totals[name] /= num_averages
+    num_waits = sum(each.total() for each in gpus[0].waits[-PERIOD:]) / PERIOD
+    return sum(torch.Size(each).numel() for each in shapes), by_phase, num_waits
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("model_name", "mode"), CASES)
+def test_the_manual_gives_the_calculated_share_of_a_gpus_time(model_name, mode, monkeypatch):
+    with mesh_of_one_rank() as mesh:
+        num_weights, work, num_waits = count_work(model_name, mode, monkeypatch, mesh)
+
+    def copied(phase):
+        return (work[phase]["bytes_to_gpu"] + work[phase]["bytes_from_gpu"]) / num_weights
+
+    # With FSDP2, all GPUs copy their shards at once, and the first one copies the offer beside the next step.
+    between_steps = (
+        copied("follow") + copied("offer") * (mode != "FSDP2") + copied("shards") / GPUS_PER_SHARDED_HOST
+    )
+    lost = (
+        between_steps / PCIE_BYTES_PER_SECOND
+        + work["all"]["gpu_bytes"] / num_weights / MEMORY_BYTES_PER_SECOND
+        + work["all"]["kernels"] / (num_weights * SCALE**2) * KERNEL_SECONDS
+        + WHITENING_SECONDS_PER_WEIGHT
+    )
+    # With join, a step never waits for the outer step.
+    lost_if_late = lost + copied("apply") / PCIE_BYTES_PER_SECOND * (mode != "join")
+    shares = [
+        1 / (1 + each / (period * STEP_SECONDS_PER_WEIGHT))
+        for period in (PERIOD, 3 * PERIOD)
+        for each in (lost, lost_if_late)
+    ]
+    cells = (
+        f"{model_name}, {mode}",
+        f"{copied('all'):.0f}",
+        f"{between_steps:.0f}",
+        f"{round(work['all']['kernels'], -2):,.0f}",
+        f"{num_waits:g}",
+        *(f"{100 * early:.0f} % ({100 * late:.0f} %)" for early, late in (shares[:2], shares[2:])),
+    )
+    print(row := f"| {' | '.join(cells)} |")
+    # These are the checksums of the messages, which here are far shorter than the rows to which they are padded.
+    assert work["all"]["cpu_elements"] < 3 * num_weights
+    manual = (Path(__file__).parents[3] / "docs" / "gpus.md").read_text()
+    assert row in manual
