@@ -97,7 +97,8 @@ def choose_bits(
     }
     link, best = Link(latency_seconds, {"none": 0.0, **seconds_per_element}), candidates[0]
     seconds = link.average_seconds(num_elements, best.compression)
-    if seconds - latency_seconds >= NEGLIGIBLE_SECONDS:
+    # A shorter transfer cannot be told from the latency's jitter, and fewer bits would hardly shorten the round.
+    if seconds - latency_seconds >= max(NEGLIGIBLE_SECONDS, latency_seconds / 2):
         job = num_elements * _NUM_FRAGMENTS, len(seconds_by_host), step_seconds, 0.0
         best = decide(link, candidates, *job, speeds=speeds, may_all_reduce=False).candidate
     return int(best.compression.partition("bit")[0]), (

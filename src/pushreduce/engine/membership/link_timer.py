@@ -39,9 +39,12 @@ class LinkTimer:
 
     def completed(self, row: Row) -> Row:
         """Returns this host's row with its times and the number of bits that it wants."""
-        is_due = not self._has_chosen and len(self._times) == _NUM_TIMED_ROUNDS
-        times = list(map(median_low, zip(*self._times, strict=True))) if is_due else []
-        return row._replace(link_times=times, bits=self._wanted_bits)
+        row = row._replace(bits=self._wanted_bits)
+        if self._has_chosen or len(self._times) < _NUM_TIMED_ROUNDS:
+            return row
+        messages, barriers, sizes = zip(*self._times, strict=True)
+        # Jitter only adds time, and must not be taken for a lack of bandwidth.
+        return row._replace(link_times=[min(messages), median_low(barriers), max(sizes)])
 
     def follow(self, rows: Sequence[Row]) -> None:
         """Switches to the format of the round that begins with these rows, and chooses once all have their times."""
