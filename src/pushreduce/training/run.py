@@ -18,10 +18,11 @@ import torch
 from torch import nn
 
 from pushreduce import algorithms, torch_private
-from pushreduce.algorithms.base.algorithm import Algorithm, migrate_algorithm_state
+from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.engine.restoring import LoadedState, restore
 from pushreduce.engine.worker import Worker, build_algorithm
 from pushreduce.settings.atomic_file import atomic_directory, atomic_file
 from pushreduce.settings.error_text import listed
@@ -382,7 +383,7 @@ class Run:
                     " and the moving average" if self.moving_average else "",
                 )
             self._load_consensus(loaded)
-            self.algorithm.begin_at(facts["samples"])
+            restore(self.algorithm, LoadedState(facts["samples"]), is_exact=False)
             if self.moving_average is not None:
                 self.moving_average.begin()
         return int(facts["samples"])
@@ -394,7 +395,7 @@ class Run:
     def _restore_own(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
         self._restore_optimizer(state)
-        self.algorithm.load_state_dict(state["algorithm"])
+        restore(self.algorithm, LoadedState(own=state["algorithm"]), is_exact=True)
         self._restore_moving_average(state)
         self._restore_generators(state)
 
@@ -403,7 +404,7 @@ class Run:
         rank = self.communicator.rank
         self._load_consensus(loaded)
         self._restore_optimizer(state)
-        self.algorithm.begin_from(migrate_algorithm_state(state["algorithm"]))
+        restore(self.algorithm, LoadedState(own=state["algorithm"]), is_exact=False)
         self._restore_moving_average(state)
         if rank not in loaded.lost_ranks:
             self._restore_generators(state)

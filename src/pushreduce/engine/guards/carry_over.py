@@ -15,7 +15,8 @@ import torch
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.rank_local import unwrapped
-from pushreduce.engine.guards.restart import LoadedState, Report, restart
+from pushreduce.engine.guards.restart import Report, restart
+from pushreduce.engine.restoring import LoadedState
 
 Places = dict[str, list[int]]
 """For each parameter's name, its index in an algorithm and the range of its elements in a payload."""

@@ -8,7 +8,8 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 from pushreduce.engine.guards.carry_over import Places
-from pushreduce.engine.guards.restart import LoadedState, Report
+from pushreduce.engine.guards.restart import Report
+from pushreduce.engine.restoring import LoadedState
 
 
 class Guard:

@@ -19,10 +19,11 @@ from pushreduce.engine.guards.guard import Drain, Guard, WeightsGuard
 from pushreduce.engine.guards.masked_gradients import MaskedGradients
 from pushreduce.engine.guards.parameters import ValueChecks
 from pushreduce.engine.guards.replaced_weights import replaced_weights_of
-from pushreduce.engine.guards.restart import LoadedState, Report, is_needed, restart
+from pushreduce.engine.guards.restart import Report, is_needed, restart
 from pushreduce.engine.guards.unfreezing import follow_optimizer
 from pushreduce.engine.model_state.held_entries import HeldEntries
 from pushreduce.engine.model_state.schedule_free import training_weights
+from pushreduce.engine.restoring import LoadedState
 
 if TYPE_CHECKING:
     from pushreduce.engine.guards.worker import GuardedWorker

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -19,22 +20,10 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.host_worker import HostWorker
+from pushreduce.engine.restoring import SIZES_KEY, LoadedState, restore
 
-SIZES_KEY = "parameter_sizes"
-"""The key under which a rank's own state records `sizes_of` its algorithm."""
 _MESSAGE_ELEMENTS = 1 << 24
 _PLAIN_TYPES = (bool, int, float, str, type(None), torch.Tensor)
-
-
-class LoadedState(NamedTuple):
-    """The algorithm's part of a state that was loaded. It takes effect when the model has been loaded as well."""
-
-    samples: int | None = None
-    """The number of samples to resume from. If it is None, the algorithm keeps its current count."""
-    own: dict[str, Any] | None = None
-    """This rank's own algorithm state, from which it can resume exactly."""
-    common: dict[str, torch.Tensor] | None = None
-    """The result of `Algorithm.common_state`, which serves if some rank has no own state."""
 
 
 class Report(NamedTuple):
@@ -76,18 +65,19 @@ def restart(algorithm: Algorithm, reports: Sequence[Report | None], loaded: Load
         reports: The same as for `is_needed`. A rank without a report takes the mean of the reporting ranks' weights.
         loaded: This rank's state, if it has loaded one.
     """
-    samples, own, saved = loaded or LoadedState()
-    is_exact = _own_states_fit(algorithm, reports, own or {})
-    if own is not None and is_exact:
+    loaded = loaded or LoadedState()
+    if is_exact := _own_states_fit(algorithm, reports, loaded.own or {}):
         try:
-            algorithm.load_state_dict({key: each for key, each in own.items() if key != SIZES_KEY})
+            restore(algorithm, loaded, is_exact=True)
         except ValueError as error:
             raise UsageError(str(error)) from error
     else:
-        _begin_anew(algorithm, reports)
-        _restore_common(algorithm, reports, saved or {})
-    if samples and algorithm.communicator.rank == 0:
-        _say_what_is_lost(algorithm, saved or {}, is_exact)
+        samples = next((each.samples for each in reports if each and each.samples is not None), None)
+        with _at_mean_weights(algorithm, reports):
+            restore(algorithm, LoadedState(samples, None, loaded.common), is_exact=False)
+        _share_common(algorithm, reports)
+    if loaded.samples and algorithm.communicator.rank == 0:
+        _say_what_is_lost(algorithm, loaded.common or {}, is_exact)
 
 
 def sizes_of(algorithm: Algorithm) -> list[int]:
@@ -134,27 +124,21 @@ def _say_what_is_lost(algorithm: Algorithm, saved: dict[str, torch.Tensor], is_e
         )
 
 
-def _restore_common(
-    algorithm: Algorithm, reports: Sequence[Report | None], loaded: dict[str, torch.Tensor]
-) -> None:
+def _share_common(algorithm: Algorithm, reports: Sequence[Report | None]) -> None:
     if (common := algorithm.common_state()) and any(report.has_state for report in reports if report):
-        for name, saved in loaded.items():
-            if name in common and saved.shape == common[name].shape:
-                common[name].copy_(saved)
         # The others may have loaded nothing, or files from different steps.
         holders = algorithm.leaders if isinstance(algorithm, HostWorker) else algorithm.communicator
         assert holders is not None
         broadcast_differing(holders, list(common.values()), f"common.{algorithm.number}")
 
 
-def _begin_anew(algorithm: Algorithm, reports: Sequence[Report | None]) -> None:
+@contextmanager
+def _at_mean_weights(algorithm: Algorithm, reports: Sequence[Report | None]) -> Iterator[None]:
     communicator, flat = algorithm.communicator, algorithm.parameters
     loaders = {rank: report for rank, report in enumerate(reports) if report is not None}
-    samples = next((each.samples for each in loaders.values() if each.samples is not None), None)
-    samples = algorithm.progress.samples if samples is None else samples
     checksums = {report.checksum for report in loaders.values()}
     if algorithm.replicas_are_identical or (len(loaders) == len(reports) and len(checksums) == 1):
-        algorithm.begin_at(samples)
+        yield
         return
     # The algorithm's own copies of the weights must be equal on all ranks, so they begin at the mean. Each rank's
     # difference from that mean then counts as a local update.
@@ -167,7 +151,7 @@ def _begin_anew(algorithm: Algorithm, reports: Sequence[Report | None]) -> None:
             flat.copy_to(part, first)
         communicator.average(part, f"restart.{algorithm.number}.{first}", out=part)
         flat.copy_from(part, first, divisor=len(loaders) / len(reports))
-    algorithm.begin_at(samples)
+    yield
     flat.restore(own)
 
 

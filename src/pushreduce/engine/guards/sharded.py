@@ -23,9 +23,10 @@ from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.engine.collectives.coordinator import without_autograd
 from pushreduce.engine.guards.carry_over import restart_from_other_parameters
 from pushreduce.engine.guards.guard import Drain, Guard, WeightsGuard
-from pushreduce.engine.guards.restart import LoadedState, Report, restart
+from pushreduce.engine.guards.restart import Report, restart
 from pushreduce.engine.guards.updates import warn_of_direct_step
 from pushreduce.engine.model_state.extra_state import share_extra_state
+from pushreduce.engine.restoring import LoadedState
 from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.worker import unfrozen
 

@@ -31,12 +31,13 @@ from pushreduce.engine.guards.guard import Drain
 from pushreduce.engine.guards.parameters import refuse_sharded, warn_of_uncovered
 from pushreduce.engine.guards.rank_local import refuse_only_local, without_local
 from pushreduce.engine.guards.replicated import ReplicaGuard
-from pushreduce.engine.guards.restart import LoadedState, Report, broadcast_optimizer_state
+from pushreduce.engine.guards.restart import Report, broadcast_optimizer_state
 from pushreduce.engine.guards.sharded import ShardGuard
 from pushreduce.engine.guards.unfreezing import KnownParameters, follow_optimizer
 from pushreduce.engine.guards.updates import Updates
 from pushreduce.engine.model_state.held_entries import HeldEntries
 from pushreduce.engine.model_state.schedule_free import training_weights
+from pushreduce.engine.restoring import LoadedState
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.worker import Worker
 

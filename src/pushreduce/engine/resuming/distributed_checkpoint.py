@@ -23,7 +23,7 @@ from pushreduce import patches, torch_private
 from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.engine.collectives.process_group import ProcessGroupOverMPI
-from pushreduce.engine.guards.restart import SIZES_KEY
+from pushreduce.engine.restoring import SIZES_KEY
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import STATE_KEY, is_key, outline_of, split
 

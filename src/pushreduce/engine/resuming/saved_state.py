@@ -12,8 +12,9 @@ from pushreduce.algorithms.base.algorithm import migrate_algorithm_state
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.guards.carry_over import Places, places_in
-from pushreduce.engine.guards.restart import SIZES_KEY, LoadedState, sizes_of
+from pushreduce.engine.guards.restart import sizes_of
 from pushreduce.engine.host_worker import HostWorker
+from pushreduce.engine.restoring import SIZES_KEY, LoadedState
 from pushreduce.settings.format_version import check_format, with_format
 
 if TYPE_CHECKING:
