@@ -17,7 +17,7 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import Choice, Chooser
-from pushreduce.algorithms.auto.joining_choice import JoiningChooser
+from pushreduce.algorithms.auto.joining_choice import first_choice
 from pushreduce.algorithms.auto.sharded_choice import ShardedChooser
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
@@ -82,9 +82,11 @@ class AutomaticChoice:
     ) -> None:
         self._pace = pace
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
-        kind = JoiningChooser if joins else ShardedChooser if is_sharded(model) else Chooser
-        with account_of(communicator).during("measurement"):
-            self._chooser = kind(communicator, model, optimizer, pace=pace)
+        self._for_joining = first_choice(optimizer) if joins else None
+        if not joins:
+            kind = ShardedChooser if is_sharded(model) else Chooser
+            with account_of(communicator).during("measurement"):
+                self._chooser = kind(communicator, model, optimizer, pace=pace)
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
         self._passes: _PassCounter | None = None
@@ -228,7 +230,9 @@ class AutomaticChoice:
 
     def _choose(self) -> Choice:
         seconds = self._chosen_for_seconds
-        return self._chooser.choose(max(seconds), self._parameters, self._num_passes, seconds_by_rank=seconds)
+        return self._for_joining or self._chooser.choose(
+            max(seconds), self._parameters, self._num_passes, seconds_by_rank=seconds
+        )
 
 
 def _as_data(choice: Choice) -> Chosen:

@@ -10,13 +10,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import torch
-from torch import nn
 
 from pushreduce.algorithms.auto.candidates import Candidate, all_streaming, streaming
 from pushreduce.algorithms.auto.choice import (
     NEGLIGIBLE_SECONDS,
     Choice,
-    Chooser,
     decide,
     duration,
     peak_rate,
@@ -25,38 +23,18 @@ from pushreduce.algorithms.auto.choice import (
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.algorithms.auto.speeds import speeds_of
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
-from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.compression.formats import format_named
 
-_NUM_FRAGMENTS, _FIRST_BITS = 4, 4
+_NUM_FRAGMENTS, _FIRST_BITS, _FEWER_BITS = 4, 4, 2
 
 
-class JoiningChooser(Chooser):
-    """Makes the choice with which a host starts. It must be the same on all hosts, whatever their state."""
-
-    def __init__(
-        self,
-        communicator: Communicator,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        *,
-        pace: str = "own",
-    ) -> None:
-        # A host that has loaded a late checkpoint has a lower rate in its groups than a new one.
-        rate = peak_rate(optimizer, float(optimizer.defaults.get("lr") or 0.0))
-        self._whitens = whitens_at(optimizer, rate)
-
-    def choose(
-        self,
-        step_seconds: float,
-        parameters: Sequence[nn.Parameter] | None = None,
-        num_passes: int = 1,
-        *,
-        seconds_by_rank: Sequence[float] = (),
-    ) -> Choice:
-        first = _candidate(_FIRST_BITS, whitens=self._whitens)
-        candidate = first.with_settings(pace="own", measure_link=True)
-        return Choice(candidate, f"auto starts with `{candidate.options}`")
+def first_choice(optimizer: torch.optim.Optimizer) -> Choice:
+    """Returns the choice with which a host starts. It must be the same on all hosts, whatever their state."""
+    # A host that has loaded a late checkpoint has a lower rate in its groups than a new one.
+    rate = peak_rate(optimizer, float(optimizer.defaults.get("lr") or 0.0))
+    first = _candidate(_FIRST_BITS, whitens=whitens_at(optimizer, rate))
+    candidate = first.with_settings(pace="own", measure_link=True)
+    return Choice(candidate, f"auto starts with `{candidate.options}`")
 
 
 def _candidate(bits: int, *, whitens: bool) -> Candidate:
@@ -101,7 +79,8 @@ def choose_bits(
     if seconds - latency_seconds >= max(NEGLIGIBLE_SECONDS, latency_seconds / 2):
         job = num_elements * _NUM_FRAGMENTS, len(seconds_by_host), step_seconds, 0.0
         best = decide(link, candidates, *job, speeds=speeds, may_all_reduce=False).candidate
-    return int(best.compression.partition("bit")[0]), (
+    bits = _FIRST_BITS if best.compression == candidates[0].compression else _FEWER_BITS
+    return bits, (
         f"auto chose `--compression {best.compression}`, because a round in {_FIRST_BITS} bits waits "
         f"{duration(seconds)} for the link, and the slowest host's step takes {duration(step_seconds)}"
     )

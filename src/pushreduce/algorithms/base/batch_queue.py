@@ -7,14 +7,32 @@ every worker computes the same deal from them (`streaming/own_pace.py`). Numbers
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import deque
+from collections.abc import Iterable, Mapping
+from itertools import chain
 from statistics import median_low
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from pushreduce.communication.interface.communicator import Communicator
 
 _NUM_DEALT_AT_FIRST = 4
 _NUM_RECENT_STEPS = 5
+
+Taker = TypeVar("Taker", int, str)
+
+
+def deal(numbers: Iterable[int], turns: Mapping[Taker, range]) -> dict[Taker, list[int]]:
+    """Gives each taker one of the first numbers for each of its turns, spread evenly among those of the others.
+
+    The takers then use their batches at about the same time, if their turns are in proportion to their speeds. Turns
+    that start above 0 stand for a taker that has had the earlier ones.
+    """
+    places = sorted(((index + 0.5) / its.stop, taker) for taker, its in turns.items() for index in its)
+    dealt: dict[Taker, list[int]] = {taker: [] for taker in turns}
+    for (_, taker), number in zip(places, numbers, strict=False):
+        dealt[taker].append(number)
+    return dealt
 
 
 class Claimant(Protocol):
@@ -75,14 +93,8 @@ class BatchQueue:
         """
         lowest, queues = zip(*ranks.allgather((self._lowest, list(self.numbers))), strict=True)
         first = max(lowest)
-        places = sorted(
-            ((index + 0.5) / len(queue), rank)
-            for rank, queue in enumerate(queues)
-            for index, number in enumerate(queue)
-            if number >= first
-        )
-        numbers = sorted(number for queue in queues for number in queue if number >= first)
-        dealt = [number for number, (_, rank) in zip(numbers, places, strict=True) if rank == ranks.rank]
+        turns = {rank: range(bisect_left(queue, first), len(queue)) for rank, queue in enumerate(queues)}
+        dealt = deal(sorted(each for each in chain(*queues) if each >= first), turns)[ranks.rank]
         self.numbers = deque([*(each for each in self.numbers if each < first), *dealt])
 
     def count_step(self) -> None:

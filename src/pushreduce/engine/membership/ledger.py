@@ -6,9 +6,12 @@ until every fragment of the shared weights contains its step. If that host is lo
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
+
+from pushreduce.algorithms.base.batch_queue import deal
 
 
 class Row(NamedTuple):
@@ -103,21 +106,24 @@ class Ledger(NamedTuple):
         held = {name: list(self.held.get(name, ())) for name in rows}
         free = sorted(each for name, batches in self.held.items() if name not in rows for each in batches)
         takers = {name: row.num_batches for name, row in rows.items()}
+
+        def hand_out(numbers: Iterable[int], counts: Mapping[str, int]) -> int:
+            dealt = deal(numbers, {name: range(count) for name, count in counts.items()})
+            for name, batches in dealt.items():
+                held[name] += batches
+            return sum(map(len, dealt.values()))
+
         if free:  # The batches of a lost host come before any newer ones that the others hold.
             room = {
                 name: count - sum(each < free[-1] for each in held[name]) for name, count in takers.items()
             }
-            turns = _in_turn(room)
-            for name, batch in zip(turns, free, strict=False):
-                held[name].append(batch)
-            free = free[len(turns) :]
-        turns = [] if free else _in_turn({name: count - len(held[name]) for name, count in takers.items()})
-        for batch, name in enumerate(turns, self.next_batch):
-            held[name].append(batch)
+            free = free[hand_out(free, room) :]
+        wanted = {} if free else {name: count - len(held[name]) for name, count in takers.items()}
+        next_batch = self.next_batch + hand_out(itertools.count(self.next_batch), wanted)
         for name, row in rows.items():
             if settled := set(row.settled_batches):
                 held[name] = [each for each in held[name] if each not in settled]
-        return self.next_batch + len(turns), held | {"": free}
+        return next_batch, held | {"": free}
 
     def others_hold_any(self, name: str, before: int) -> bool:
         """Returns whether a batch below `before` has been dealt to another host than `name`, and is still open."""
@@ -131,12 +137,6 @@ def rows_by_index(labels: Sequence[str], rows: Mapping[str, Row]) -> dict[int, R
     for index, label in reversed(list(enumerate(labels))):
         indices.setdefault(label, []).append(index)
     return {indices[rows[name].label].pop(): rows[name] for name in sorted(rows)}
-
-
-def _in_turn(counts: Mapping[str, int]) -> list[str]:
-    """Returns each name as often as it counts, spread evenly among the others."""
-    places = (((index + 0.5) / count, name) for name, count in counts.items() for index in range(count))
-    return [name for _, name in sorted(places)]
 
 
 class Claim(NamedTuple):

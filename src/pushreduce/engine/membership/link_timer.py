@@ -22,8 +22,7 @@ class LinkTimer:
         self, rule: StreamingLocalSGD, settings: LocalSGDSettings, announce: Callable[[str], object]
     ) -> None:
         self._rule, self._settings, self._announce = rule, settings, announce
-        self._in_use = settings
-        self._bits = self._wanted_bits = 0  # 0 stands for the given settings.
+        self._in_use, self._wanted_bits = settings, 0  # 0 stands for the given settings.
         self.begin_membership()
 
     def begin_membership(self) -> None:
@@ -50,11 +49,10 @@ class LinkTimer:
         """Switches to the format of the round that begins with these rows, and chooses once all have their times."""
         # A host alone rounds nothing, so the outer step must not make up for 2 bits.
         bits = next(row.bits for row in rows if row.num_fetched is None) if len(rows) > 1 else 0
-        if bits != self._bits:
-            before, self._in_use = self._in_use, with_bits(self._settings, bits) if bits else self._settings
-            if self._in_use != before:
-                self._rule.change_format(self._in_use)
-        self._bits = self._wanted_bits = bits
+        before, self._in_use = self._in_use, with_bits(self._settings, bits) if bits else self._settings
+        if self._in_use != before:
+            self._rule.change_format(self._in_use)
+        self._wanted_bits = bits
         if len(rows) == 1 or not all(row.link_times and row.step_seconds for row in rows):
             return
         messages, barriers, sizes = zip(*(row.link_times for row in rows), strict=True)

@@ -45,10 +45,11 @@ class OnDemand:
         self._order = host.shared(1, torch.int64).numpy()
         self.health = host.shared(host.size, torch.float32)
 
-    def read_changed(self) -> None:
-        """Gives the shards the parameters that the leader has changed in the whole model."""
-        if (are_changed := self._states == _CHANGED).any():
+    def read_changed(self) -> bool:
+        """Gives the shards the parameters that the leader has changed in the whole model, and says if there are any."""
+        if has_changed := bool((are_changed := self._states == _CHANGED).any()):
             self._shards.read(are_changed.tolist())
+        return has_changed
 
     @contextmanager
     def leading(self, parameters: FlatParameters) -> Iterator[None]:

@@ -232,8 +232,8 @@ class ShardedWeights(HostWeights):
     def copy_from_leader(self) -> None:
         with self._timed("communication_seconds"):
             if self._is_after_step:
-                reshard(self.shards.model)
-                self._on_demand.read_changed()
+                if not self._on_demand.read_changed():
+                    reshard(self.shards.model)
             elif not self.drain_leaves_shards:
                 self.shards.read()
         self._is_after_step = False
