@@ -179,3 +179,21 @@ def test_the_costs_of_a_billion_parameters(size, monkeypatch):
         assert result.launches <= 3000
         assert result.waits <= 50
         assert result.extra_bytes <= 0.4 * values[0].nbytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("blocks", [[], [0, 5, 6, 17], [3, 39]])
+@pytest.mark.parametrize(("size", "name"), [(2, "4bit:hadamard"), (3, "2bit:hadamard"), (5, "8bit")])
+@pytest.mark.parametrize(("device", "is_pinned"), [("cpu", False), ("cpu", True), (CUDA, False)])
+def test_keeping_only_some_errors_changes_neither_them_nor_the_messages(
+    blocks, size, name, device, is_pinned, small_batches
+):
+    values, whole = normal(size, 10_000, dtype=torch.float32), format_named(name)
+    values[:, 1300] = 0.0
+    places = [place for place in range(10_000) if place // 256 in blocks]
+    expected = average(values, whole, device, is_pinned=is_pinned)
+    results = average(values, whole.with_errors_of(np.array(blocks, np.int64)), device, is_pinned=is_pinned)
+    for result, its in zip(results, expected, strict=True):
+        assert (result.sent, result.failure) == (its.sent, None)
+        assert torch.equal(result.mean, its.mean)
+        assert torch.equal(result.residual[places], its.residual[places])

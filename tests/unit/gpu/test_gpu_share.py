@@ -59,6 +59,8 @@ def count_work(model_name, mode, monkeypatch, mesh):
     for path in PIECES:
         monkeypatch.setattr(f"pushreduce.{path}", resolve_name(f"pushreduce.{path}") // SCALE**2)
     monkeypatch.setattr("pushreduce.algorithms.streaming.whitening._MAX_BLOCK_ROWS", 128 // SCALE)
+    # The rows of the real models consist of whole blocks of the compression.
+    monkeypatch.setattr("pushreduce.algorithms.streaming.fragment._mixed_blocks", lambda *_: [])
     work, gpus, nested = defaultdict(Counter), [], [Counter()]
 
     def count_as(phase, owner, name):
@@ -137,10 +139,13 @@ def test_the_manual_gives_the_calculated_share_of_a_gpus_time(model_name, mode, 
     def copied(phase):
         return (work[phase]["bytes_to_gpu"] + work[phase]["bytes_from_gpu"]) / num_weights
 
-    # With FSDP2, all GPUs copy their shards at once, and the first one copies the offer beside the next step.
+    # A step waits for `follow` and the offer, whose copies in the two directions run side by side. With FSDP2, the
+    # offer is copied beside the next step, and all GPUs copy their shards at once.
+    waited_for = work["follow"] + (Counter() if mode == "FSDP2" else work["offer"])
     between_steps = (
-        copied("follow") + copied("offer") * (mode != "FSDP2") + copied("shards") / GPUS_PER_SHARDED_HOST
-    )
+        max(waited_for["bytes_to_gpu"], waited_for["bytes_from_gpu"])
+        + work["shards"]["bytes_between_steps"] / GPUS_PER_SHARDED_HOST
+    ) / num_weights
     lost = (
         between_steps / PCIE_BYTES_PER_SECOND
         + work["all"]["gpu_bytes"] / num_weights / MEMORY_BYTES_PER_SECOND
@@ -165,5 +170,6 @@ def test_the_manual_gives_the_calculated_share_of_a_gpus_time(model_name, mode, 
     print(row := f"| {' | '.join(cells)} |")
     # These are the checksums of the messages, which here are far shorter than the rows to which they are padded.
     assert work["all"]["cpu_elements"] < 3 * num_weights
+    assert shares[0] >= 0.9
     manual = (Path(__file__).parents[3] / "docs" / "gpus.md").read_text()
     assert row in manual

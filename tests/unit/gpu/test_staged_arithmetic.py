@@ -11,6 +11,7 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
@@ -52,7 +53,7 @@ def train(algorithm, gpu, seed, num_steps, sleep, num_passes=1):
                 with algorithm.accumulating():
                     sleep(STEP_SECONDS / num_passes)  # The CPU cannot queue a whole long step ahead.
             if gpu:
-                seen = getattr(algorithm, "_is_oldest_applied", None), algorithm.progress.agreed_samples
+                seen = getattr(algorithm, "_applied", None) is not None, algorithm.progress.agreed_samples
                 vars(gpu).setdefault("before_step", []).append(seen)
             (gpu.compute if gpu else sleep)(STEP_SECONDS / num_passes)
             for index, each in enumerate(model):
@@ -154,6 +155,27 @@ def test_the_outer_step_starts_between_the_passes_of_its_step_and_gives_the_same
     assert torch.equal(early, late)
 
 
+@pytest.mark.slow
+def test_an_offer_is_copied_to_the_host_while_another_fragment_is_fetched(monkeypatch):
+    def noting_time(name):
+        def noted(rule, *arguments, call=getattr(StreamingLocalSGD, name)):  # noqa: B008
+            start = torch.cuda.current_stream().idle_at
+            result = call(rule, *arguments)
+            if result:
+                waits[name].append(torch.cuda.current_stream().idle_at - start)
+            return result
+
+        monkeypatch.setattr(StreamingLocalSGD, name, noted)
+
+    waits = {"offer": [], "follow": []}
+    for name in waits:
+        noting_time(name)
+    run_fixed(AUTO, on_gpu=True, num_steps=3)
+    # In virtual time, only the ranks' first offers hold up the steps, because they have nothing to run beside.
+    assert min(waits["offer"][:2] + waits["follow"]) > 0
+    assert waits["offer"][2:6] == [0.0] * 4
+
+
 def assert_host_only_stores_and_sends(gpu):
     """Looks at the four steps of one average, on two ranks."""
     assert [dict(each) for each in gpu.waits[4:] if each] == []
@@ -161,7 +183,7 @@ def assert_host_only_stores_and_sends(gpu):
     per_weight = {name: (count - first[name]) / (2 * NUM_WEIGHTS) for name, count in last.items()}
     # These are the checksums of the messages, which here are far shorter than the rows to which they are padded.
     assert per_weight["cpu_elements"] < 5
-    assert 4 < per_weight["bytes_between_steps"] < 8.1
+    assert 3 < per_weight["bytes_between_steps"] < 4.1  # The offer leaves on a stream of its own.
     assert per_weight["bytes_to_gpu"] + per_weight["bytes_from_gpu"] < 140
 
 

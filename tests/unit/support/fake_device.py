@@ -155,7 +155,7 @@ class _FakeGpus(TorchDispatchMode):
         for each in written if "empty" in name else inputs + written:  # Those read only the shape.
             if (memory := _memory(each)) is not None:
                 stream = gpu.stream if has_device else None
-                memory.access(gpu, stream, writes=any(each is other for other in written))
+                memory.access(gpu, stream, each, writes=any(each is other for other in written))
         return result
 
     def _count(self, name: str, inputs, results, *, has_device: bool) -> None:
@@ -225,7 +225,7 @@ def _patch_tensors(patch, mode: _FakeGpus) -> None:
         if (gpu := mode.gpu) is not None and (memory := _memory(tensor)) is not None:
             if is_on_gpu(tensor):
                 gpu.wait_for_stream()
-            memory.access(gpu, None, writes=False)
+            memory.access(gpu, None, tensor, writes=False)
 
     def tolist(tensor):
         read(tensor)

@@ -166,18 +166,22 @@ class Memory:
             stream.gpu.num_bytes += num_bytes
             stream.gpu.peak_bytes = max(stream.gpu.peak_bytes, stream.gpu.num_bytes)
         self.recorded_streams: set[Stream] = set()
-        self._writes: dict[Stream, int] = {}
         self._accesses: dict[Stream, int] = {}
+        self._by_range: dict[tuple[Stream, int, int, bool], int] = {}
 
-    def access(self, gpu: Gpu, stream: Stream | None, *, writes: bool) -> None:
+    def access(self, gpu: Gpu, stream: Stream | None, tensor, *, writes: bool) -> None:
         """Checks and records an access by the last operation of `stream`, or by the host if that is None."""
-        if not _covers(gpu, stream, self._accesses if writes else self._writes):
+        first = tensor.storage_offset() * tensor.element_size()
+        span = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+        end = first + (span + 1) * tensor.element_size()
+        if not _covers(gpu, stream, self._accesses) and any(
+            (writes or has_written) and start < end and first < stop and not _covers(gpu, stream, {other: at})
+            for (other, start, stop, has_written), at in self._by_range.items()
+        ):
             who = "the host" if stream is None else "a stream"
             gpu.faults.append(f"{who} uses memory before another stream is done with it, in {call_site()}")
         if stream is not None:
-            self._accesses[stream] = stream.clock[stream]
-            if writes:
-                self._writes[stream] = stream.clock[stream]
+            self._accesses[stream] = self._by_range[stream, first, end, writes] = stream.clock[stream]
 
     def __del__(self) -> None:
         if self._owner is not None:

@@ -26,7 +26,9 @@ When the lines run depends on the membership: see `fixed_rounds.py`, and `engine
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, NamedTuple, Protocol
@@ -40,7 +42,7 @@ from pushreduce.algorithms.streaming.fragment import Fragment, Offer
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import HostCopy, LateReads
-from pushreduce.communication.interface.staging import Staging
+from pushreduce.communication.interface.staging import Mark, Staging
 from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.compression.compressors import CombinedHandle
 from pushreduce.compression.formats import format_named
@@ -118,7 +120,11 @@ class StreamingLocalSGD:
         self._length = max(each.length for each in self.fragments)
         num_rounds = 1 if num_workers is None else min(settings.max_in_flight, len(self.fragments))
         self._num_spare = num_rounds * (1 + (not self._is_blocking) + (self.format is not None))
-        self._spare = [staging.empty(self._length, flat.payload_dtype) for _ in range(self._num_spare)]
+        self._spare = deque(
+            (staging.empty(self._length, flat.payload_dtype), staging.mark()) for _ in range(self._num_spare)
+        )
+        """Unused memory for fragments, with the end of a GPU's last work on it."""
+        self._updated_at: dict[Fragment, Mark] = {}
 
     def change_format(self, settings: LocalSGDSettings) -> None:
         """Continues with another number of bits and its outer step. All rounds that were sent must be over."""
@@ -131,18 +137,32 @@ class StreamingLocalSGD:
         for fragment in self.fragments:
             self.unsent_steps[fragment] += 1
 
+    @contextmanager
+    def after_update(self) -> Iterator[None]:
+        """Surrounds the calls after a step's update, in which `offer` can copy beside `follow` on a GPU."""
+        self._updated_at = dict.fromkeys(self.fragments, self.staging.mark())
+        try:
+            yield
+        finally:
+            self._updated_at = {}
+
     def offer(self, fragment: Fragment) -> Offer:
         """Runs line 1. The fragment must have no earlier offer, and nothing to `follow`."""
-        snapshot, staging, sums = self._take(fragment), self.staging, []
+        (snapshot, used_at), staging, sums = self._take_oldest(fragment), self.staging, []
         pairs, trained = self._beside_x(fragment, snapshot), trained_by(self._optimizer)
-        with staging.aside() if self._is_x_stored else staging.between_steps():
+        after = self._updated_at.get(fragment), used_at
+        with staging.aside() if self._is_x_stored else staging.between_steps(after):
             for x, s in pairs:
+                if staging.holds(x) and x.dtype == s.dtype:  # It needs no memory on the way.
+                    s.copy_(x, non_blocking=x.is_cuda)
+                    sums += [] if self._is_fixed else [x.sum()]
+                    continue
                 for target, source in staging.pieces(s, x, writes=1, creates=1):
                     target.copy_(source)
                     sums += [] if self._is_fixed else [target.sum()]
             total = HostCopy(torch.stack(sums).sum()) if sums else None
             if self._is_x_stored:
-                self._flat.last_read = torch.cuda.current_stream(staging.device).record_event()
+                self._flat.last_read = staging.mark()
         untrained = [index for index in fragment.layout if self._flat.parameters[index] not in trained]
         self._offers[fragment] = Offer(snapshot, self.unsent_steps[fragment], untrained, total)
         self.unsent_steps[fragment] = 0
@@ -156,8 +176,8 @@ class StreamingLocalSGD:
         with self.staging.aside():
             decay = fragment.write_change(values, offer, self.outer.weights[fragment.elements], weight)
             handles = [peers.average_async(decay, f"{name}.decay", out=decay)] if len(decay) else []
-            if self.format is not None:
-                handles.append(peers.average_compressed_async(values, name, self.format, out=mean))
+            if fragment.format is not None:
+                handles.append(peers.average_compressed_async(values, name, fragment.format, out=mean))
             else:
                 self.staging.wait()  # Only a compressed average can follow a GPU's work on host memory.
                 handles.append(peers.average_async(values, name, out=mean))
@@ -214,17 +234,28 @@ class StreamingLocalSGD:
         due = [each for each in self.fragments if each in self._moves and each not in self._offers]
         for fragment in due:
             move, staging = self._moves.pop(fragment), self.staging
+            self._updated_at.pop(fragment, None)
             source = self.outer.weights[fragment.elements] if move is None else move
             pairs = self._beside_x(fragment, source, writes=True)
-            with staging.between_steps():
-                for pair in pairs:
-                    for pieces in staging.pieces(*pair, writes=1, creates=move is None):
-                        for x, piece in in_cpu_pieces(*pieces):
-                            x.copy_(piece) if move is None else x.add_(piece)
-            if self._is_x_stored:  # The host's other ranks read it next.
-                staging.wait()
+            if self._is_x_stored:  # While one half is on its way back to the host, the other can be fetched.
+                halves = [
+                    [[each.tensor_split(2)[index] for each in pair] for pair in pairs] for index in (0, 1)
+                ]
+                after = staging.mark(), staging.mark_aside()
+                self._move_x(halves[0], (None,), adds=move is not None)
+                self._move_x(halves[1], after, adds=move is not None)
+                staging.wait()  # The host's other ranks read it next.
+            else:
+                self._move_x(pairs, (None,), adds=move is not None)
             self._release(move)
         return due
+
+    def _move_x(self, pairs: Sequence[Sequence[torch.Tensor]], after: Sequence[Mark], *, adds: bool) -> None:
+        with self.staging.between_steps(after):
+            for pair in pairs:
+                for pieces in self.staging.pieces(*pair, writes=1, creates=not adds):
+                    for x, piece in in_cpu_pieces(*pieces):
+                        x.add_(piece) if adds else x.copy_(piece)
 
     def _beside_x(
         self, fragment: Fragment, vector: torch.Tensor, *, writes: bool = False
@@ -253,15 +284,19 @@ class StreamingLocalSGD:
 
     def _take(self, fragment: Fragment) -> torch.Tensor:
         """Returns memory for a fragment. Only rounds that x cannot follow at once need more than there is at first."""
+        return self._take_oldest(fragment)[0]
+
+    def _take_oldest(self, fragment: Fragment) -> tuple[torch.Tensor, Mark]:
         try:
-            memory = self._spare.pop()  # A background thread may take the last one at any time.
+            memory, used_at = self._spare.popleft()  # A background thread may take the last one at any time.
         except IndexError:
-            memory = self.staging.empty(self._length, self._flat.payload_dtype)
-        return memory[: fragment.length]
+            memory, used_at = self.staging.empty(self._length, self._flat.payload_dtype), None
+        return memory[: fragment.length], used_at
 
     def _release(self, memory: torch.Tensor | None) -> None:
+        """Call it on the stream that has used the memory last."""
         if memory is not None and len(self._spare) < self._num_spare:
-            self._spare.append(memory.as_strided((self._length,), (1,)))
+            self._spare.append((memory.as_strided((self._length,), (1,)), self.staging.mark()))
 
     def new_outer_state(self) -> OuterState:
         """Allocates y and u, and sets them to zero. The momentum of float32 weights has 16 bits."""
@@ -281,6 +316,7 @@ class StreamingLocalSGD:
     def adopt(self) -> None:
         """Sets x to y."""
         self.forget_rounds()
+        self._updated_at = {}
         self._flat.copy_from(self.settled().weights)
 
     def residuals(self) -> dict[str, Any]:

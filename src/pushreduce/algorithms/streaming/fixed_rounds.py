@@ -57,7 +57,8 @@ class FixedRounds(Blocks):
         )
         self._num_fragments, self._keeps_residual = len(self._rule.fragments), self._rule.format is not None
         self._sent: deque[tuple[Round, Handle]] = deque()  # Each has the average of its counters.
-        self._is_oldest_applied = False
+        self._applied: ControlCounters | None = None
+        """The summed counters of the oldest round in flight, once its outer step has been taken."""
         self._pace = OwnPace(communicator, settings) if settings.pace == "own" else None
         if self._pace is not None:
             self.has_own_pace = True
@@ -72,7 +73,8 @@ class FixedRounds(Blocks):
         self._rule.count_step()
         if self._pace is not None:
             self._pace.count_step()
-        self._after_local_step(may_run_ahead=self.has_own_pace)
+        with self._rule.after_update():
+            self._after_local_step(may_run_ahead=self.has_own_pace)
 
     def _after_local_step(self, *, may_run_ahead: bool = False) -> None:
         self._num_local_steps += 1
@@ -93,10 +95,10 @@ class FixedRounds(Blocks):
         """
         with self._algorithm_group.lock:
             is_due = self._num_local_steps + 1 >= self._start_of_round(0) + self.settings.delay_steps
-            may_start = self._rule.staging.is_offloaded and self._in_flight and not self._is_oldest_applied
+            may_start = self._rule.staging.is_offloaded and self._in_flight and self._applied is None
             if may_start and is_due and self._in_flight[0].handle.done():
                 with self._timed("communication_seconds"):
-                    self._take_outer_step()
+                    self._applied = self._take_outer_step()
         return nullcontext()
 
     def _send(self, *, finishing: bool = False, offers: bool = True) -> None:
@@ -125,27 +127,22 @@ class FixedRounds(Blocks):
             self._record("post", round=number, **self._describe(fragment, own, is_first=number == index))
 
     @torch.no_grad()
-    def _take_outer_step(self) -> None:
-        """Applies the oldest round, which is done, to y and u."""
+    def _take_outer_step(self) -> ControlCounters:
+        """Applies the oldest round, which is done, to y and u, and returns its summed counters."""
         self._in_flight[0].handle.wait()
-        sent, counters = self._sent[0]
+        sent, counters = self._sent.popleft()
+        totals = ControlCounters.sum_from(counters.wait(), self.communicator.size)
         if self._pace is None:
-            totals = ControlCounters.sum_from(counters.wait(), self.communicator.size)
             gain = float(self._have_moved(self._round % self._num_fragments, totals.samples))
         else:
             gain = self._pace.receive()
         self._rule.apply(sent, gain)
-        self._is_oldest_applied = True
+        return totals
 
     def _receive_mean(self, *, follows: bool = True) -> bool:
         with self._timed("communication_seconds"):
-            if not self._is_oldest_applied:
-                self._take_outer_step()
-            oldest, (_, counters) = self._in_flight.popleft(), self._sent.popleft()
-            totals, self._is_oldest_applied = (
-                ControlCounters.sum_from(counters.wait(), self.communicator.size),
-                False,
-            )
+            totals, self._applied = self._applied or self._take_outer_step(), None
+            oldest = self._in_flight.popleft()
             self._apply_counters(totals, oldest.own_samples, oldest.learning_rate, self._round)
             if self._pace is not None and not totals.finishing:
                 share = self._pace.share_after(oldest.own_samples, totals.samples)

@@ -11,6 +11,7 @@ from functools import reduce
 from itertools import accumulate
 from typing import NamedTuple
 
+import numpy as np
 import torch
 
 from pushreduce.algorithms.base.algorithm import Algorithm
@@ -86,13 +87,13 @@ class Fragment:
 
     def change_format(self, settings: LocalSGDSettings, wire_format: WireFormat | None) -> None:
         """Takes over a number of bits with its outer rate and momentum, and forgets the errors of the mixed blocks."""
-        flat, layout, staging, self._format = self._flat, self.layout, self._staging, wire_format
+        flat, layout, staging = self._flat, self.layout, self._staging
         matrices = {index for index in layout if self._whitens and flat.parameters[index].dim() > 1}
         self.outer_step = OuterStep(settings, layout, matrices)
         self._groups = list(self._grouped(settings, matrices))
         size = wire_format.block_elements if wire_format else 1
-        ends = list(accumulate(each.numel() for each in layout.values()))
-        starts = sorted({end - end % size for end in ends[:-1] if end % size})
+        starts = _mixed_blocks([each.numel() for each in layout.values()], size)
+        self.format = wire_format and wire_format.with_errors_of(np.array(starts, dtype=np.int64) // size)
         places = [place for start in starts for place in range(start, min(start + size, self.length))]
         self._places_on_host = torch.tensor(places, dtype=torch.int64, device="cpu")
         self._places = self._places_on_host.to(staging.device)
@@ -122,7 +123,7 @@ class Fragment:
     ) -> torch.Tensor:
         """Fills `values` with w_i (s_i - y) less its weight decay, and returns the factor of each `decaying` matrix."""
         self.unchanged, factors = {}, dict[int, torch.Tensor]()
-        if offer is not None and (offer.num_steps or self._format is None):
+        if offer is not None and (offer.num_steps or self.format is None):
             for group in self._groups:
                 factors |= self._write_group(group, values, offer, weights, weight)
         else:
@@ -137,11 +138,11 @@ class Fragment:
         self, group: _Group, values: torch.Tensor, offer: Offer, weights: torch.Tensor, weight: float
     ) -> dict[int, torch.Tensor]:
         staging, vectors = self._staging, [each[group.elements] for each in (values, offer.snapshot, weights)]
-        is_rounded = weight != 1.0 or (self._sends_changes and self._format is None)
+        is_rounded = weight != 1.0 or (self._sends_changes and self.format is None)
         writes = 1 + (is_rounded and self._keeps_snapshot)
         with staging.fetched(*(() if group.is_large else vectors), writes=writes, creates=1) as copies:
             change, snapshot, weights = copies or vectors
-            untrained = [each for each in offer.untrained if each in group.layout and self._format]
+            untrained = [each for each in offer.untrained if each in group.layout and self.format]
             changes, snapshots, before = map(group.views, (change, snapshot, weights))
             for index in untrained:
                 pairs, dtype = (
@@ -166,7 +167,7 @@ class Fragment:
 
     def _weigh(self, change: torch.Tensor, s: torch.Tensor, y: torch.Tensor, *, weight: float) -> None:
         """Writes the message. s becomes the weights that it stands for, so that line 5 keeps its rounding error."""
-        if self._sends_changes and self._format is None:
+        if self._sends_changes and self.format is None:
             torch.sub(s, y, out=change).mul_(weight)
             if self._keeps_snapshot:
                 torch.mul(change, 1.0 / weight, out=s).add_(y)
@@ -257,7 +258,7 @@ class Fragment:
         """Turns the mean of the messages into y - z."""
         distances, first = [], self.elements.start + first
         for z, y, s in self._staging.pieces(mean, weights, snapshot, writes=1):
-            if self._format is not None and self._format.name == "float16":
+            if self.format is not None and self.format.name == "float16":
                 late.add(z.sum().isfinite(), refuse_overflow)
             if not self._is_fixed:
                 # A new host has only a part of y, and whitening would spread the rounding errors of y - z over it.
@@ -280,3 +281,8 @@ class Fragment:
         for weights, momentum, gradient in self._staging.pieces(y, u, d, writes=2):
             scaled = gradient if gain == 1.0 else gradient.mul_(gain)
             group.step.apply(weights, momentum, scaled, have_changed=has_changed)
+
+
+def _mixed_blocks(lengths: list[int], block_elements: int) -> list[int]:
+    """Returns the first element of each block in which one parameter ends and another begins."""
+    return sorted({end - end % block_elements for end in accumulate(lengths[:-1]) if end % block_elements})

@@ -9,8 +9,10 @@ and would spend a round trip on each.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import accumulate, pairwise
+from contextlib import contextmanager
+from itertools import accumulate, compress, pairwise
 
+import numpy as np
 import torch
 
 from pushreduce import torch_private
@@ -66,31 +68,21 @@ class Batch:
         self._rank, self._size, self._staging = average.rank, average.size, Staging(average.device)
         elements = slice(chunks[0].start, chunks[-1].stop)
         self._values, self._mean = average.buffer[elements], average.out[elements]
-        self._own_parts = [chunk.values_of(self._rank) for chunk in chunks]
-        self._own = self._payloads([len(each) for each in self._own_parts])
-        self._all = self._payloads(
-            [len(each.values_of(rank)) for each in chunks for rank in range(self._size)]
-        )
+        self._peers = [rank for rank in range(self._size) if rank != self._rank]
+        self._own, self._others, self._all = map(self._parts, ([self._rank], self._peers, range(self._size)))
 
     @torch.inference_mode()
     def encode(self) -> None:
         """Encodes the other ranks' parts, and leaves the errors in their place."""
-        if self._staging.holds(self._values):
-            own = torch.cat(self._own_parts)  # Restoring these takes less memory than gathering all others.
-            self._all.encode(self._values)
-            torch_private.foreach_copy_(self._own_parts, own.split(self._own.lengths))
-            return
-        with self._staging.fetched(self._values) as (values,):
-            self._all.encode(values)
-            parts = zip(self._values.split(self._all.lengths), values.split(self._all.lengths), strict=True)
-            for index, (stored, errors) in enumerate(parts):
-                if index % self._size != self._rank:
-                    stored.copy_(errors, non_blocking=True)
+        if self._peers:
+            with self._others.gathered() as values:
+                self._others.encode(values)
 
     @torch.inference_mode()
     def write_parts(self) -> None:
         """Fills each chunk's `outgoing`."""
-        self._all.write([row for chunk in self.chunks for row in chunk.outgoing])
+        if self._peers:
+            self._others.write([chunk.outgoing[rank] for chunk in self.chunks for rank in self._peers])
         for chunk in self.chunks:
             chunk.seal_parts()
 
@@ -102,11 +94,9 @@ class Batch:
             return
         for chunk in self.chunks:
             chunk.check_parts()
-        with self._staging.fetched(*self._own_parts, writes=len(self.chunks)) as parts:
-            own = torch.cat(parts)
+        with self._own.gathered(error_factor=self._size) as own:
             self._add_received(own)
             self._own.encode(own.div_(self._size))
-            torch_private.foreach_copy_(parts, own.mul_(self._size).split(self._own.lengths))
 
     @torch.inference_mode()
     def write_means(self) -> list[torch.Tensor]:
@@ -132,20 +122,20 @@ class Batch:
         self._mean.div_(self._size if counts is None else counts.clamp_(min=1))
 
     def _add_received(self, own: torch.Tensor) -> None:
-        senders = [rank for rank in range(self._size) if rank != self._rank]
-        by_sender = [[chunk.incoming[sender] for chunk in self.chunks] for sender in senders]
-        if len(senders) <= _MAX_SEPARATE_SENDERS or self._format.code_bytes is None:
+        by_sender = [[chunk.incoming[sender] for chunk in self.chunks] for sender in self._peers]
+        if len(by_sender) <= _MAX_SEPARATE_SENDERS or self._format.code_bytes is None:
             for messages in by_sender:
                 self._own.decode(messages, own, alpha=1.0)
             return
         padded = [length + -length % self._format.block_elements for length in self._own.lengths]
-        received = own.new_empty(len(senders), sum(padded))
+        received = own.new_empty(len(by_sender), sum(padded))
         messages = [each for of_sender in by_sender for each in of_sender]
-        self._payloads(padded * len(senders)).decode(messages, received.view(-1))
+        _Payloads(self._format, padded * len(by_sender), own.device).decode(messages, received.view(-1))
         own.add_(received.sum(0)[: len(own)])
 
-    def _payloads(self, lengths: list[int]) -> _Payloads:
-        return _Payloads(self._format, lengths, self._staging.device)
+    def _parts(self, ranks: Sequence[int]) -> _Parts:
+        places = [(chunk, rank) for chunk in self.chunks for rank in ranks]
+        return _Parts(self._format, places, self._staging)
 
 
 class _Payloads:
@@ -160,6 +150,7 @@ class _Payloads:
         # A format whose payloads cannot be cut needs a call for each part.
         self._call_lengths = lengths if wire_format.code_bytes is None else [sum(lengths)]
         self._encoded: list[torch.Tensor] = []
+        self._error_blocks: np.ndarray | None = None
 
     def encode(self, values: torch.Tensor) -> None:
         """Replaces the values by their errors, and starts copying their encoding to the host."""
@@ -168,7 +159,7 @@ class _Payloads:
             payload = torch.empty(len(on_host), dtype=torch.uint8, device=self._device)
             self._format.encode(part, payload)
             on_host.copy_(payload, non_blocking=True)
-            self._format.decode(payload, part, alpha=-1.0)
+            self._format.leave_errors(payload, part, self._error_blocks)
 
     def write(self, messages: Sequence[torch.Tensor]) -> None:
         """Fills the messages' payloads. The copy must be complete."""
@@ -206,3 +197,35 @@ class _Payloads:
             for (first, end), message in zip(pairwise(bounds), messages, strict=True):
                 piece = field[first * width : end * width]
                 yield piece, message[offset * (end - first) :][: len(piece)]
+
+
+class _Parts(_Payloads):
+    """The payloads of the parts that some ranks send in the second stage, given as pairs of a chunk and a rank."""
+
+    def __init__(self, wire_format: WireFormat, places: list[tuple[Chunk, int]], staging: Staging) -> None:
+        self._parts, self._staging = [chunk.values_of(rank) for chunk, rank in places], staging
+        super().__init__(wire_format, list(map(len, self._parts)), staging.device)
+        blocks = [chunk.error_blocks_of(rank) for chunk, rank in places]
+        self._has_errors = [each is None or len(each) > 0 for each in blocks]
+        if wire_format.error_blocks is not None and wire_format.code_bytes is not None and places:
+            firsts = np.cumsum([0, *self.lengths[:-1]]) // wire_format.block_elements
+            self._error_blocks = np.concatenate([*map(np.add, blocks, firsts)])  # type: ignore[arg-type]
+
+    @contextmanager
+    def gathered(self, error_factor: int = 1) -> Iterator[torch.Tensor]:
+        """Provides the parts as one vector on the device, and then stores those whose errors are needed."""
+        if is_held := self._staging.holds(self._parts[0]):
+            values = torch.cat(self._parts)
+        else:
+            values = torch.empty(sum(self.lengths), dtype=self._parts[0].dtype, device=self._device)
+            for copy, part in zip(values.split(self.lengths), self._parts, strict=True):
+                copy.copy_(part, non_blocking=True)
+        yield values
+        if not any(self._has_errors):
+            return
+        copies = (values.mul_(error_factor) if error_factor > 1 else values).split(self.lengths)
+        if is_held:
+            torch_private.foreach_copy_(self._parts, copies)
+            return
+        for part, copy in compress(zip(self._parts, copies, strict=True), self._has_errors):
+            part.copy_(copy, non_blocking=True)

@@ -197,7 +197,8 @@ class Communicator(ABC):
         All ranks get the same mean, and the errors are left in the buffers. Once all ranks are done,
         sum(buffers before) = size x mean + sum(buffers after), to the precision of `buffer`. Each rank keeps the error
         of the values that it sent. For each element, one rank keeps `size` times the error of encoding the mean
-        instead. The handle's `wait` raises CorruptMessageError if a message was damaged.
+        instead. The format's `error_blocks` may limit that to some blocks. The handle's `wait` raises
+        CorruptMessageError if a message was damaged.
 
         Args:
             buffer: a float32 or float64 tensor [num_elements]. Do not read or change it until the handle is done.

@@ -23,6 +23,7 @@ import zlib
 from collections.abc import Iterator
 from functools import cache
 
+import numpy as np
 import torch
 
 from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES
@@ -142,7 +143,7 @@ class Chunk:
     def encode(self) -> None:
         """Encodes the other ranks' parts, and leaves the errors in their place."""
         for rank in self._peers:
-            self._write(self.values_of(rank), self.outgoing[rank])
+            self._write(rank, self.outgoing[rank])
         self.seal_parts()
 
     @torch.inference_mode()
@@ -151,12 +152,13 @@ class Chunk:
         rank, size = self._average.rank, self._average.size
         own, message = self.values_of(rank), self.incoming[rank]
         if not self.has_first_stage:
-            self._write(own, message)
+            self._write(rank, message)
             return self.seal_mean()
         self.check_parts()
         for sender in self._peers:
             self._format.decode(self._payload(self.incoming[sender], own), own, alpha=1.0)
-        self._write(own.div_(size), message)
+        own.div_(size)
+        self._write(rank, message)
         own.mul_(size)
         return self.seal_mean()
 
@@ -174,6 +176,17 @@ class Chunk:
     def values_of(self, rank: int) -> torch.Tensor:
         """Returns this rank's values of the part that `rank` sends in the second stage."""
         return self._part(self._values, rank)
+
+    def error_blocks_of(self, rank: int) -> np.ndarray | None:
+        """Returns the format's `error_blocks` that lie in `values_of(rank)`, counted from the start of those."""
+        if (blocks := self._format.error_blocks) is None:
+            return None
+        start, size = (
+            self.start + rank * self._part_elements * self.has_first_stage,
+            self._format.block_elements,
+        )
+        first, end = start // size, start // size - (-len(self.values_of(rank)) // size)
+        return blocks[slice(*blocks.searchsorted([first, end]))] - first
 
     def seal_parts(self) -> None:
         """Completes the messages of the first stage, whose payloads are in `outgoing`."""
@@ -216,10 +229,11 @@ class Chunk:
     def _payload(self, message: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
         return message[: self._format.num_bytes(len(values))]
 
-    def _write(self, values: torch.Tensor, message: torch.Tensor) -> None:
+    def _write(self, rank: int, message: torch.Tensor) -> None:
+        values = self.values_of(rank)
         payload = self._payload(message, values)
         self._format.encode(values, payload)
-        self._format.decode(payload, values, alpha=-1.0)
+        self._format.leave_errors(payload, values, self.error_blocks_of(rank))
 
     def _complete(self, message: torch.Tensor, owner: int, label: str) -> None:
         message[self._format.num_bytes(len(self.values_of(owner))) :].zero_()

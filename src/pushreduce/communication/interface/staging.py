@@ -16,6 +16,9 @@ import torch
 _PIECES_PER_MODEL, _MIN_ELEMENTS, _MAX_ELEMENTS = 48, 1 << 20, 1 << 26
 """The arithmetic holds about eight pieces at once. At this size, only an embedding is larger than one piece."""
 
+Mark = torch.cuda.Event | None
+"""A place in the work of a GPU's stream."""
+
 
 class Staging:
     """The place of some tensors, and the way to compute with them. Unless they are offloaded, nothing is copied.
@@ -32,7 +35,8 @@ class Staging:
             self.max_elements = min(
                 max(offloaded_elements // _PIECES_PER_MODEL, _MIN_ELEMENTS), _MAX_ELEMENTS
             )
-        self._stream = torch.cuda.Stream(device) if self.is_offloaded and device.type == "cuda" else None
+        has_streams = self.is_offloaded and device.type == "cuda"
+        self._stream, self._outbound = (torch.cuda.Stream(device) if has_streams else None for _ in range(2))
 
     def empty(self, num_elements: int, dtype: torch.dtype) -> torch.Tensor:
         """Allocates an uninitialised vector in that place."""
@@ -45,15 +49,35 @@ class Staging:
         """Returns the context for all arithmetic that does not touch the model's parameters."""
         return nullcontext() if self._stream is None else torch.cuda.stream(self._stream)
 
+    def mark(self) -> Mark:
+        """Returns the end of the work that the current stream has been given, if there are several streams."""
+        return None if self._stream is None else torch.cuda.current_stream(self.device).record_event()
+
+    def mark_aside(self) -> Mark:
+        """Does the same for the side stream."""
+        return None if self._stream is None else self._stream.record_event()
+
     @contextmanager
-    def between_steps(self) -> Iterator[None]:
-        """Surrounds work on the model's parameters, and orders it after and before the work `aside`."""
-        if self._stream is None:
+    def between_steps(self, after: Sequence[Mark]) -> Iterator[None]:
+        """Surrounds work on the model's parameters, and orders it after and before all other work.
+
+        Args:
+            after: results of `mark`. Unless one is None, the work waits only for those. Its copies to the host can then
+                run beside the copies from the host that are queued, as the two directions do not share their bandwidth.
+        """
+        if self._stream is None or self._outbound is None:
             yield
             return
         own = torch.cuda.current_stream(self.device)
-        own.wait_stream(self._stream)
-        yield
+        if None in after:
+            own.wait_stream(self._stream)
+            yield
+        else:
+            for event in filter(None, after):
+                self._outbound.wait_event(event)
+            with torch.cuda.stream(self._outbound):
+                yield
+            own.wait_stream(self._outbound)
         self._stream.wait_stream(own)
 
     def wait(self) -> None:

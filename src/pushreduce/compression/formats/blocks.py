@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 
+import numpy as np
 import torch
 
 from pushreduce.communication.interface.wire_format import WireFormat, scratch, tiles
@@ -41,6 +42,19 @@ class BlockFormat(WireFormat):
             self._decode_blocks(*self._fields(payload, tile), blocks, alpha)
             if blocks.numel() > len(target):
                 target.copy_(blocks.view(-1)[: len(target)])
+
+    def leave_errors(self, payload: torch.Tensor, values: torch.Tensor, blocks: np.ndarray | None) -> None:
+        if blocks is None or not len(blocks) or (blocks[-1] + 1) * self.block_elements > len(values):
+            super().leave_errors(payload, values, blocks)
+            return
+        index = torch.from_numpy(blocks)
+        if not values.is_cpu:
+            index = index.pin_memory().to(values.device, non_blocking=True)
+        whole = values[: (blocks[-1] + 1) * self.block_elements].view(-1, self.block_elements)
+        fields = *self._fields(payload, slice(0, len(values))), whole
+        codes, scales, errors = (each.index_select(0, index) for each in fields)
+        self._decode_blocks(codes, scales, errors, -1.0)
+        whole.index_copy_(0, index, errors)
 
     def _as_blocks(self, values: torch.Tensor) -> torch.Tensor:
         """Returns a view [blocks, block_elements], or a copy with zeros at its end if the last block is short."""

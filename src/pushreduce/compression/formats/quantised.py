@@ -9,6 +9,7 @@ with a zero is therefore not rotated, and has zero among its levels. The sign of
 
 from __future__ import annotations
 
+import math
 import random
 from functools import cache
 
@@ -67,10 +68,10 @@ class Quantised(BlockFormat):
             rotated = rotate(values)
             values = rotated if has_zero is None else torch.where(has_zero, values, rotated, out=rotated)
         tiny, is_falling = torch.finfo(values.dtype).tiny, None
-        magnitudes = torch.abs(values, out=levels)
         if self._bits >= 4:
-            steps = magnitudes.amax(1, keepdim=True).div_(self._largest_code / 2)
+            steps = _extreme_magnitudes(values, levels, math.inf).div_(self._largest_code / 2)
         else:
+            magnitudes = torch.abs(values, out=levels)
             steps = magnitudes.mean(1, keepdim=True).mul_(_STEP_PER_MEAN_MAGNITUDE)
             if has_zero is not None:
                 # The sum of squares over the sum of magnitudes gives the same step for normally distributed values,
@@ -85,7 +86,7 @@ class Quantised(BlockFormat):
         if self._bits == 2 and isinstance(middle, torch.Tensor):
             levels.clamp_(max=2 * middle)
         self._pack(levels.view(-1), codes.view(-1))
-        self._centre(levels, middle)
+        self._centre(levels, middle, levels)
         squares = torch.linalg.vector_norm(levels, dim=1, keepdim=True).square_().clamp_(min=1.0)
         gain = (
             ROTATION_SIZE if self._is_rotated else 1
@@ -100,6 +101,8 @@ class Quantised(BlockFormat):
         """Returns which blocks need other levels to keep a zero [blocks, 1], or None if none does."""
         if self._always_keeps_zeros:
             return None
+        if values.dtype != torch.float64 and num_values == values.numel():
+            return _unless_none_is_set(_extreme_magnitudes(values, memory, -math.inf) <= 0.0)
         torch.abs(values, out=memory)
         limits = memory.amax(1, keepdim=True).mul_(_NEGLIGIBLE) if values.dtype == torch.float64 else 0.0
         if num_values < values.numel():
@@ -118,10 +121,18 @@ class Quantised(BlockFormat):
     def _decode_blocks(
         self, codes: torch.Tensor, scales: torch.Tensor, out: torch.Tensor, alpha: float | None
     ) -> None:
-        levels = scratch("levels", out.view(-1)).copy_(self._unpack(codes.view(-1))).view_as(out)
+        levels, unpacked = (
+            scratch("levels", out.view(-1)).view_as(out),
+            self._unpack(codes.view(-1)).view_as(out),
+        )
         has_zero = None if self._always_keeps_zeros else _unless_none_is_set(scales < 0)
         is_falling = scales.view(torch.int32) & 1 if self._bits == 1 else None
-        self._centre(levels, self._code_of_zero(has_zero, is_falling))
+        # A GPU converts the codes while it subtracts. A CPU would allocate a converted copy.
+        self._centre(
+            levels.copy_(unpacked) if out.is_cpu else unpacked,
+            self._code_of_zero(has_zero, is_falling),
+            levels,
+        )
         if self._is_rotated:  # The sums of whole numbers are exact, so their order does not matter.
             rotated = rotate_back(levels)
             levels = rotated if has_zero is None else torch.where(has_zero, levels, rotated, out=rotated)
@@ -132,11 +143,11 @@ class Quantised(BlockFormat):
         else:
             out.addcmul_(levels, scales, value=alpha)
 
-    def _centre(self, codes: torch.Tensor, code_of_zero: torch.Tensor | float) -> None:
+    def _centre(self, codes: torch.Tensor, code_of_zero: torch.Tensor | float, levels: torch.Tensor) -> None:
         """Turns the codes, which start at 0, into levels that are whole numbers."""
-        codes.sub_(code_of_zero)
+        torch.sub(codes, code_of_zero, out=levels)
         if self._bits < 4:
-            codes.mul_(2)
+            levels.mul_(2)
 
     def _pack(self, codes: torch.Tensor, packed: torch.Tensor) -> None:
         """Writes `codes`, which are floating-point numbers, to `packed` with `bits` bits each."""
@@ -163,6 +174,14 @@ class Quantised(BlockFormat):
 
     def _shifts(self) -> list[int]:
         return [(8 - self._bits) << step for step in range((8 // self._bits).bit_length() - 1)]
+
+
+def _extreme_magnitudes(blocks: torch.Tensor, memory: torch.Tensor, order: float) -> torch.Tensor:
+    """Returns each block's largest magnitude for an `order` of inf, or its smallest for -inf [blocks, 1]."""
+    if not blocks.is_cpu:  # On a CPU, this single pass is slower than two.
+        norms: torch.Tensor = torch.linalg.vector_norm(blocks, order, dim=1, keepdim=True)
+        return norms
+    return (torch.amax if order > 0 else torch.amin)(torch.abs(blocks, out=memory), 1, keepdim=True)
 
 
 def _unless_none_is_set(flags: torch.Tensor) -> torch.Tensor | None:

@@ -211,7 +211,8 @@ class ChangingRounds(Algorithm):
         if self._handover.offer is not None:
             self._rule.catch_up(self._wait_for_acceptance)
         self._time_step(num_samples)
-        self._visit(is_stepping=True)
+        with self._rule.after_update():
+            self._visit(is_stepping=True)
         limit = self.settings.max_staleness
         if self._num_steps - self._num_offered >= limit:
             self._wait_until(lambda: self._num_steps - self._num_offered < limit)
