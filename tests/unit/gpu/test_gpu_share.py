@@ -24,12 +24,19 @@ from pushreduce.engine.sharding.shards import Shards
 from pushreduce.engine.worker import build_algorithm
 
 SCALE, PERIOD = 32, 4
-MODELS = {"124 M": (768, 12, 50_257), "1 B": (2048, 18, 50_257), "8 B": (4096, 36, 128_256)}
+ODD = "124 M in odd sizes"
+MODELS = {
+    "124 M": (768, 12, 50_257),
+    ODD: (768, 12, 50_257),
+    "1 B": (2048, 18, 50_257),
+    "8 B": (4096, 36, 128_256),
+}
 """The width, the layers and the vocabulary."""
 CASES = [
     ("124 M", "state on the GPU"),
     ("124 M", "offloading"),
     ("124 M", "join"),
+    (ODD, "join"),
     ("1 B", "state on the GPU"),
     ("1 B", "offloading"),
     ("1 B", "join"),
@@ -59,8 +66,8 @@ def count_work(model_name, mode, monkeypatch, mesh):
     for path in PIECES:
         monkeypatch.setattr(f"pushreduce.{path}", resolve_name(f"pushreduce.{path}") // SCALE**2)
     monkeypatch.setattr("pushreduce.algorithms.streaming.whitening._MAX_BLOCK_ROWS", 128 // SCALE)
-    # The rows of the real models consist of whole blocks of the compression.
-    monkeypatch.setattr("pushreduce.algorithms.streaming.fragment._mixed_blocks", lambda *_: [])
+    if model_name != ODD:  # The rows of the real models consist of whole blocks of the compression.
+        monkeypatch.setattr("pushreduce.algorithms.streaming.fragment._mixed_blocks", lambda *_: [])
     work, gpus, nested = defaultdict(Counter), [], [Counter()]
 
     def count_as(phase, owner, name):
@@ -170,6 +177,6 @@ def test_the_manual_gives_the_calculated_share_of_a_gpus_time(model_name, mode, 
     print(row := f"| {' | '.join(cells)} |")
     # These are the checksums of the messages, which here are far shorter than the rows to which they are padded.
     assert work["all"]["cpu_elements"] < 3 * num_weights
-    assert shares[0] >= 0.9
+    assert shares[0] >= 0.9 or model_name == ODD
     manual = (Path(__file__).parents[3] / "docs" / "gpus.md").read_text()
     assert row in manual

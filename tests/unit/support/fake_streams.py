@@ -171,7 +171,9 @@ class Memory:
 
     def access(self, gpu: Gpu, stream: Stream | None, tensor, *, writes: bool) -> None:
         """Checks and records an access by the last operation of `stream`, or by the host if that is None."""
-        first = tensor.storage_offset() * tensor.element_size()
+        if not tensor.numel():
+            return
+        first = tensor.data_ptr()  # A parameter has a storage of its own within the flat buffer.
         span = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
         end = first + (span + 1) * tensor.element_size()
         if not _covers(gpu, stream, self._accesses) and any(

@@ -28,7 +28,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, NamedTuple, Protocol
@@ -237,25 +237,22 @@ class StreamingLocalSGD:
             self._updated_at.pop(fragment, None)
             source = self.outer.weights[fragment.elements] if move is None else move
             pairs = self._beside_x(fragment, source, writes=True)
-            if self._is_x_stored:  # While one half is on its way back to the host, the other can be fetched.
-                halves = [
-                    [[each.tensor_split(2)[index] for each in pair] for pair in pairs] for index in (0, 1)
-                ]
-                after = staging.mark(), staging.mark_aside()
-                self._move_x(halves[0], (None,), adds=move is not None)
-                self._move_x(halves[1], after, adds=move is not None)
-                staging.wait()  # The host's other ranks read it next.
-            else:
-                self._move_x(pairs, (None,), adds=move is not None)
+            with staging.between_steps():
+                for pair in pairs:
+                    # While one half of a stored x is on its way back to the host, the other can be fetched.
+                    halves = zip(*(each.tensor_split(1 + self._is_x_stored) for each in pair), strict=True)
+                    for half, stream in zip(halves, (nullcontext, staging.aside), strict=False):
+                        with stream():
+                            self._move_x(*half, adds=move is not None)
+            if self._is_x_stored:  # The host's other ranks read it next.
+                staging.wait()
             self._release(move)
         return due
 
-    def _move_x(self, pairs: Sequence[Sequence[torch.Tensor]], after: Sequence[Mark], *, adds: bool) -> None:
-        with self.staging.between_steps(after):
-            for pair in pairs:
-                for pieces in self.staging.pieces(*pair, writes=1, creates=not adds):
-                    for x, piece in in_cpu_pieces(*pieces):
-                        x.add_(piece) if adds else x.copy_(piece)
+    def _move_x(self, part: torch.Tensor, source: torch.Tensor, *, adds: bool) -> None:
+        for pieces in self.staging.pieces(part, source, writes=1, creates=not adds):
+            for x, piece in in_cpu_pieces(*pieces):
+                x.add_(piece) if adds else x.copy_(piece)
 
     def _beside_x(
         self, fragment: Fragment, vector: torch.Tensor, *, writes: bool = False

@@ -130,7 +130,7 @@ class FixedRounds(Blocks):
     def _take_outer_step(self) -> ControlCounters:
         """Applies the oldest round, which is done, to y and u, and returns its summed counters."""
         self._in_flight[0].handle.wait()
-        sent, counters = self._sent.popleft()
+        sent, counters = self._sent[0]
         totals = ControlCounters.sum_from(counters.wait(), self.communicator.size)
         if self._pace is None:
             gain = float(self._have_moved(self._round % self._num_fragments, totals.samples))
@@ -142,7 +142,7 @@ class FixedRounds(Blocks):
     def _receive_mean(self, *, follows: bool = True) -> bool:
         with self._timed("communication_seconds"):
             totals, self._applied = self._applied or self._take_outer_step(), None
-            oldest = self._in_flight.popleft()
+            oldest, _ = self._in_flight.popleft(), self._sent.popleft()
             self._apply_counters(totals, oldest.own_samples, oldest.learning_rate, self._round)
             if self._pace is not None and not totals.finishing:
                 share = self._pace.share_after(oldest.own_samples, totals.samples)

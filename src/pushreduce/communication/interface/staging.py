@@ -53,12 +53,8 @@ class Staging:
         """Returns the end of the work that the current stream has been given, if there are several streams."""
         return None if self._stream is None else torch.cuda.current_stream(self.device).record_event()
 
-    def mark_aside(self) -> Mark:
-        """Does the same for the side stream."""
-        return None if self._stream is None else self._stream.record_event()
-
     @contextmanager
-    def between_steps(self, after: Sequence[Mark]) -> Iterator[None]:
+    def between_steps(self, after: Sequence[Mark] = (None,)) -> Iterator[None]:
         """Surrounds work on the model's parameters, and orders it after and before all other work.
 
         Args:

@@ -42,7 +42,7 @@ class WireFormat(ABC):
     """The blocks whose errors an average leaves in its buffer, in ascending order. None stands for all."""
 
     def with_errors_of(self, blocks: np.ndarray) -> WireFormat:
-        """Returns this format for a caller that needs only some blocks' errors. That saves 40 % of the decoding."""
+        """Returns this format for a caller that needs only some errors. That saves about a third of the decoding."""
         result = copy(self)
         result.error_blocks = blocks
         return result
