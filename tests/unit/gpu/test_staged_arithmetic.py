@@ -132,6 +132,7 @@ def run_joining(*, on_gpu, num_steps=9):
         slow(replace(AUTO, outer="nesterov", low_memory=True, compression="4bit")),
         slow(replace(AUTO, delay_steps=0, num_fragments=1, compression="float16")),
         slow(replace(AUTO, delay_steps=3, compression="none")),
+        slow(replace(AUTO, local_steps=2, delay_steps=2, num_fragments=1)),
         slow(LocalSGDSettings(outer="whitened", local_steps=2, offload=True)),
     ],
 )
