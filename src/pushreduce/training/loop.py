@@ -99,6 +99,8 @@ class TrainingLoop(Run):
         self._host_shares = HostShares(communicator, self.algorithm.stats)
         self._live_hosts = LiveHosts(live, self._must_stop) if (live := self._worker.live) else None
         self._generation, self._may_skip_milestone = 0, not settings.resume
+        self._samples_before_drain = 0
+        """With --join, a drain leaves out the steps that have yet to be sent, but the schedule must not go back."""
         self.speed_up = SpeedUp(communicator)
         self._own: torch.Tensor | None = None
         """This worker's parameters from before a drain, until the evaluation that compares them with the consensus."""
@@ -191,6 +193,8 @@ class TrainingLoop(Run):
                 if self._must_stop() or self._is_checkpoint_overdue():
                     self.algorithm.request_stop()
             self._losses.fetch_all()
+        if self._worker.live is not None:
+            self._samples_before_drain = max(self._samples_before_drain, progress.samples)
         with self.account.during("drains"):
             self._own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
             with self._counting_wall_time():
@@ -237,6 +241,9 @@ class TrainingLoop(Run):
         clock, stats = self.clock, self.algorithm.stats
         bytes_before = stats.bytes_sent
         samples_before, has_rejoined = self.algorithm.progress.samples, self._has_rejoined()
+        if not has_rejoined:
+            samples_before = max(samples_before, self._samples_before_drain)
+        self._samples_before_drain = 0
         self._generation = self._worker.live.generation if self._worker.live else 0
         with self._times.computing():
             learning_rate = self.learning_rate(samples_before)

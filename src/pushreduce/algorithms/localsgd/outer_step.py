@@ -1,4 +1,4 @@
-"""The arithmetic of the outer optimizer on one fragment. The equations are those of `algorithm.py`."""
+"""The arithmetic of the outer optimizer on one fragment. The equations are those of `localsgd/algorithm.py`."""
 
 from __future__ import annotations
 

@@ -11,6 +11,8 @@ from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
 from pushreduce.engine.membership.ledger import Row
 
 _NUM_TIMED_ROUNDS = 5
+_MIN_STEPS = 3
+"""The step time of a host with fewer steps may be that of its warm-up."""
 _TRIPS_OF_MESSAGE, _TRIPS_OF_ROUND = 2, 4
 """How often a message, and a whole round, has to cross the link."""
 
@@ -23,6 +25,7 @@ class LinkTimer:
     ) -> None:
         self._rule, self._settings, self._announce = rule, settings, announce
         self._in_use, self._wanted_bits = settings, 0  # 0 stands for the given settings.
+        self._num_steps = 0.0
         self.begin_membership()
 
     def begin_membership(self) -> None:
@@ -39,7 +42,8 @@ class LinkTimer:
     def completed(self, row: Row) -> Row:
         """Returns this host's row with its times and the number of bits that it wants."""
         row = row._replace(bits=self._wanted_bits)
-        if self._has_chosen or len(self._times) < _NUM_TIMED_ROUNDS:
+        self._num_steps += row.num_steps / len(self._rule.fragments)  # Each fragment reports every step.
+        if self._has_chosen or len(self._times) < _NUM_TIMED_ROUNDS or self._num_steps < _MIN_STEPS:
             return row
         messages, barriers, sizes = zip(*self._times, strict=True)
         # Jitter only adds time, and must not be taken for a lack of bandwidth.

@@ -120,7 +120,8 @@ class Settings(Section):
 
     def _check_join(self) -> None:
         if self.algorithm != algorithms.AUTO and getattr(self.of_algorithm, "pace", None) != "own":
-            raise SettingsError("hosts can --join only Local SGD at their own pace: add --algorithm auto")
+            remedy = "--pace own" if getattr(self.of_algorithm, "is_lean", False) else "--algorithm auto"
+            raise SettingsError(f"hosts can --join only Local SGD at their own pace: add {remedy}")
         if not self.may_share_data:
             raise SettingsError(
                 "with --join, any host may get any batch: remove --shards, --shard-proportions and --trace"

@@ -5,11 +5,13 @@ from functools import partial
 
 import pytest
 import torch
+from small_loop import build
 from torch import nn
 
 from pushreduce import DistributedOptimizer, SharedBatchSampler
 from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.membership import host
+from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.settings.command_line import parse
 
 DATA = torch.randn(200, 4, generator=torch.Generator().manual_seed(0)) + 3
@@ -221,6 +223,7 @@ def test_a_script_without_the_sampler_is_warned_and_all_its_steps_arrive(on_host
     ("options", "message"),
     [
         ("", "add --algorithm auto"),
+        ("--algorithm localsgd --outer whitened", "add --pace own"),
         ("--algorithm auto --ema-decay 0.9", "moving average"),
         ("--algorithm auto --shards dirichlet", "any batch"),
     ],
@@ -241,3 +244,28 @@ def test_trainers_are_refused(on_hosts):
         optimizer.close()
 
     on_hosts(script)
+
+
+@pytest.mark.slow
+def test_the_schedule_of_train_does_not_go_back_after_an_evaluation(on_hosts, tmp_path):
+    options = (
+        "--dataset synthetic --image-size 8 --num-synthetic-samples 800 --model mlp --batch-size-per-rank 4 --epochs 4 "
+        "--algorithm localsgd --outer whitened --local-steps 4 --num-fragments 4 --staleness 1 --pace own --join a,b"
+    )
+
+    def script(communicator, network):
+        seconds = {"a": 0.1, "b": 1.0}[network.label]
+        settings = parse(f"{options} --emulated-step-seconds {seconds}".split())
+        loop = build(settings, communicator, tmp_path / network.label)
+        loop.run()
+        loop._worker.close()
+        return list(read_records(loop.run_directory.metrics(0)))
+
+    records = [each for each in on_hosts(script)[0] if each["kind"] in ("step", "evaluation")]
+    around = [
+        (before["samples"], after["samples"])
+        for before, each, after in zip(records, records[1:], records[2:], strict=False)
+        if each["kind"] == "evaluation"
+    ]
+    assert len(around) == 3
+    assert all(after >= before - 8 for before, after in around), around

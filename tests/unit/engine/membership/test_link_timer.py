@@ -1,5 +1,7 @@
 """`auto` measures the link of hosts that come and go, and all of them switch to its choice in the same round."""
 
+import re
+
 import pytest
 import torch
 from slow_cases import slow
@@ -22,7 +24,9 @@ NAMED = {"algorithm": "localsgd", **streaming(4, 1, 4, False).settings}
 def train(monkeypatch):
     """Returns a function that gives the format with which the hosts end, and the first host's number of rounds."""
 
-    def run(steps_per_round, options_by_host, *, late_seconds=0.0, round_trip_seconds=0.02):
+    def run(
+        steps_per_round, options_by_host, *, late_seconds=0.0, warm_up_seconds=0.0, round_trip_seconds=0.02
+    ):
         speed = BYTES_PER_ROUND / (steps_per_round * STEP_SECONDS)
         labels = "abc"[: len(options_by_host)]
         world = SimulatedHosts(labels, "ab", bytes_per_second=speed, round_trip_seconds=round_trip_seconds)
@@ -34,10 +38,10 @@ def train(monkeypatch):
             model, options = nn.Linear(WIDTH, WIDTH, bias=False), options_by_host[labels.index(network.label)]
             plain = torch.optim.AdamW(model.parameters(), 0.003)
             optimizer = DistributedOptimizer(plain, model, join="a,b", communicator=communicator, **options)
-            for indices in SharedBatchSampler(DATA, 16, optimizer, epochs=1):
+            for number, indices in enumerate(SharedBatchSampler(DATA, 16, optimizer, epochs=1)):
                 optimizer.zero_grad()
                 model(DATA[indices]).square().mean().backward()
-                network.sleep(STEP_SECONDS)
+                network.sleep(STEP_SECONDS + warm_up_seconds * (number == 0 and network.label == "b"))
                 optimizer.step()
             leader = optimizer.part_keeper.worker.live_leader
             with optimizer.consensus():
@@ -96,3 +100,9 @@ def test_the_setting_is_refused_without_join_unless_it_was_stored(tmp_path):
             )
 
     SimulatedCluster(1).run(script)
+
+
+@pytest.mark.slow
+def test_a_long_first_step_is_not_taken_for_the_step_time(train, capsys):
+    train(0.01, [AUTO] * 2, warm_up_seconds=3.0, round_trip_seconds=0.001)
+    assert set(re.findall("the slowest host's step takes (.*)", capsys.readouterr().err)) == {"250 ms"}
