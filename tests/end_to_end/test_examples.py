@@ -104,3 +104,42 @@ def test_every_example_is_tested_and_linked():
     assert all(f"](../{path.relative_to(ROOT)})" in GUIDE for path in PROGRAMS.values())
     assert CHANGES.keys() == PROGRAMS.keys() - {"transformers"}  # TRL's changes stand for both.
     assert GUIDE.count("```diff") == len(CHANGES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("checks", "launcher"),
+    [
+        (
+            "one_machine without_a_part skipped_steps equal_parts resumed_from_own_pace grouped_with_workers chats",
+            "torchrun",
+        ),
+        ("one_machine", "mpirun"),
+    ],
+)
+def test_the_ranks_of_a_trainer_divide_its_batches_by_their_speeds(
+    checks: str, launcher: str, tmp_path: Path
+):
+    program = python(str(CHECKS / "divided_batches.py"), *checks.split())
+    output = output_of(launched(2, program, launcher), tmp_path, TINY_MODEL=tiny_model(tmp_path))
+    assert "all checks passed" in output
+    if "equal_parts" in checks:
+        assert "equal parts of each batch, because the model or its loss makes collective calls" in output
+        assert "because Preparing has its own _prepare_inputs" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("check", "remedy"),
+    [
+        ("one_rank_stops", "end training on all ranks at once"),
+        ("late_call", "make the call outside the loss"),
+    ],
+)
+def test_ranks_that_cannot_divide_a_batch_end_the_job_with_a_remedy(check: str, remedy: str, tmp_path: Path):
+    program = python(str(CHECKS / "divided_batches.py"), check)
+    finished = run_command(
+        launched(2, program, "torchrun"), cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")}
+    )
+    assert finished.exit_code != 0
+    assert remedy in finished.output

@@ -103,9 +103,23 @@ def _parse(arguments: list[str]) -> tuple[Settings, ClusterModel]:
     # Copies of all ranks' states would fill one process, and no rank can compute while another one writes.
     settings = replace(settings, training=replace(settings.training, background_checkpoints=False))
     if settings.emulation == EmulationSettings() and model.step_seconds > 0:
-        emulation = EmulationSettings(model.step_seconds, model.step_jitter, model.rank_slowness)
+        emulation = EmulationSettings(
+            model.step_seconds * _batches_per_step(settings), model.step_jitter, model.rank_slowness
+        )
         settings = replace(settings, emulation=emulation)
     return settings, model
+
+
+def _batches_per_step(settings: Settings) -> float:
+    """A cluster's step time is that of one rank's batch, but an emulated step is that of a whole global batch."""
+    if (global_batch_size := settings.optimizer.global_batch_size) is None:
+        return 1.0
+    if settings.data.batch_size_per_rank is None:
+        raise SettingsError(
+            "with --global-batch-size, it is unknown for how many samples the cluster's step time holds: give that "
+            "number as --batch-size-per-rank"
+        )
+    return global_batch_size / settings.data.batch_size_per_rank
 
 
 def _cluster_model(own: _Options, settings: Settings) -> ClusterModel:

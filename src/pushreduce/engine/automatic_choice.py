@@ -8,15 +8,15 @@ can, times trial steps before training instead.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from statistics import median_low
 from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import Choice, Chooser
+from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser
 from pushreduce.algorithms.auto.joining_choice import first_choice
 from pushreduce.algorithms.auto.sharded_choice import ShardedChooser
 from pushreduce.communication.interface.communicator import Communicator
@@ -69,6 +69,7 @@ class AutomaticChoice:
     Args:
         pace: See `Chooser`.
         joins: Whether the hosts come and go. Their rounds then measure the link, so the first choice is final.
+        global_batch_size: The size of the batches, if the ranks divide each one by their speeds.
     """
 
     def __init__(
@@ -79,20 +80,27 @@ class AutomaticChoice:
         pace: Literal["equal", "own", "any"] = "equal",
         *,
         joins: bool = False,
+        global_batch_size: int | None = None,
     ) -> None:
-        self._pace = pace
+        self._pace, self._divides_batches = pace, global_batch_size is not None
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
         self._for_joining = first_choice(optimizer) if joins else None
         if not joins:
             kind = ShardedChooser if is_sharded(model) else Chooser
             with account_of(communicator).during("measurement"):
-                self._chooser = kind(communicator, model, optimizer, pace=pace)
+                self._chooser = (
+                    kind(communicator, model, optimizer, pace=pace)
+                    if global_batch_size is None
+                    else GlobalBatchChooser(communicator, model, optimizer, global_batch_size)
+                )
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
         self._passes: _PassCounter | None = None
         self.chosen = _as_data(self._choose())
         self.is_final, self._has_begun = joins, False
         self._timer = StepTimer()
+        self.seconds_of_batch: Callable[[], float] = lambda: 0.0
+        """Returns the time in which this rank would compute a whole global batch, if that is not a step's."""
         self._own_seconds: float | None = None
         self._seconds_by_rank: list[float | None] = []
 
@@ -117,21 +125,13 @@ class AutomaticChoice:
         if self.is_final or self._communicator.size == 1:
             return self._choose()
 
-        def choose(seconds_by_rank: Sequence[float]) -> Choice:
-            return self._chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank)
-
-        def are_enough(first_seconds: list[float]) -> bool:
-            """They include a warm-up, which differs between the ranks, so other times must give the same choice."""
-            others = [each / 2 for each in first_seconds], [max(first_seconds)] * len(first_seconds)
-            choice = choose(first_seconds)
-            is_same = all(choose(each).candidate.options == choice.candidate.options for each in others)
-            # A wrong choice of all-reduce SGD would cost too much to take that risk.
-            return is_same and not choice.num_fast_ranks and choice.candidate is not ALL_REDUCE
-
-        seconds_by_rank = trial.seconds_by_rank(self._communicator, self._model, self._optimizer, are_enough)
-        if peak_for is not None and (num_fast_ranks := choose(seconds_by_rank).num_fast_ranks):
-            self._chooser.learning_rate = peak_for(num_fast_ranks)
-        return self._choose_finally(seconds_by_rank)
+        chooser = self._chooser
+        chooser.is_timed = True
+        seconds = trial.seconds_by_rank(self._communicator, self._model, self._optimizer, chooser.is_robust)
+        num_fast_ranks = chooser.choose(max(seconds), seconds_by_rank=seconds).num_fast_ranks
+        if peak_for is not None and num_fast_ranks:
+            chooser.learning_rate = peak_for(num_fast_ranks)
+        return self._choose_finally(seconds)
 
     def after_step(self, worker: GuardedWorker) -> None:
         """Times the step that has just ended, and makes the final choice when enough steps have been timed."""
@@ -145,7 +145,7 @@ class AutomaticChoice:
             self._passes.end_step()
         if self._timer.seconds is None:
             return
-        self._own_seconds = self._timer.seconds
+        self._own_seconds = self.seconds_of_batch() or self._timer.seconds
         # Unlike other calls, this one does not fail if some rank has run out of data and waits in `finish()`.
         worker.coordinator.meet(RESTART, drains=[worker.algorithm.number])
         self._own_seconds = None
@@ -170,6 +170,10 @@ class AutomaticChoice:
 
     def suits(self, saved: Chosen) -> bool:
         """Returns whether a saved choice has the pace that the script asks for now."""
+        if (
+            self._divides_batches
+        ):  # Earlier releases took their own pace instead, with which such a run continues.
+            return True
         return self._communicator.size == 1 or saved.settings.get("pace", "equal") == self._pace
 
     def resume(self, worker: GuardedWorker, saved: Chosen, trained: Collection[str] = ()) -> None:
@@ -223,7 +227,7 @@ class AutomaticChoice:
             self.is_final, self._timer, self._passes = False, StepTimer(), None
 
     def _choose_finally(self, seconds_by_rank: list[float]) -> Choice:
-        self._chosen_for_seconds = seconds_by_rank
+        self._chosen_for_seconds, self._chooser.is_timed = seconds_by_rank, True
         with account_of(self._communicator).during("measurement"):
             self._chooser.measure(has_trained=True)
         return self._chooser.with_warning(self._choose(), seconds_by_rank)

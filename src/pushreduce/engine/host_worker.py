@@ -11,7 +11,7 @@ or as shards. A `Dealer` divides the host's batches among them, and depends on w
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -124,7 +124,9 @@ class HostWorker(Algorithm):
         self._loss_divisor: int | None = None
         agree(communicator, lambda: self.weights.allocate(self, self._host))
         agree(communicator, self._connect)
-        self.has_own_pace = agree(communicator, lambda: self._build_inner(build, split))[0]
+        self.has_own_pace, self.follows_shares = agree(communicator, lambda: self._build_inner(build, split))[
+            0
+        ]
         own = self.worker_of_rank[communicator.rank]
         ranks = [rank for rank, worker in enumerate(self.worker_of_rank) if worker == own]
         self._record("worker", ranks=ranks)
@@ -143,12 +145,12 @@ class HostWorker(Algorithm):
         if self._host.size > 1:
             self._leaders_progress = self._host.shared(4, torch.float64)
 
-    def _build_inner(self, build: Callable[[Communicator], Algorithm], split: HostSplit) -> bool:
-        """Returns whether this rank has built an algorithm that `has_own_pace`."""
+    def _build_inner(self, build: Callable[[Communicator], Algorithm], split: HostSplit) -> tuple[bool, bool]:
+        """Returns whether this rank has built an algorithm that `has_own_pace`, and one that `follows_shares`."""
         share = self._host.size / self.communicator.size  # Hosts may have different numbers of ranks.
         if split.leaders is None:
             self.progress = Progress(size=max(self.worker_of_rank) + 1, share=share)
-            return False
+            return False, False
         # The leaders' communicators are separate, but their all-reduces share one namespace.
         group_of(split.leaders).num_made = self.number
         self._inner = inner = build(split.leaders)
@@ -158,7 +160,17 @@ class HostWorker(Algorithm):
         self.parameters, self.progress, self.stats = inner.parameters, inner.progress, inner.stats
         self.device_timer = inner.device_timer
         self.weights.adopt()
-        return inner.has_own_pace
+        return inner.has_own_pace, inner.follows_shares
+
+    def weigh_by(self, shares: Sequence[float]) -> None:
+        before = self.progress.share  # It is that of the host.
+        super().weigh_by(shares)
+        self.progress.share = before
+        if self._inner is not None:
+            of_hosts = [0.0] * self.progress.size
+            for host, share in zip(self.worker_of_rank, shares, strict=True):
+                of_hosts[host] += share
+            self._inner.weigh_by(of_hosts)
 
     def deal_batches_to(self, claimant: Claimant) -> None:
         if self.dealer is None and self.has_own_pace and self._host.size > 1:

@@ -102,6 +102,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             model is sharded in another way, or if the algorithm does not support the model or the optimizer.
     """
 
+    _global_batch_size: int | None = None
+    """It is set if the ranks divide each batch (`dividing.py`)."""
+
     @refusing_named_parameters
     def __init__(
         self,
@@ -179,7 +182,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.name = algorithm
         """The name of the running algorithm."""
         self._automatic = automatic = (
-            AutomaticChoice(ranks, model, wrapped, chosen[0][1], joins=join is not None)
+            AutomaticChoice(
+                ranks,
+                model,
+                wrapped,
+                chosen[0][1],
+                joins=join is not None,
+                global_batch_size=self._global_batch_size,
+            )
             if is_automatic
             else None
         )
@@ -354,13 +364,16 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self.algorithm.updater.unscale(
             getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
         ):
-            self._worker.step(self.samples_per_step if num_samples is None else num_samples)
+            self._worker.step(self._samples_in_step(num_samples))
         else:
             self._worker.step(None)
         self._notice.after_step(self._worker)
         joining.warn_of_same_data(self._worker)
         if self._automatic is not None:
             self._automatic.after_step(self._worker)
+
+    def _samples_in_step(self, given: int | None) -> int | None:
+        return self.samples_per_step if given is None else given
 
     @uncompiled
     def no_sync(self) -> AbstractContextManager[None]:

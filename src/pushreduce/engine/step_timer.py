@@ -51,6 +51,10 @@ class EqualStepsNotice:
     def __init__(self) -> None:
         self._timer: StepTimer | None = StepTimer(waits_for_gpu=False)
 
+    def withdraw(self) -> None:
+        """Keeps the notice from appearing."""
+        self._timer = None
+
     def after_step(self, worker: GuardedWorker) -> None:
         if self._timer is not None:
             self._timer.end_step(worker)

@@ -21,7 +21,7 @@ _LONG_PASS_SECONDS = 1.0
 class TrialSteps:
     passes: Iterator[Callable[[], None]]
     """Yields functions that each run one forward and backward pass on a batch that is already loaded."""
-    passes_per_step: int = 1
+    passes_per_step: float = 1
 
     def seconds_by_rank(
         self,

@@ -30,8 +30,10 @@ with explain_missing_extras():
 from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
+from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.dividing import DividingOptimizer
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.accelerate import (
     check_accelerator,
@@ -39,6 +41,7 @@ from pushreduce.integrations.accelerate import (
     hide_other_ranks,
     with_own_data,
 )
+from pushreduce.integrations.divided_batches import DividedBatches, obstacle_to_dividing
 from pushreduce.integrations.own_data_metrics import OwnDataMetrics, warn_of_own_share
 from pushreduce.integrations.rendezvous import Rendezvous
 
@@ -54,7 +57,8 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     Args:
         trainer: A `Trainer`, or a subclass such as `SFTTrainer`, that was created after `pushreduce.init()`.
         algorithm: The name of the algorithm, as for `pushreduce train --algorithm`.
-        **settings: Further keyword arguments for `DistributedOptimizer`, such as `staleness=5`.
+        **settings: Further keyword arguments for `DistributedOptimizer`, such as `staleness=5`. With
+            `algorithm="auto"` and `pace="own"`, the ranks divide the batches of each step by their speeds.
 
     Raises:
         UsageError: If the trainer does not see all ranks, shards the model, or is already distributed.
@@ -73,6 +77,22 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     create = trainer.create_optimizer
     previous: DistributedOptimizer | None = None
 
+    wants_division = (
+        (algorithm, settings.get("pace")) == (algorithms.AUTO, "own")
+        and trainer.accelerator.num_processes > 1
+        and settings.get("join") is None
+    )
+
+    def wrap(optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
+        if wants_division and not (obstacle := obstacle_to_dividing(trainer)):
+            num_pieces = trainer.args.gradient_accumulation_steps * trainer.accelerator.num_processes
+            return DividingOptimizer(optimizer, trainer.model, num_pieces, **settings | {"pace": "equal"})
+        if wants_division and trainer.accelerator.is_main_process:
+            say(
+                f"pushreduce: a fast host cannot compute more of each batch than a slow one, because {obstacle}"
+            )
+        return DistributedOptimizer(optimizer, trainer.model, algorithm, **settings)
+
     def create_optimizer(*arguments: Any, **keywords: Any) -> torch.optim.Optimizer:
         nonlocal previous
         if (
@@ -85,11 +105,19 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
         if distributed_optimizer_in(trainer.optimizer) is None:
             if previous is not None:
                 previous.close()
-            previous = DistributedOptimizer(trainer.optimizer, trainer.model, algorithm, **settings)
+            previous = wrap(trainer.optimizer)
             trainer.optimizer = previous
         return trainer.optimizer
 
-    trainer.create_optimizer = create_optimizer
+    trainer.create_optimizer, train = create_optimizer, trainer.train
+
+    @functools.wraps(train)
+    def train_divided(*arguments: Any, **keywords: Any) -> Any:
+        with nullcontext() if obstacle_to_dividing(trainer) else DividedBatches(trainer).during_training():
+            return train(*arguments, **keywords)
+
+    if wants_division:
+        trainer.train = train_divided
 
 
 class TrainingArguments(transformers.TrainingArguments):

@@ -62,7 +62,7 @@ def _wanted(settings: Settings, workload: Workload, num_ranks: int) -> dict[str,
     )
     # Hosts that join do not know each other's ranks.
     is_fixed = training.min_steps is None or training.max_steps is not None or settings.join is not None
-    if is_fixed or batch_size * num_batches <= usual_batch_size:
+    if is_fixed or optimizer.global_batch_size or batch_size * num_batches <= usual_batch_size:
         return {}
     num_samples, wanted = training.epochs * workload.num_train_samples, dict[str, Any]()
     num_steps = min(training.min_steps or 0, num_samples / usual_batch_size)

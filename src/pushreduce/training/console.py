@@ -107,13 +107,8 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         workload.sample_noun,
         settings.training.epochs,
     )
-    logger.info(
-        "using %s with %s and %d %s per rank in each step",
-        settings.algorithm,
-        describe_workers(run.algorithm.progress.size, run.communicator.size),
-        run.samples_per_step,
-        workload.sample_noun,
-    )
+    workers = describe_workers(run.algorithm.progress.size, run.communicator.size)
+    logger.info("using %s with %s and %s", settings.algorithm, workers, _describe_step(run))
     logger.info("the learning rate peaks at %.3g%s", run.learning_rate.peak, _origin_of_rate(run))
     if settings.training.compile:
         logger.info("the first step and the first evaluation compile the model, which can take minutes")
@@ -158,12 +153,24 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         logger.info("to watch it:   tensorboard --logdir %s", shlex.quote(str(run_directory.path)))
 
 
+def _describe_step(run: Run) -> str:
+    samples, order = f"{run.samples_per_step} {run.workload.sample_noun}", run.divided_order
+    if order is None:
+        return f"{samples} per rank in each step"
+    how = "by their speeds" if order.shares.follow_speeds else "equally"
+    divided = f", which the ranks divide {how}" * (run.communicator.size > 1)
+    hint = " (--algorithm auto divides them by speed)" * (bool(divided) and not order.shares.follow_speeds)
+    return f"{samples} in each step{divided}, at most {run.workload.batch_size_per_rank} at once{hint}"
+
+
 def _origin_of_rate(run: Run) -> str:
     own, size = run.settings.optimizer, run.communicator.size
     if run.learning_rate.is_limited:
         return f", because --max-lr-scaling {own.max_lr_scaling:g} keeps further ranks from raising it"
     if own.learning_rate is not None or run.learning_rate.peak == own.base_lr:
         return ""
+    if own.global_batch_size is not None:
+        return ", which is --base-lr scaled to --global-batch-size"
     if (num_ranks := own.lr_scaling_ranks or size) < size:
         return f", which is --base-lr scaled to {num_ranks} of the {size} ranks (--lr-scaling-ranks)"
     return ", which is --base-lr scaled to the batches of all ranks"

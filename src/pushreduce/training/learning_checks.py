@@ -22,10 +22,11 @@ def _step_warnings(run: Run) -> list[str]:
     if num_steps >= (_FEW_STEPS_IF_PRETRAINED if run.workload.is_pretrained else _FEW_STEPS):
         return []
     remedy = f"raise {_length_option(run)}"
-    if training.max_steps is None and run.workload.batch_size_per_rank > 1:
-        remedy += ", or lower --batch-size-per-rank"
-    if training.max_steps is None and run.communicator.size > 1:
-        remedy += ", or use fewer ranks"
+    if training.max_steps is None and run.divided_order is not None:
+        remedy += ", or lower --global-batch-size" * (run.global_batch_size > 1)
+    elif training.max_steps is None:
+        remedy += ", or lower --batch-size-per-rank" * (run.workload.batch_size_per_rank > 1)
+        remedy += ", or use fewer ranks" * (run.communicator.size > 1)
     steps = f"{num_steps} steps" if num_steps > 1 else "one step"
     return [f"warning: the run takes only {steps}, which is probably too few to learn well: {remedy}"]
 

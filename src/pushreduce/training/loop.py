@@ -7,12 +7,13 @@ A milestone is a count of global samples, that is, of the samples processed by a
 stepping when its *own estimate* of that count reaches the milestone. It then calls `worker.finish()`, which returns
 once all ranks have called it. At that point the ranks agree on the count and on any stop request, so they all take the
 same action. Ranks that share out the data (`shared_data.py`) instead stop when they have used all their batches from
-before the milestone.
+before the milestone. Ranks that divide each batch (`global_batches.py`) know the count from their steps.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -28,6 +29,7 @@ from pushreduce.communication.interface.errors import JoinError
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
+from pushreduce.training.global_batches import Part
 from pushreduce.training.joining import LiveHosts
 from pushreduce.training.memory import out_of_memory
 from pushreduce.training.reporting.host_shares import HostShares
@@ -179,9 +181,14 @@ class TrainingLoop(Run):
             num_samples = self._step()
             self._losses.fetch_all()  # It waits for the device.
             steps.append(TrialStep(self.clock.now() - start, num_samples, stats.bytes_sent - bytes_before))
-        self._worker.finish()
+        self._drain()
         self.record.close()
         return steps
+
+    def _drain(self) -> None:
+        self._worker.finish()
+        if self.divided_order is not None:
+            self.divided_order.shares.settle()
 
     def _train_until_drained(self) -> None:
         """Takes steps until the next milestone or a stop request, and then completes all communication."""
@@ -198,7 +205,7 @@ class TrainingLoop(Run):
         with self.account.during("drains"):
             self._own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
             with self._counting_wall_time():
-                self._worker.finish()
+                self._drain()
             self._drain_seconds = time.monotonic() - step_started
             self._abort_if_diverged()
 
@@ -206,7 +213,13 @@ class TrainingLoop(Run):
         """Returns whether this rank takes another step before the next milestone."""
         if self.shared_order is not None:
             return self.shared_order.has_batch_before(self.milestones.next)
-        return self.algorithm.progress.samples < self.milestones.next
+        return self._samples_so_far() < self.milestones.next
+
+    def _samples_so_far(self) -> int:
+        """Ranks that divide each batch need the same count. All-reduce SGD has it, also if the batches differ."""
+        algorithm, order = self.algorithm, self.divided_order
+        is_exact = algorithm.follows_shares and algorithm.replicas_are_identical
+        return algorithm.progress.samples if order is None or is_exact else order.samples
 
     def _is_at_milestone(self, *, is_timed: bool) -> bool:
         """Returns whether the ranks have reached the next milestone. All ranks call it after a drain."""
@@ -216,6 +229,8 @@ class TrainingLoop(Run):
             return not any(
                 self.communicator.allgather(self.shared_order.may_get_batch_before(self.milestones.next))
             )
+        if self.divided_order is not None:
+            return not any(self.communicator.allgather(self._has_step_left()))
         # A fast rank may have overestimated the global count, so that the milestone is still ahead.
         return self.algorithm.progress.samples > self.milestones.next - (
             1 if is_timed else self.global_batch_size
@@ -240,18 +255,21 @@ class TrainingLoop(Run):
         """Returns the number of samples that this rank has trained on."""
         clock, stats = self.clock, self.algorithm.stats
         bytes_before = stats.bytes_sent
-        samples_before, has_rejoined = self.algorithm.progress.samples, self._has_rejoined()
+        samples_before, has_rejoined = self._samples_so_far(), self._has_rejoined()
         if not has_rejoined:
             samples_before = max(samples_before, self._samples_before_drain)
         self._samples_before_drain = 0
         self._generation = self._worker.live.generation if self._worker.live else 0
+        part = None if self.divided_order is None else self.divided_order.begin_step()
+        if part is not None and self.algorithm.follows_shares:
+            self.algorithm.weigh_by(part.shares)
         with self._times.computing():
             learning_rate = self.learning_rate(samples_before)
             for group in self.optimizer.param_groups:
                 group["lr"] = learning_rate
-            loss, num_samples = self._forward_backward()
+            loss, num_samples = self._forward_backward(part)
         with phase("algorithm_step"), self._measuring_last_update(samples_before):
-            self._worker.step(num_samples, loss_divisor=self.samples_per_step)
+            self._worker.step(num_samples or None, loss_divisor=self.samples_per_step)
         if self.moving_average is not None:
             self.moving_average.update()
         self._profile.end_step()
@@ -272,7 +290,9 @@ class TrainingLoop(Run):
         )
         if has_rejoined:
             facts["follows_gap"] = True
-        self._times.end_step(partial(self._add_times, facts))
+        self._times.end_step(partial(self._add_times, facts, part))
+        if self.divided_order is not None:
+            self.divided_order.end_step()
         self._losses.add(loss, facts)
         if self._losses.are_due:
             self._losses.fetch()
@@ -282,8 +302,14 @@ class TrainingLoop(Run):
         """Returns whether this host has taken over the job's model since its last step began."""
         return self._worker.live is not None and self._worker.live.generation != self._generation
 
-    def _add_times(self, facts: StepFacts, times: Times) -> None:
+    def _add_times(self, facts: StepFacts, part: Part | None, times: Times) -> None:
         facts.update(cast(StepFacts, times))
+        if self.divided_order is not None and part is not None:
+            self.divided_order.shares.add_times(
+                part.num_rows,
+                facts["loading_seconds"] + facts["compute_seconds"],
+                facts["local_update_seconds"] + facts["communication_seconds"],
+            )
         self._stragglers.add(facts)
         self._host_shares.add(facts)
         if warning := self.speed_up.add(facts):
@@ -301,13 +327,13 @@ class TrainingLoop(Run):
 
     def _show_step(self, loss: float, facts: StepFacts) -> None:
         self._times.read()  # The loss has arrived, so the device has finished this step.
-        record = self.record.step(loss, facts)
+        record = self.record.step(loss if facts["num_samples"] else math.nan, facts)
         if self.view:
             self.view.step(record)
             if self._live_hosts is not None:
                 self._live_hosts.show(self.view, record["samples"], self.clock.now())
 
-    def _forward_backward(self) -> tuple[torch.Tensor, int]:
+    def _forward_backward(self, part: Part | None = None) -> tuple[torch.Tensor, int]:
         """Runs the forward and backward passes of one step.
 
         Afterwards, `.grad` holds the gradient of the summed per-sample losses divided by `samples_per_step`.
@@ -315,16 +341,22 @@ class TrainingLoop(Run):
         Returns:
             The mean loss as a tensor on the device, and the number of samples that this rank processed.
         """
-        num_passes = self.settings.optimizer.accumulation_steps
+        num_passes = self.settings.optimizer.accumulation_steps if part is None else len(part.pieces)
         self.optimizer.zero_grad()
+        if part is not None and not part.num_rows:
+            self._load(self.batches.__next__)
+            loss = torch.zeros((), device=self.device)
+            # The others' gradients are scaled, and a scaler cannot undo that before its first use.
+            return loss if self.scaler is None else self.scaler.scale(loss), 0
         losses, num_samples = [], 0
         for index in range(num_passes):
             batch = self._load(self.batches.__next__)
             if self.shared_order is not None:
                 self.shared_order.count_used()
             is_last = index + 1 == num_passes
+            share = 1.0 if part is None else part.shares[self.communicator.rank] / num_passes
             with (
-                self.emulated_compute.spending(self.num_steps),
+                self.emulated_compute.spending(self.num_steps, share),
                 nullcontext() if is_last else self._worker.no_sync(),
                 phase("forward_backward"),
             ):
@@ -383,7 +415,8 @@ class TrainingLoop(Run):
             self.milestones.pass_next()
             return
         due = self.milestones.next_actions
-        warning = "" if self.algorithm.has_own_pace else self._stragglers.look()
+        is_balanced = self.divided_order is not None and self.algorithm.follows_shares
+        warning = "" if self.algorithm.has_own_pace or is_balanced else self._stragglers.look()
         if warning and self.communicator.rank == 0:
             logger.warning(warning)
         if self._own is not None:

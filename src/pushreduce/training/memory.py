@@ -17,10 +17,15 @@ _STATES_PER_WEIGHT = {"sgd": 1, "muon": 1, "adam": 2, "adamw": 2}
 
 def out_of_memory(settings: Settings, workload: Workload) -> str:
     """Returns the message for a device that is too small, with the options that would help and are not in use."""
-    remedies = list(workload.ways_to_save_memory)
+    remedies, is_divided = (
+        list(workload.ways_to_save_memory),
+        settings.optimizer.global_batch_size is not None,
+    )
     if workload.batch_size_per_rank > 1:
-        remedies.insert(0, "a lower --batch-size-per-rank with more --accumulation-steps")
-    if workload.can_shard and not settings.training.fsdp:
+        remedies.insert(
+            0, "a lower --batch-size-per-rank" + " with more --accumulation-steps" * (not is_divided)
+        )
+    if workload.can_shard and not (settings.training.fsdp or is_divided):
         remedies.append("--fsdp if the host has several GPUs")
     return (
         f"the job does not fit into the GPU's memory: use {', or '.join(remedies or ['a smaller --model'])}"
@@ -52,7 +57,10 @@ def try_largest_batch(settings: Settings, workload: Workload, model: nn.Module) 
     ):
         num_states = _STATES_PER_WEIGHT[settings.optimizer.optimizer]
         states = [torch.zeros_like(each) for each in trained for _ in range(num_states)]
-        for _ in range(min(settings.optimizer.accumulation_steps, 2)):  # The second begins with gradients.
+        accumulates = (
+            settings.optimizer.samples_of_step(workload.batch_size_per_rank, 1) > workload.batch_size_per_rank
+        )
+        for _ in range(1 + accumulates):  # The second begins with gradients.
             with autocast(first.device, settings.training.autocast):
                 loss = workload.loss(model.train(), batch.to(first.device, first.dtype))
             loss.backward()

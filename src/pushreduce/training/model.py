@@ -12,6 +12,7 @@ from torch import nn
 
 from pushreduce import torch_private
 from pushreduce.training.compute.autocast import is_imitated, precision_on
+from pushreduce.training.global_batches import whole_stream_in
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
@@ -59,8 +60,8 @@ def compile_model(model: nn.Module) -> None:
     model.compile()
 
 
-def check_batch_of_one(model: nn.Module, workload: Workload) -> None:
-    """Checks that `model` can be trained if the batch size per rank is 1. The model is not modified.
+def check_batch_of_one(model: nn.Module, workload: Workload, global_batch_size: int | None = None) -> None:
+    """Checks that `model` can be trained if a pass may get only one sample. The model is not modified.
 
     BatchNorm cannot compute statistics if the single sample gives it only one value per channel.
 
@@ -69,17 +70,22 @@ def check_batch_of_one(model: nn.Module, workload: Workload) -> None:
     """
     norms = (torch_private.NormWithStatistics, nn.GroupNorm)
     # The trial copies the model, which may not fit into memory twice.
-    if workload.batch_size_per_rank > 1 or not any(isinstance(each, norms) for each in model.modules()):
+    smallest = 2 if global_batch_size is None else 3  # A part of three samples would be cut into two and one.
+    is_large = workload.batch_size_per_rank >= smallest and global_batch_size != 1
+    if is_large or not any(isinstance(each, norms) for each in model.modules()):
         return
     parameter = next(model.parameters())
-    batch = next(workload.train_batches()).to(parameter.device, parameter.dtype)
+    batches = workload.train_batches() if global_batch_size is None else whole_stream_in(workload, 1).batches
+    batch = next(batches).to(parameter.device, parameter.dtype)
     try:
         with torch.no_grad():
             workload.loss(deepcopy(model).train(), batch)
     except ValueError as error:
+        option = "--global-batch-size" if global_batch_size == 1 else "--batch-size-per-rank"
         raise ValueError(
             f"the model's BatchNorm layers cannot be trained with a batch of one sample ({error}): use "
-            "--batch-size-per-rank 2 or more (with fewer ranks if a shard is too small), or a --model without BatchNorm"
+            f"{option} {smallest} or more (with fewer ranks if a shard is too small), or a --model "
+            "without BatchNorm"
         ) from error
 
 

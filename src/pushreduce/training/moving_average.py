@@ -98,7 +98,7 @@ class MovingAverage:
             mean = self._parameters.clone()
         algorithm.parameters.swap(mean)
         _copy(self._buffers, self._model_buffers)
-        average_buffers(algorithm.model, communicator)
+        average_buffers(algorithm.model, communicator, algorithm.statistics_weight)
         try:
             yield
         finally:

@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import nn
@@ -36,6 +36,7 @@ from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.device import choose_device
 from pushreduce.training.evaluate import score_together
+from pushreduce.training.global_batches import whole_stream_in
 from pushreduce.training.loop import TrainingLoop
 from pushreduce.training.model import (
     check_batch_of_one,
@@ -134,7 +135,7 @@ def run_rank(
     model = build_on_all(communicator, build_model)
     if (first_device.type == "cuda" or settings.dry_run) and not settings.training.fsdp:
         agree(communicator, lambda: memory.try_largest_batch(settings, workload, model))
-    agree(communicator, lambda: check_batch_of_one(model, workload))
+    agree(communicator, lambda: check_batch_of_one(model, workload, settings.optimizer.global_batch_size))
     agree(communicator, lambda: check_export_path(settings, workload))
     if settings.training.fsdp:
         from pushreduce.training.sharding import shard_model  # FSDP is slow to import.
@@ -186,6 +187,8 @@ def run_rank(
         at_end.callback(loop.checkpoints.close)
         if choice is not None:
             loop.speed_up.may_warn &= not choice.warning
+            if loop.divided_order is not None:
+                loop.divided_order.shares.begin_with(choice.seconds_by_rank)
             if loop.copy_policy is not None:
                 loop.copy_policy.link = choice.link
         environments = communicator.allgather(environment)
@@ -243,7 +246,7 @@ def _completed(
     """Fills in the settings that depend on the data or on all ranks' devices. It is collective."""
     training = settings.training
     if training.max_steps is not None and not settings.resume:
-        batch_size = workload.batch_size_per_rank * settings.optimizer.accumulation_steps * communicator.size
+        batch_size = settings.optimizer.samples_of_step(workload.batch_size_per_rank, communicator.size)
         training = replace(training, epochs=training.max_steps * batch_size / workload.num_train_samples)
     # The ranks must keep frozen weights in one type.
     if training.autocast == "auto" and len(set(communicator.allgather(precision_on(device, "auto")))) > 1:
@@ -318,25 +321,38 @@ def choose_algorithm(
     for options in (optimizer.defaults, *optimizer.param_groups):
         options["lr"] = of_one_rank if joins else peak_for(communicator.size)
     may_share = settings.may_share_data and workload.whole_stream() is not None
-    automatic = AutomaticChoice(communicator, model, optimizer, "any" if may_share else "equal", joins=joins)
-    passes = _trial_passes(settings, communicator, workload, model)
-    return automatic.by_trial(TrialSteps(passes, own.accumulation_steps), peak_for)
+    pace: Literal["any", "equal"] = "any" if may_share else "equal"
+    automatic = AutomaticChoice(
+        communicator, model, optimizer, pace, joins=joins, global_batch_size=own.global_batch_size
+    )
+    num_passes = own.samples_of_step(size := workload.batch_size_per_rank, 1) / size
+    if own.global_batch_size is not None and (smallest := workload.min_batch_size_per_rank):
+        # All ranks wait for the slowest one's trial, so that should be no larger than its part of a step.
+        size = min(size, max(own.global_batch_size // communicator.size, smallest))
+        num_passes = own.global_batch_size / size
+    passes = _trial_passes(settings, communicator, workload, model, size, num_passes)
+    return automatic.by_trial(TrialSteps(passes, num_passes), peak_for)
 
 
 def _trial_passes(
-    settings: Settings, communicator: Communicator, workload: Workload, model: nn.Module
+    settings: Settings,
+    communicator: Communicator,
+    workload: Workload,
+    model: nn.Module,
+    batch_size: int,
+    num_passes: float,
 ) -> Iterator[Callable[[], None]]:
     parameter, training = next(model.parameters()), settings.training
-    batches = DeviceBatches(
-        workload.train_batches(), parameter.device, parameter.dtype, channels_last=training.channels_last
-    )
+    is_usual = batch_size == workload.batch_size_per_rank
+    on_cpu = workload.train_batches() if is_usual else whole_stream_in(workload, batch_size).batches
+    batches = DeviceBatches(on_cpu, parameter.device, parameter.dtype, channels_last=training.channels_last)
     # It gets an empty module, because its hooks would stay on the model.
     emulated = EmulatedCompute(
         settings.emulation,
         nn.Module(),
         communicator,
         seed=settings.seed,
-        passes_per_step=settings.optimizer.accumulation_steps,
+        passes_per_step=num_passes,
         communication_seconds=lambda: 0.0,
     )
 

@@ -35,6 +35,7 @@ from pushreduce.training.checkpointing.verified_files import copy_state, write_s
 from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.evaluate import reestimate_batch_norm
+from pushreduce.training.global_batches import DividedOrder
 from pushreduce.training.milestones import Milestones
 from pushreduce.training.model import compile_model
 from pushreduce.training.moving_average import MovingAverage
@@ -144,7 +145,12 @@ class Run:
         channels_last = settings.training.channels_last
         self.shared_order: SharedOrder | None = None
         """It is None if each rank trains on its own shard."""
-        if self.algorithm.has_own_pace and settings.may_share_data and (whole := workload.whole_stream()):
+        self.divided_order: DividedOrder | None = None
+        """It is None unless the ranks divide each batch."""
+        if (batch_size := settings.optimizer.global_batch_size) is not None:
+            self.divided_order = DividedOrder(workload, self.algorithm, batch_size)
+            batches = self.divided_order.batches
+        elif self.algorithm.has_own_pace and settings.may_share_data and (whole := workload.whole_stream()):
             self.shared_order = SharedOrder(whole, self._worker, workload.batch_size_per_rank)
             batches = whole.batches.in_order(self.shared_order)
             if self._worker.live is not None:
@@ -155,9 +161,11 @@ class Run:
             workload.keep_only_shard()
             batches = workload.train_batches()
         self.batches = DeviceBatches(batches, device, self.dtype, channels_last=channels_last)
-        self.samples_per_step = workload.batch_size_per_rank * settings.optimizer.accumulation_steps
+        self.samples_per_step = settings.optimizer.samples_of_step(workload.batch_size_per_rank, 1)
         """The maximum number of samples that one rank processes in a step. It is the same on all ranks."""
-        self.global_batch_size = self.samples_per_step * communicator.size
+        self.global_batch_size = settings.optimizer.samples_of_step(
+            workload.batch_size_per_rank, communicator.size
+        )
         self.learning_rate = LearningRate.of_run(settings, workload, communicator.size)
         self.account = account_of(communicator)
         self.copy_policy: CopyPolicy | None = None
@@ -325,6 +333,7 @@ class Run:
                 "steps_by_rank": list(steps),
                 "batches_by_rank": list(positions),  # They outlive the disk of a rank's state.
                 **({"shared_batches": order.gather_state()} if order else {}),
+                **({"global_batches": self.divided_order.gather_state()} if self.divided_order else {}),
                 "wall_seconds": self.wall_seconds,
                 "validation_loss_before": self.validation_loss_before,
                 "milestones": self.milestones.state_dict(),
@@ -438,14 +447,15 @@ class Run:
     def _restore_position(self, loaded: LoadedCheckpoint) -> None:
         """Returns to the saved place in the data."""
         facts, rank, state = loaded.facts, self.communicator.rank, loaded.own_state or loaded.surviving_state
-        had_shared = "shared_batches" in facts
+        had_shared, had_divided = "shared_batches" in facts, "global_batches" in facts
         if self._worker.live is not None:
             return
-        if self.shared_order is not None:
-            num_repeated = self.shared_order.restore(facts.get("shared_batches"), facts["samples"])
-            if num_repeated and rank == 0:
+        if (order := self.divided_order or self.shared_order) is not None:
+            saved = facts.get("global_batches" if self.divided_order else "shared_batches")
+            if (num_repeated := order.restore(saved, facts["samples"])) and rank == 0:
                 logger.warning(
-                    "the batch size has changed, so %d %s of this epoch are used again",
+                    "%s changed, so %d %s of this epoch are used again",
+                    "the batch size or the ranks have" if self.divided_order else "the batch size has",
                     num_repeated,
                     self.workload.sample_noun,
                 )
@@ -456,7 +466,8 @@ class Run:
             )
             if position is not None:
                 self.batches.load_state_dict(position)
-        if had_shared != (self.shared_order is not None) and rank == 0:
+        is_same = (had_shared, had_divided) == (self.shared_order is not None, self.divided_order is not None)
+        if not is_same and rank == 0:
             logger.warning("the ranks divide the data in another way than before, so its order starts anew")
 
     def _restore_generators(self, state: dict[str, Any]) -> None:

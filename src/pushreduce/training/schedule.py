@@ -59,10 +59,11 @@ class LearningRate:
     @classmethod
     def of_run(cls, settings: Settings, workload: Workload, num_ranks: int) -> LearningRate:
         optimizer = settings.optimizer
-        of_one_rank = workload.batch_size_per_rank * optimizer.accumulation_steps
+        of_one_rank = optimizer.samples_of_step(workload.batch_size_per_rank, 1)
+        num_counted = min(num_ranks, optimizer.lr_scaling_ranks or num_ranks)
         return cls(
             optimizer,
-            global_batch_size=of_one_rank * min(num_ranks, optimizer.lr_scaling_ranks or num_ranks),
+            global_batch_size=optimizer.samples_of_step(workload.batch_size_per_rank, num_counted),
             num_train_samples=workload.num_train_samples,
             epochs=settings.training.epochs,
             max_batch_size=max(

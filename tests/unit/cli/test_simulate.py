@@ -151,3 +151,13 @@ def test_of_many_ranks_some_are_recorded(tmp_path: Path) -> None:
         assert recorded[0] == 0
         assert len(recorded) <= simulated_run.MAX_RECORDED_RANKS
         assert len(recorded) >= min(num_ranks, simulated_run.MAX_RECORDED_RANKS // 2)
+
+
+@pytest.mark.slow
+def test_a_global_batch_takes_the_time_of_its_ranks_batches(tmp_path: Path) -> None:
+    save_cluster_model(CLUSTER, tmp_path / "cluster.yaml")
+    words = ["--cluster", str(tmp_path / "cluster.yaml"), "--", "--global-batch-size", "24"]
+    settings, _ = simulate._parse([*words, "--batch-size-per-rank", "8"])
+    assert settings.emulation.emulated_step_seconds == pytest.approx(3 * CLUSTER.step_seconds)
+    with pytest.raises(ValueError, match="give that number as --batch-size-per-rank"):
+        simulate._parse(words)

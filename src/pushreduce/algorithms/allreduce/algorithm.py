@@ -96,7 +96,7 @@ class AllReduceSGD(Algorithm):
     See `Algorithm` for the other arguments.
     """
 
-    replicas_are_identical = True
+    replicas_are_identical = follows_shares = True
     gather_async: Callable[[str, bytes], Gathered] | None = None
     copies_buffers = True
 

@@ -133,6 +133,8 @@ class Choice:
     """The measured link, if there are several workers."""
     num_fast_ranks: int | None = None
     """The ranks that keep up with the fastest, if some at their own pace do not."""
+    seconds_by_rank: Sequence[float] = field(default=(), compare=False)
+    """The time in which each rank would compute a whole global batch, if the ranks divide those."""
 
 
 class Chooser:
@@ -143,6 +145,8 @@ class Chooser:
     """
 
     _can_all_reduce, _for_one_worker = True, ALL_REDUCE
+    is_timed = False
+    """Whether the step times that it gets are measured, and not assumed."""
 
     def __init__(
         self,
@@ -314,6 +318,20 @@ class Chooser:
         seconds_of_workers = self._seconds_of_workers(seconds_by_rank)
         num_fast = sum(each <= _MAX_FAST_RATIO * min(seconds_of_workers) for each in seconds_of_workers)
         return replace(choice, num_fast_ranks=num_fast if num_fast < len(seconds_of_workers) else None)
+
+    def is_robust(self, first_seconds: list[float]) -> bool:
+        """Returns whether these step times will do. They include a warm-up, which differs between the ranks."""
+        variants = (
+            first_seconds,
+            [each / 2 for each in first_seconds],
+            [max(first_seconds)] * len(first_seconds),
+        )
+        return self._are_alike([self.choose(max(each), seconds_by_rank=each) for each in variants])
+
+    def _are_alike(self, choices: list[Choice]) -> bool:
+        first, options = choices[0], {each.candidate.options for each in choices}
+        # A wrong choice of all-reduce SGD would cost too much to take that risk.
+        return len(options) == 1 and not first.num_fast_ranks and first.candidate is not ALL_REDUCE
 
     def _for_this_job(self, candidate: Candidate) -> Candidate:
         if candidate is ALL_REDUCE:

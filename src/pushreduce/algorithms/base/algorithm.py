@@ -28,6 +28,8 @@ from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.settings.format_version import Content, Migrations, check_format, migrate, with_format
 
 T = TypeVar("T")
+_STATISTICS_MOMENTUM = 0.1
+"""It is BatchNorm's default."""
 _IN_CONSENSUS = "the consensus model has replaced this worker's model: leave consensus() first"
 
 Recorder = Callable[[dict[str, Any]], None]
@@ -79,8 +81,12 @@ class Algorithm(ABC):
     """Whether all ranks apply the same mean gradients, so that weights are never averaged."""
     has_own_pace = False
     """Whether workers take different numbers of steps, and share out the data accordingly. See `deal_batches_to`."""
+    follows_shares = False
+    """Whether all ranks take the same steps, and may compute unequal parts of a batch. See `weigh_by`."""
     relative_batch_size = 1.0
     """This worker's batch size over the mean of all workers'. Hosts may have unequal numbers of ranks."""
+    statistics_weight = 1.0
+    """The weight of this rank's running statistics in the consensus model. It follows the rank's recent shares."""
 
     def __init__(
         self,
@@ -183,6 +189,12 @@ class Algorithm(ABC):
     def deal_batches_to(self, claimant: Claimant) -> None:
         """Makes the steps fill this rank's queue of batches, if `has_own_pace`. All ranks call it before a step."""
 
+    def weigh_by(self, shares: Sequence[float]) -> None:
+        """Tells the algorithm each rank's share of the coming step's batch, if it `follows_shares`."""
+        own = shares[self.communicator.rank]
+        self.relative_batch_size, self.progress.share = own * len(shares), own or self.progress.share
+        self.statistics_weight += _STATISTICS_MOMENTUM * (self.relative_batch_size - self.statistics_weight)
+
     def request_stop(self) -> None:
         """Asks all ranks to stop, without waiting. They see `progress.stop_requested` once the request reaches them."""
         self._stop_wanted = True
@@ -209,7 +221,7 @@ class Algorithm(ABC):
         local = rank_local_tensors(self.model)
         own_buffers = [(buffer, buffer.clone()) for buffer in self.model.buffers() if buffer not in local]
         with self._parameters_averaged():
-            average_buffers(self.model, self.communicator)
+            average_buffers(self.model, self.communicator, self.statistics_weight)
             self._in_consensus = True
             try:
                 yield

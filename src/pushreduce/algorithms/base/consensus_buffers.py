@@ -18,10 +18,13 @@ from pushreduce.communication.interface.communicator import Communicator
 
 
 @torch.no_grad()
-def average_buffers(model: nn.Module, communicator: Communicator) -> None:
+def average_buffers(model: nn.Module, communicator: Communicator, weight: float = 1.0) -> None:
     """Replaces the model's persistent buffers by the pooled ones, in place. It is collective.
 
     Each rank keeps its own `num_batches_tracked`, which does not affect the model's output.
+
+    Args:
+        weight: the weight of this rank's statistics. The mean of all ranks' weights must be 1.
     """
     saved, local = model.state_dict(), rank_local_tensors(model)
     shared = {
@@ -45,7 +48,7 @@ def average_buffers(model: nn.Module, communicator: Communicator) -> None:
     squares = [mean.double().square() for mean in own_means]
     # The message uses float64, because a variance is a difference of nearly equal numbers.
     payload = torch.cat([t.double().reshape(-1) for t in [*buffers.values(), *squares]])
-    pooled = communicator.average(payload, "consensus.buffers")
+    pooled = communicator.average(payload.mul_(weight), "consensus.buffers")
     parts = list(pooled.split([t.numel() for t in [*buffers.values(), *squares]]))
     for buffer, part in zip(buffers.values(), parts, strict=False):
         buffer.copy_(part.view_as(buffer))

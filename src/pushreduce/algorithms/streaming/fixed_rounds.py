@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -60,6 +61,9 @@ class FixedRounds(Blocks):
         self._applied: ControlCounters | None = None
         """The summed counters of the oldest round in flight, once its outer step has been taken."""
         self._pace = OwnPace(communicator, settings) if settings.pace == "own" else None
+        self.follows_shares = self._pace is None
+        self._batch_sizes: deque[float] = deque(maxlen=settings.local_steps)
+        """The `relative_batch_size` of each step of the last block, including skipped ones."""
         if self._pace is not None:
             self.has_own_pace = True
             self._learning_rate_check.remedy = (
@@ -78,6 +82,7 @@ class FixedRounds(Blocks):
 
     def _after_local_step(self, *, may_run_ahead: bool = False) -> None:
         self._num_local_steps += 1
+        self._batch_sizes.append(self.relative_batch_size)
         self._rule.follow()  # Rounds may have been applied since the last step, by `assist` or `accumulating`.
         while self._is_mean_due or self._is_message_due:
             if not self._is_mean_due:
@@ -107,7 +112,7 @@ class FixedRounds(Blocks):
         fragment, name = rule.fragments[index], self._name(f"weights.{index}")
         with self._timed("communication_seconds"), torch.no_grad():
             self._leave_drain(is_stepping=True)
-            offer, weight = rule.offer(fragment) if offers else None, self.relative_batch_size
+            offer, weight = rule.offer(fragment) if offers else None, self._weight_of_change()
             num_steps, handles = offer.num_steps if offer else 0, []
             if self._pace is not None:  # Small messages go first, so that they can be fused.
                 has_unsent, claims = any(rule.unsent_steps.values()), offers and not finishing
@@ -125,6 +130,11 @@ class FixedRounds(Blocks):
         self.stats.bytes_sent += fragment.num_bytes + message.nbytes
         if self._recorder is not None:
             self._record("post", round=number, **self._describe(fragment, own, is_first=number == index))
+
+    def _weight_of_change(self) -> float:
+        """Returns w_i at equal steps. A worker without a share of the batches has no change, so any weight will do."""
+        sizes = self._batch_sizes
+        return (fmean(sizes) if len(set(sizes)) > 1 else self.relative_batch_size) or 1.0
 
     @torch.no_grad()
     def _take_outer_step(self) -> ControlCounters:
@@ -216,6 +226,7 @@ class FixedRounds(Blocks):
         yield from super()._finish_blocks()
         if self._pace is not None:
             self._pace.pause()
+        self._batch_sizes.clear()
         self._rule.adopt()  # Staleness leaves rounding errors.
 
     def _has_sent_all_steps(self) -> bool:

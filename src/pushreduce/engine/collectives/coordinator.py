@@ -234,6 +234,14 @@ class Coordinator:
             for status in self._channel.statuses().values()
         )
 
+    def left_behind(self) -> str:
+        """Says which rank waits in a call that it has made after fewer steps than this one has taken, or returns ""."""
+        own = self._position
+        for rank, status in self._channel.statuses().items():
+            if status.call and status.position.num_calls > own.num_calls and own.is_ahead_of(status.position):
+                return f"rank {rank} waits in {status.call}"
+        return ""
+
     # -- calls -----------------------------------------------------------------------------------------------------
 
     def meet(

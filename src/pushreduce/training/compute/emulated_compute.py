@@ -50,7 +50,7 @@ class EmulatedCompute:
         communicator: Communicator,
         *,
         seed: int,
-        passes_per_step: int,
+        passes_per_step: float,
         communication_seconds: Callable[[], float],
     ) -> None:
         slowness = settings.emulated_rank_slowness
@@ -87,11 +87,14 @@ class EmulatedCompute:
         return self._mean_seconds * generator.lognormvariate(-(self._sigma**2) / 2, self._sigma)
 
     @contextmanager
-    def spending(self, step: int) -> Iterator[None]:
+    def spending(self, step: int, share: float = 1.0) -> Iterator[None]:
         """Wraps one forward and backward pass, and exits when the pass's emulated time has elapsed.
 
         In virtual time, real computation takes no time and a rank cannot wait inside `backward()`. The whole time then
         passes before the forward pass, and all gradients are sent together at the end of the computation.
+
+        Args:
+            share: The share of that time which this pass takes, if it computes a piece of a global batch.
         """
         if self._mean_seconds == 0.0:
             yield
@@ -99,7 +102,7 @@ class EmulatedCompute:
         self._start, self._communicated_before = self._clock.now(), self._communication_seconds()
         self._num_forward = 0
         self._layers_backward.clear()
-        self._seconds = self.pass_seconds(step)
+        self._seconds = share * self.pass_seconds(step)
         try:
             if not self._waits_in_backward:
                 self._sleep_until(1.0)

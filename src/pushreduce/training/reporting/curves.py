@@ -200,7 +200,7 @@ def _read_curves(run_dir: Path) -> _Curves:
     run_metadata = read_metadata(path)
     names = ("epoch", "wall_seconds", "validation_loss", run_metadata.headline.name)
     for record in read_records(path):
-        if record["kind"] == "step":
+        if record["kind"] == "step" and record["loss"] is not None:  # A rank may have no part of a batch.
             steps.append((record["epoch"], record["wall_seconds"], record["loss"]))
         elif record["kind"] == "evaluation":
             by_rank = np.array(record["headline_by_rank"], dtype=float)  # None becomes NaN.

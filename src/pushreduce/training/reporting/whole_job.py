@@ -46,7 +46,7 @@ class SpeedUp:
         self.may_warn = False
         return (
             f"warning: so far, this job has reached only {100 * speed_up:.0f} % of the throughput that rank 0's host "
-            "would have alone: leave out slow hosts, or send less per sample by compression or --accumulation-steps"
+            "would have alone: leave out slow hosts, or send less per sample by compression or larger batches"
         )
 
     def _rate_alone(self) -> float:

@@ -47,7 +47,11 @@ Without options, it trains a small CNN on scikit-learn's digits with {algorithms
 In a checkout, `python src/train.py` is the same command. The value None resets an optional setting.
 """
 HOLDS_A_RUN = "{} already holds a run: add --resume to continue it, or change --run-dir"
-_OVERRIDES = {"max_steps": ("epochs", "min_steps"), "learning_rate": ("base_lr", "max_lr_scaling")}
+_OVERRIDES = {
+    "max_steps": ("epochs", "min_steps"),
+    "learning_rate": ("base_lr", "max_lr_scaling"),
+    "global_batch_size": ("accumulation_steps", "lr_scaling_ranks"),
+}
 """If one of these settings has a value, the others have no effect."""
 
 
@@ -236,6 +240,8 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
             if given.get(name) is not None:
                 raise SettingsError(f"{option(name)} takes the place of {option(meant[0])}: remove one")
             base = with_values(base, {name: None})  # Otherwise the file's value would silently win.
+    if given.get("global_batch_size") is not None:
+        base = with_values(base, {"accumulation_steps": 1})
     is_evaluation = given.get("evaluate") is not None
     if is_evaluation:
         base = replace(base, trace=False)  # The saved value applied to the training.

@@ -42,6 +42,11 @@ class OptimizerSettings(Section):
     """Clip the gradient to this L2 norm before the optimizer's step. By default it is not clipped."""
     accumulation_steps: int = 1
     """The number of backward passes per step. Their gradients are averaged."""
+    global_batch_size: int | None = field(default=None, kw_only=True)
+    """Train on this many samples in each step, however many ranks there are. The ranks divide each batch, by their
+    speeds with --algorithm auto or allreduce. --batch-size-per-rank is then only the largest piece that a rank
+    computes at once.
+    """
     schedule: Literal["constant", "step", "cosine", "inverse-sqrt"] = "cosine"
     """The learning-rate schedule after the warm-up. inverse-sqrt decays with the square root of the samples seen."""
     min_lr_factor: float = 0.0
@@ -83,6 +88,7 @@ class OptimizerSettings(Section):
         "ema_decay": "(0, 1)",
         "max_grad_norm": "(0, inf)",
         "accumulation_steps": "[1, inf)",
+        "global_batch_size": "[1, 1048576]",
         "min_lr_factor": "[0, 1]",
         "warmup_epochs": "[0, inf)",
         "warmup_steps": "[0, inf)",
@@ -101,6 +107,10 @@ class OptimizerSettings(Section):
     def rate_option(self) -> str:
         """The option to recommend for another rate. Giving --base-lr would lift the limit of its scaling."""
         return "--learning-rate" if self.learning_rate or self.max_lr_scaling else "--base-lr"
+
+    def samples_of_step(self, batch_size_per_rank: int, num_ranks: int) -> int:
+        """Returns the samples that `num_ranks` ranks together train on in a step."""
+        return self.global_batch_size or batch_size_per_rank * self.accumulation_steps * num_ranks
 
     def check(self) -> None:
         if self.weight_decay == 0 and not self.decay_norms_and_biases:

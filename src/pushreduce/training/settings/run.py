@@ -88,6 +88,8 @@ class Settings(Section):
             own.check()  # Only this object has both the algorithm's own settings and the shared ones.
         if self.join is not None:
             self._check_join()
+        if self.optimizer.global_batch_size is not None:
+            self._check_global_batch()
         if self.resume and self.run_dir is None:
             raise SettingsError("--resume needs the directory of the run: add --run-dir")
         if self.dry_run and (self.resume or self.join is not None or self.evaluate is not None):
@@ -116,6 +118,21 @@ class Settings(Section):
             raise SettingsError(
                 f"--warmup-epochs {self.optimizer.warmup_epochs} is longer than the run of {self.training.epochs} "
                 "epochs: shorten it or raise --epochs"
+            )
+
+    def _check_global_batch(self) -> None:
+        unsupported = {
+            "--accumulation-steps": self.optimizer.accumulation_steps > 1,
+            "--join": self.join is not None,
+            "--pace own": getattr(self.of_algorithm, "pace", None) == "own",
+            "--fsdp": self.training.fsdp,
+            "--shards dirichlet": self.data.shards != "iid",
+            "--shard-proportions": self.data.shard_proportions is not None,
+            "--trace": self.trace,
+        }
+        if given := [name for name, is_given in unsupported.items() if is_given]:
+            raise SettingsError(
+                f"{given[0]} does not work with the divided batches of --global-batch-size: remove one of them"
             )
 
     def _check_join(self) -> None:

@@ -113,7 +113,8 @@ class EmulationSettings(Section):
 
     emulated_step_seconds: float = 0.0
     """Sleep so that a step's computation takes this many seconds on average, a third in the forward pass and the rest
-    in the backward pass. With 0, a step takes its real time.
+    in the backward pass. With 0, a step takes its real time. With --global-batch-size, it is the time in which one rank
+    would compute the whole batch.
     """
     emulated_jitter: float = 0.0
     """The standard deviation of that time relative to its mean. Each step of each rank draws from a lognormal."""

@@ -1,0 +1,279 @@
+"""Checks `distribute(trainer, "auto", pace="own")` on two ranks, of which the second is slower.
+
+The arguments name the checks to run. They share a process, because importing Transformers takes longer than they do.
+"""
+
+import os
+import sys
+import time
+import warnings
+from copy import deepcopy
+from dataclasses import replace
+from unittest import mock
+
+import torch
+from datasets import Dataset
+from shared_checks import all_equal, digest, report_success
+from torch import nn
+from transformers import Trainer, TrainerCallback, TrainingArguments, get_linear_schedule_with_warmup
+from transformers.trainer_pt_utils import LengthGroupedSampler
+
+import pushreduce
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
+from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser
+from pushreduce.engine.dividing import DividingOptimizer
+from pushreduce.integrations.accelerate import distributed_optimizer_in
+from pushreduce.integrations.transformers import distribute
+
+pushreduce.init()
+RANK, NUM_SAMPLES = pushreduce.rank(), 101
+INPUTS = torch.randn(NUM_SAMPLES, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+COMMON = {
+    "use_cpu": True,
+    "report_to": "none",
+    "disable_tqdm": True,
+    "logging_steps": 2,
+    "save_strategy": "no",
+}
+
+
+class Model(nn.Module):
+    def __init__(self, seconds=(0.0, 0.0)):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.Sequential(nn.Linear(4, 64), nn.Tanh(), nn.Linear(64, 4)).double()
+        self.seconds, self.pieces = seconds[RANK], []
+
+    def forward(self, rows):
+        time.sleep(self.seconds)
+        self.pieces.append(rows.tolist())
+        return {"loss": (self.layers(INPUTS[rows]) - INPUTS[rows].tanh()).square().mean()}
+
+
+def train(model, kind=Trainer, checkpoint=None, callbacks=(), **options):
+    """Returns the trainer, and the batches that it has loaded."""
+    loaded = []
+
+    def collate(items):
+        loaded.append([each["rows"] for each in items])
+        return {"rows": torch.tensor(loaded[-1])}
+
+    usual = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 4, "num_train_epochs": 2}
+    usual |= {"learning_rate": 0.02, "warmup_steps": 2, "max_grad_norm": 0.3, "optim": "adamw_torch"}
+    trainer = kind(
+        model,
+        TrainingArguments("runs", **COMMON | usual | options),
+        collate,
+        [{"rows": each} for each in range(NUM_SAMPLES)],
+        callbacks=list(callbacks),
+    )
+    distribute(trainer, "auto", pace="own")
+    trainer.train(checkpoint)
+    assert all_equal(digest(model))
+    return trainer, loaded
+
+
+def choosing(candidate):
+    choose = GlobalBatchChooser.choose
+    return mock.patch.object(
+        GlobalBatchChooser, "choose", lambda *a, **k: replace(choose(*a, **k), candidate=candidate)
+    )
+
+
+def loss_of(model):
+    return (model.layers(INPUTS) - INPUTS.tanh()).square().mean().item()
+
+
+def one_machine():
+    with choosing(ALL_REDUCE):
+        trainer, loaded = train(model := Model((0.01, 0.1)), save_strategy="steps", save_steps=6)
+    pieces = pushreduce.allgather_object(model.pieces)
+    assert sorted(each for own in pieces for piece in own for each in piece) == sorted(
+        2 * [*range(NUM_SAMPLES)]
+    )
+    assert len(pieces[0]) > len(pieces[1])
+    expected = Model()
+    optimizer = torch.optim.AdamW(expected.parameters(), 0.02, weight_decay=0.0)
+    schedule, losses = get_linear_schedule_with_warmup(optimizer, 2, 14), []
+    for epoch in (
+        loaded[:51],
+        loaded[52:103],
+    ):  # The loader adds the batch with which DDP would end an epoch.
+        for first in range(0, 51, 8):  # An epoch's last step has three pieces.
+            optimizer.zero_grad()
+            loss = torch.stack(
+                [expected(torch.tensor(each))["loss"] for each in epoch[first : first + 8]]
+            ).mean()
+            loss.backward()
+            losses.append(loss.item())
+            nn.utils.clip_grad_norm_(expected.parameters(), 0.3)
+            optimizer.step()
+            schedule.step()
+    torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
+    logged = [each["loss"] for each in trainer.state.log_history if "loss" in each]
+    torch.testing.assert_close(
+        torch.tensor(logged), torch.tensor(losses).view(-1, 2).mean(1), rtol=1e-3, atol=1e-4
+    )
+    assert isinstance(next(iter(trainer.get_train_dataloader()))["rows"], torch.Tensor)
+    with choosing(ALL_REDUCE):
+        train(resumed := Model((0.1, 0.01)), checkpoint="runs/checkpoint-6", save_steps=6)
+    torch.testing.assert_close(resumed.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
+
+
+def without_a_part():
+    for candidate in (
+        ALL_REDUCE,
+        ALL_REDUCE.with_settings(compression="4bit:hadamard"),
+        streaming(4, 1, 4, False),
+    ):
+        with choosing(candidate):
+            trainer, _ = train(model := Model((0.0, 0.4)), num_train_epochs=4, gradient_accumulation_steps=2)
+        assert distributed_optimizer_in(trainer.optimizer).name == candidate.algorithm
+        fast, slow = pushreduce.allgather_object(len(model.pieces))
+        assert fast + slow == 4 * 51
+        assert slow < 26, "it has had a part of most of the 52 steps"
+        assert loss_of(model) < 0.1 * loss_of(Model()), (candidate.options, loss_of(model))
+
+
+def skipped_steps():
+    """A `GradScaler` skips the step after an overflow, and one rank may stop a step before the other."""
+    model, expected = Model((0.0, 0.3)), Model()
+    plain, alone = (torch.optim.SGD(each.parameters(), 0.5) for each in (model, expected))
+    with choosing(ALL_REDUCE):
+        optimizer = DividingOptimizer(plain, model, 2)
+        for step, rows in enumerate(torch.arange(32).view(8, 2, 2)):
+            optimizer.accumulate(2, lambda index, rows=rows: model(rows[index])["loss"].backward())
+            expected(rows.flatten())["loss"].backward()
+            for each, its_model in ((optimizer, model), (alone, expected)):
+                nn.utils.clip_grad_norm_(its_model.parameters(), 0.1)
+                if step != 2:
+                    each.step()
+                each.zero_grad()
+        torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
+        optimizer.finish()
+        optimizer.close()
+        optimizer = DividingOptimizer(plain, model, 2)
+    if RANK == 0:
+        optimizer.accumulate(2, lambda _: model(torch.arange(2))["loss"].backward())
+        optimizer.step()
+    optimizer.finish()
+    optimizer.close()
+
+
+def equal_parts():
+    class Communicating(Trainer):
+        def compute_loss(self, model, inputs, *arguments, **keywords):
+            assert len(self.accelerator.gather(inputs["rows"])) == 4
+            return super().compute_loss(model, inputs, *arguments, **keywords)
+
+    class Preparing(Trainer):
+        def _prepare_inputs(self, inputs):
+            return super()._prepare_inputs(inputs)
+
+    for kind in (Communicating, Preparing):
+        train(model := Model((0.0, 0.02)), kind)
+        assert len(model.pieces) == 52
+
+
+def resumed_from_own_pace():
+    """Release 0.3.0 did not divide the batches."""
+    with mock.patch(
+        "pushreduce.integrations.transformers.obstacle_to_dividing", return_value="this is a test"
+    ):
+        train(expected := Model(), save_strategy="steps", save_steps=6)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*cannot be restored")
+        trainer, _ = train(model := Model(), checkpoint="runs/checkpoint-6", save_steps=6)
+    assert distributed_optimizer_in(trainer.optimizer).algorithm.has_own_pace
+    assert loss_of(model) < 1.5 * loss_of(expected)
+
+
+def grouped_with_workers():
+    """The sampler draws from the global generator, and so does the model."""
+
+    class Drawing(Model):
+        def forward(self, rows):
+            torch.rand(())
+            return super().forward(rows)
+
+    class Grouping(Trainer):
+        def _get_train_sampler(self, *_):
+            return LengthGroupedSampler(2, lengths=[1] * NUM_SAMPLES)
+
+    class Looking(TrainerCallback):
+        def on_train_begin(self, args, state, control, train_dataloader, **_):
+            assert train_dataloader.dataset[3] == {"rows": 3}
+
+    train(model := Drawing((0.0, 0.05)), Grouping, callbacks=[Looking()], dataloader_num_workers=1)
+    rows = [each for own in pushreduce.allgather_object(model.pieces) for piece in own for each in piece]
+    assert sorted(rows) == sorted(2 * [*range(NUM_SAMPLES)])
+
+
+def chats():
+    from peft import LoraConfig
+    from trl import SFTConfig, SFTTrainer
+
+    turns = [(("user", f"Say {n}."), ("assistant", f"{n} " * (1 + n % 7))) for n in range(64)]
+    data = Dataset.from_dict({"messages": [[{"role": a, "content": b} for a, b in each] for each in turns]})
+    results = []
+    for keywords in ({"algorithm": "allreduce"}, {"algorithm": "auto", "pace": "own"}):
+        options = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 1}
+        options |= {
+            "learning_rate": 0.5,
+            "optim": "sgd",
+            "max_grad_norm": 0.1,
+            "bf16": False,
+            "eval_strategy": "epoch",
+        }
+        torch.manual_seed(0)
+        trainer = SFTTrainer(
+            os.environ["TINY_MODEL"],
+            SFTConfig("chats", **COMMON | options),
+            train_dataset=data,
+            eval_dataset=data.select(range(4)),
+            peft_config=LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM"),
+        )
+        passes = []
+        trainer.model.register_forward_pre_hook(
+            lambda *_, passes=passes: passes.append(time.sleep(0.3 * RANK))
+        )
+        distribute(trainer, **keywords)
+        with choosing(ALL_REDUCE):
+            trainer.train()
+        names = ("loss", "num_tokens", "eval_loss", "eval_num_tokens")
+        logs = [
+            {name: float(each[name]) for name in names if name in each} for each in trainer.state.log_history
+        ]
+        results.append((deepcopy(trainer.model.state_dict()), logs))
+    fast, slow = pushreduce.allgather_object(len(passes))
+    assert fast > slow
+    torch.testing.assert_close(results[1][0], results[0][0], rtol=0, atol=1e-5)
+    if RANK == 0:  # A rank logs no count for steps in which it had no part.
+        torch.testing.assert_close(results[1][1], results[0][1], rtol=1e-3, atol=0)
+
+
+class Stop(TrainerCallback):
+    def __init__(self, *steps):
+        self._step = steps[RANK]
+
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop = state.global_step == self._step
+
+
+def one_rank_stops():
+    train(Model(), callbacks=[Stop(1000, 7)], logging_steps=1000, num_train_epochs=20)
+
+
+def late_call():
+    class Gathering(Trainer):
+        def compute_loss(self, model, inputs, *arguments, **keywords):
+            if self.state.global_step == 5:
+                self.accelerator.gather(torch.ones(1))
+            return super().compute_loss(model, inputs, *arguments, **keywords)
+
+    train(Model((0.0, 0.2)), Gathering)
+
+
+for name in sys.argv[1:]:
+    globals()[name]()
+report_success()

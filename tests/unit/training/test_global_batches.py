@@ -1,0 +1,333 @@
+"""With `--global-batch-size`, the ranks run the job of one machine, and divide each batch by their speeds."""
+
+# ruff: noqa: F811  # The fixture `used` is imported.
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from dataclasses import replace
+from itertools import product
+from operator import mul
+
+import pytest
+import torch
+from fake_device import CUDA, run_on_fake_gpus
+from gpu_training import new_model
+from hypothesis import given
+from hypothesis import strategies as st
+from slow_cases import slow
+from small_loop import build, train
+from test_shared_data import ONCE, used  # noqa: F401
+from tiny_pretrained import save_chats, save_model
+from torch import nn
+
+from pushreduce import algorithms
+from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.base.shares import Shares, Speed, divide, seconds_of_step
+from pushreduce.communication.interface.agreement import AgreedError
+from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.dividing import DividingOptimizer
+from pushreduce.settings.section import SettingsError
+from pushreduce.simulation.simulated_run import train_simulated
+from pushreduce.training.compute.emulated_compute import EmulatedCompute
+from pushreduce.training.reporting.metrics import read_records
+from pushreduce.training.settings.command_line import parse
+from pushreduce.training.settings.run import load
+from pushreduce.workloads.images.workload import ImageClassification
+
+IMAGES = "--dataset synthetic --image-size 8 --num-synthetic-samples 400 --model mlp"
+STREAMING = "--algorithm localsgd --outer whitened --local-steps 4 --num-fragments 4 --staleness 1"
+
+
+def settings_of(options, folder, slowness=""):
+    emulation = f"--emulated-step-seconds 1 --emulated-rank-slowness {slowness}" * bool(slowness)
+    return parse([*f"{options} {emulation}".split(), "--run-dir", str(folder / "run")])
+
+
+def run(options, folder, slowness, ranks_per_host=1):
+    """Returns the final weights, and each rank's step records."""
+    settings, size = settings_of(options, folder, slowness), len(slowness.split())
+
+    def body(communicator):
+        loop = build(settings, communicator, folder)
+        loop.run()
+        return loop.run_directory
+
+    directory = SimulatedCluster(size, ranks_per_host=ranks_per_host).run(body)[0]
+    records = (read_records(directory.metrics(rank)) for rank in range(size))
+    steps = [[each for each in its if each["kind"] == "step"] for its in records]
+    return torch.load(directory.model_pt), steps
+
+
+def parts_of(steps):
+    return [tuple(each["num_samples"] for each in step) for step in zip(*steps, strict=True)]
+
+
+@pytest.mark.slow
+@given(
+    st.integers(1, 9),
+    st.lists(st.builds(Speed, st.floats(0.1, 10), st.floats(0, 5)), min_size=1, max_size=3).map(tuple),
+)
+def test_no_other_division_ends_sooner(num_rows, speeds):
+    counts = divide(num_rows, speeds)
+    others = (each for each in product(range(num_rows + 1), repeat=len(speeds)) if sum(each) == num_rows)
+    assert sum(counts) == num_rows
+    assert seconds_of_step(counts, speeds) == min(seconds_of_step(each, speeds) for each in others)
+    in_pairs = divide(num_rows, speeds, 2)
+    assert sum(in_pairs) == num_rows
+    assert 1 not in in_pairs or num_rows == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "slowness", "ranks_per_host", "last_parts"),
+    [
+        ("--algorithm allreduce --max-grad-norm 0.5", "1 3", 1, (12, 4)),
+        slow(
+            "--algorithm allreduce --optimizer adamw --base-lr 0.01 --ema-decay 0.9", "50 1 1", 1, (0, 8, 8)
+        ),
+        # With plain SGD, averaging the weights after every step is the same as averaging the gradients.
+        *(
+            slow(
+                "--algorithm localsgd --outer nesterov --low-memory --outer-momentum 0 --local-steps 1 --no-nesterov "
+                f"--momentum 0 --worker {worker}",
+                *others,
+            )
+            for worker, *others in [
+                ("process", "3 1 50", 1, (4, 12, 0)),
+                ("host", "1 1 2 6", 2, (6, 6, 3, 1)),
+            ]
+        ),
+    ],
+)
+def test_unequal_ranks_get_the_weights_of_one_machine(
+    options, slowness, ranks_per_host, last_parts, tmp_path
+):
+    job = f"{IMAGES} {options} --dtype float64 --epochs 0.32"
+    expected, _ = run(f"{job} --batch-size-per-rank 16", tmp_path / "alone", "1")
+    divided = f"{job} --global-batch-size 16 --batch-size-per-rank 5"
+    weights, steps = run(divided, tmp_path, slowness, ranks_per_host)
+    assert parts_of(steps)[-1] == last_parts
+    torch.testing.assert_close(weights, expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("packing", ["", "--packing"])
+def test_chats_of_different_lengths_have_the_weights_that_they_have_on_one_machine(packing, tmp_path):
+    model, data = save_model(tmp_path / "model"), save_chats(tmp_path / "chats.jsonl", 80)
+    job = (
+        f"--recipe fine-tune --model {model} --data-dir {data} --algorithm allreduce --dtype float64 --epochs 1 "
+        f"--learning-rate 0.001 --warmup-steps 1 --max-grad-norm 0.1 --sequence-length 128 {packing}"
+    )
+    expected, _ = run(f"{job} --batch-size-per-rank 4 --accumulation-steps 2", tmp_path / "alone", "1")
+    weights, steps = run(f"{job} --global-batch-size 8 --batch-size-per-rank 4", tmp_path, "1 3")
+    assert parts_of(steps)[-1] == (6, 2)
+    torch.testing.assert_close(weights, expected, rtol=0, atol=1e-6)  # The loss is computed in float32.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["--algorithm allreduce", STREAMING])
+def test_the_parts_follow_speeds_that_change_and_a_very_slow_rank_holds_up_nobody(
+    algorithm, tmp_path, monkeypatch
+):
+    def pass_seconds(self, step):
+        return 1.0 if self._rank == 0 else (1.0, 3.0, 40.0, 40.0, 1.0, 1.0, 1.0)[step // 50]
+
+    monkeypatch.setattr(EmulatedCompute, "pass_seconds", pass_seconds)
+    _, steps = run(
+        f"{IMAGES} {algorithm} --global-batch-size 16 --epochs 14 --evaluate-every-epochs 5", tmp_path, "1 1"
+    )
+    parts = parts_of(steps)
+    assert (set(parts[:50]), set(parts[70:100]), set(parts[-10:])) == ({(8, 8)}, {(12, 4)}, {(8, 8)})
+    assert Counter(parts[120:200]) <= Counter({(16, 0): 80, (15, 1): 2})
+    assert all(each["loss"] is None for each in steps[1] if not each["num_samples"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("algorithm", "sizes"),
+    [("--algorithm allreduce", (3, 1, 2)), (STREAMING, (2, 3, 2)), ("--algorithm lasgd", (2, 2, 2))],
+)
+def test_stops_and_other_numbers_of_ranks_neither_repeat_nor_skip_a_sample(algorithm, sizes, used, tmp_path):
+    options = f"{IMAGES} {algorithm} --global-batch-size 10 --batch-size-per-rank 3 --epochs 1"
+    for number, (size, stop_after) in enumerate(zip(sizes, (11, 23, None), strict=True)):
+        settings = replace(settings_of(options, tmp_path, " ".join("124"[:size])), resume=number > 0)
+        (has_ended, loop), *_ = train(SimulatedCluster(size), settings, stop_after=stop_after)
+        assert has_ended == (number == 2)
+    assert used == ONCE
+    assert loop.algorithm.progress.samples == 400
+
+
+@pytest.mark.slow
+def test_a_rank_without_a_part_does_not_spoil_the_batch_statistics(tmp_path, monkeypatch):
+    def build_model(self):
+        return nn.Sequential(nn.Flatten(), nn.Linear(3 * 64, 16), nn.BatchNorm1d(16), nn.Linear(16, 10))
+
+    monkeypatch.setattr(ImageClassification, "build_model", build_model)
+    job = f"{IMAGES} --algorithm allreduce --global-batch-size 16 --epochs 2 --learning-rate 1e-9"
+    (expected, _), (weights, steps) = run(job, tmp_path / "alone", "1"), run(job, tmp_path, "1 1000")
+    assert set(parts_of(steps)[2:]) == {(16, 0)}
+    torch.testing.assert_close(weights["2.running_var"], expected["2.running_var"], rtol=0.05, atol=0)
+    resumed, _ = run(f"{job} --resume", tmp_path, "1 1000")  # It takes no step, and saves the model again.
+    torch.testing.assert_close(resumed, weights)
+
+
+@pytest.mark.slow
+def test_a_rank_that_never_gets_a_part_takes_the_scaled_steps_too(tmp_path):
+    job = f"{IMAGES} --algorithm allreduce --global-batch-size 1 --epochs 0.03 --autocast float16"
+    (expected, _), (weights, _) = run(job, tmp_path / "alone", "1"), run(job, tmp_path, "1 1")
+    torch.testing.assert_close(weights, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("bits_per_second", "choice"),
+    [
+        (1e9, "--algorithm allreduce`"),
+        (1e7, "--algorithm allreduce --compression bfloat16`"),
+        (4e6, "--algorithm allreduce --compression 8bit`"),
+        (1e6, "--algorithm allreduce --compression 4bit:hadamard`"),
+        (1e5, "--algorithm localsgd"),
+    ],
+)
+def test_auto_sends_as_many_bits_as_the_link_allows_and_predicts_the_speed_up(
+    bits_per_second, choice, tmp_path
+):
+    options = f"{IMAGES} --algorithm auto --global-batch-size 16 --batch-size-per-rank 4 --max-steps 60"
+    cluster = ClusterModel(2, bits_per_second, latency_seconds=1e-3, step_seconds=1.0, ranks_per_host=1)
+    assert train_simulated(settings_of(options, tmp_path, "1 3"), cluster) == 0
+    log, summary = ((tmp_path / "run" / name).read_text() for name in ("log.txt", "summary.json"))
+    assert f"auto chose `{choice}" in log
+    predicted = float(log.partition("It expects its steps to be ")[2].split()[0])
+    assert 60 / json.loads(summary)["wall_seconds"] == pytest.approx(predicted, rel=0.06)
+    first = next(
+        each for each in read_records(tmp_path / "run" / "metrics.rank0.jsonl") if each["kind"] == "step"
+    )
+    assert first["num_samples"] == 12
+    assert load(tmp_path / "run" / "settings.yaml").optimizer.global_batch_size == 16
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    ["--accumulation-steps 2", "--algorithm auto --join a,b", f"{STREAMING} --pace own", "--fsdp", "--trace"],
+)
+def test_options_that_cannot_divide_a_batch_are_refused(options, tmp_path):
+    with pytest.raises(SettingsError, match="--global-batch-size"):
+        settings_of(f"--global-batch-size 8 {options}", tmp_path)
+
+
+@pytest.mark.slow
+def test_an_algorithm_that_counts_all_ranks_equally_needs_a_part_for_each(tmp_path):
+    settings = settings_of(f"{IMAGES} --algorithm sgp --global-batch-size 2", tmp_path)
+    with pytest.raises(AgreedError, match="raise --global-batch-size to 3"):
+        train_simulated(settings, ClusterModel(3, 1e9, latency_seconds=1e-3, step_seconds=1.0))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", algorithms.specs())
+def test_every_algorithm_uses_every_sample_once(algorithm, used, tmp_path):
+    options = (
+        f"{IMAGES} --algorithm {algorithm} --global-batch-size 10 --epochs 1 --evaluate-every-epochs 0.3"
+    )
+    _, steps = run(options, tmp_path, "1 1 3")
+    assert used == ONCE
+    assert [sum(each) for each in parts_of(steps)] == [10] * 40
+    assert len({tuple(each["learning_rate"] for each in its) for its in steps}) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["--algorithm allreduce", f"{STREAMING} --offload"])
+def test_gpus_that_read_ahead_and_report_their_times_late_divide_the_batches_too(algorithm, tmp_path):
+    settings = settings_of(
+        f"{IMAGES} {algorithm} --global-batch-size 16 --batch-size-per-rank 5 --epochs 1", tmp_path
+    )
+
+    def body(communicator, gpu):
+        loop = build(settings, communicator, tmp_path, CUDA)
+        loss, sizes = loop.workload.loss, []
+
+        def slow_loss(model, batch):
+            gpu.compute((0.01, 0.03)[communicator.rank] * batch.num_samples)
+            sizes.append(batch.num_samples)
+            return loss(model, batch)
+
+        loop.workload.loss = slow_loss
+        loop.run()
+        return sizes
+
+    fast, slow_rank = run_on_fake_gpus(SimulatedCluster(2), body, copy_seconds=0.0)
+    assert sum(fast + slow_rank) == 400
+    assert max(fast + slow_rank) <= 5
+    assert (fast[-30:], slow_rank[-10:]) == ([4] * 30, [4] * 10)
+
+
+@pytest.mark.slow
+def test_ranks_that_have_stopped_at_different_steps_skip_nothing_with_another_batch_size(
+    used, tmp_path, caplog
+):
+    options = f"{IMAGES} --algorithm adpsgd --epochs 1"
+    (_, fast), (_, slow_rank) = train(
+        SimulatedCluster(2), settings_of(f"{options} --global-batch-size 8", tmp_path, "1 3"), stop_after=12
+    )
+    assert fast.num_steps > slow_rank.num_steps
+    train(
+        SimulatedCluster(2),
+        replace(settings_of(f"{options} --global-batch-size 4", tmp_path, "1 3"), resume=True),
+    )
+    assert set(used) == set(ONCE)
+    assert f"so {used.total() - 400} images of this epoch are used again" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_rank_that_the_trial_has_found_too_slow_holds_up_no_step(tmp_path):
+    options = f"{IMAGES} --algorithm auto --global-batch-size 16 --max-steps 30"
+    cluster = ClusterModel(2, 1e9, latency_seconds=1e-3, step_seconds=1.0, ranks_per_host=1)
+    assert train_simulated(settings_of(options, tmp_path, "1000 1"), cluster) == 0
+    assert json.loads((tmp_path / "run" / "summary.json").read_text())["wall_seconds"] < 31  # It is virtual.
+    assert "a batch would need more than its 16 parts" in (tmp_path / "run" / "log.txt").read_text()
+
+
+@pytest.mark.slow
+def test_a_loader_that_draws_far_ahead_does_not_multiply_the_retries():
+    def body(communicator):
+        model = nn.Linear(1, 1)
+        shares = Shares(AllReduceSGD(model, torch.optim.SGD(model.parameters()), communicator), 16)
+        ahead, seconds_per_row, own = [shares.draw(16) for _ in range(32)], (1 / 16, 5.0), []
+        for _ in range(900):
+            ahead.append(shares.draw(16))
+            counts = ahead.pop(0)
+            communicator.clock.sleep(max(map(mul, counts, seconds_per_row)))
+            own.append(counts[communicator.rank])
+            shares.add_times(own[-1], own[-1] * seconds_per_row[communicator.rank], 0.0)
+            shares.end_step()
+        shares.settle()
+        return own
+
+    assert 2 <= sum(SimulatedCluster(2).run(body)[1][40:]) <= 5
+
+
+@pytest.mark.slow
+def test_a_trainers_gpus_are_timed_also_after_a_pass_that_has_failed():
+    def body(communicator, gpu):
+        model, plain = new_model(gpu)
+        optimizer, parts = DividingOptimizer(plain, model, 8, communicator=communicator), []
+
+        def run_piece(index):
+            gpu.compute((0.1, 0.3)[communicator.rank])
+            model(torch.randn(4, 16).to(CUDA)).square().mean().backward()
+            parts[-1] += 1
+
+        with pytest.raises(IndexError):
+            optimizer.accumulate(8, run_piece)
+        for _ in range(14):
+            parts.append(0)
+            optimizer.zero_grad()
+            optimizer.accumulate(8, run_piece)
+            optimizer.step()
+        optimizer.finish()
+        optimizer.close()
+        return parts[-1]
+
+    assert run_on_fake_gpus(SimulatedCluster(2), body, copy_seconds=0.0) == [6, 2]
