@@ -33,7 +33,8 @@ _OPTIONS = (
     "--recipe qlora --data-dir train.jsonl --validation-data validation.jsonl --sequence-length 128 "
     "--learning-rate 5e-4"
 )
-_TRL, _ALONE, _OURS = "TRL on the faster host", "pushreduce on one fast host", "pushreduce on both hosts"
+_TRL, _ALONE = "TRL on the faster host", "pushreduce on one fast host"
+_ON_BOTH = {"Both hosts, own pace": [], "Both hosts, `--global-batch-size 4`": ["--global-batch-size", "4"]}
 
 
 def measure(seed: int) -> list[dict[str, Any]]:
@@ -82,21 +83,29 @@ def measure(seed: int) -> list[dict[str, Any]]:
                 [sys.executable, *train, "--run-dir", "alone"],
             )
             of_trl = json.loads(output.splitlines()[-1])
-            for host in (0, 1):
-                shutil.rmtree(cluster.disk(host) / "cache")
             # Only the second host's steps are padded, to a multiple of TRL's on the first.
             padded = _SLOWNESS * statistics.fmean(of_trl["step_seconds"])
-            train += f"--run-dir run --emulated-step-seconds {padded} --emulated-rank-slowness 1e-6 1".split()
+            train += f"--emulated-step-seconds {padded} --emulated-rank-slowness 1e-6 1".split()
             launch = "torchrun --nnodes 2 --master-addr node0 --node-rank".split()
-            seconds, _ = max(on_each_host(*([*launch, str(host), *train] for host in (0, 1))))
-            print("The result generates:", repr(_generated(cluster.disk(0) / "run" / "model")))
-            return [
+            results = [
                 row(_TRL, trl_seconds, of_trl),
                 row(_ALONE, own_seconds, read_summary(cluster.disk(1) / "alone")),
-                row(
-                    _OURS, seconds, read_summary(cluster.disk(0) / "run"), sent_by(cluster.name, 0).num_bytes
-                ),
             ]
+            for number, (system, more) in enumerate(_ON_BOTH.items()):
+                for host in (0, 1):
+                    shutil.rmtree(cluster.disk(host) / "cache", ignore_errors=True)
+                words, before = (
+                    [*train, *more, "--run-dir", f"run{number}"],
+                    sent_by(cluster.name, 0).num_bytes,
+                )
+                seconds, _ = max(on_each_host(*([*launch, str(host), *words] for host in (0, 1))))
+                folder, num_bytes = (
+                    cluster.disk(0) / f"run{number}",
+                    sent_by(cluster.name, 0).num_bytes - before,
+                )
+                print("The result generates:", repr(_generated(folder / "model")))
+                results.append(row(system, seconds, read_summary(folder), num_bytes))
+            return results
         finally:
             cluster.remove()
 
@@ -111,13 +120,13 @@ def _generated(folder: Path) -> str:
 def table_of(rows: list[dict[str, Any]]) -> str:
     columns = ("seconds", 1, 0), ("validation_loss", 1, 3), ("link_bytes", 1e6, 0)
     lines = []
-    for system in (_TRL, _ALONE, _OURS):
+    for system in (_TRL, _ALONE, *_ON_BOTH):
         own = [row for row in rows if row["system"] == system]
         cells = (
             timing.median_and_range([float(row[name]) / unit for row in own], num_decimals)
             for name, unit, num_decimals in columns
         )
-        lines.append([system, len(own), *cells])
+        lines.append([system, len(own), *(each if len(own) > 1 else each.split()[0] for each in cells)])
     return markdown_table(
         ["", "n", "From start to exit, s", "Validation loss", "Sent by the first host, MB"], lines
     )
