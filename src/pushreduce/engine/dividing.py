@@ -63,8 +63,7 @@ class DividingOptimizer(DistributedOptimizer):
         """
         algorithm, ranks = self.algorithm, self.communicator
         self._shares.continue_with(algorithm)
-        least = min(num_pieces if self._communicates else self._min_pieces, num_pieces // ranks.size)
-        counts = [least + each for each in self._shares.draw(num_pieces - least * ranks.size)]
+        counts = self._draw(num_pieces)
         own = deal(range(num_pieces), dict(enumerate(map(range, counts))))[ranks.rank]
         with self.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), self._timed(len(own)):
             for index in own:
@@ -85,8 +84,17 @@ class DividingOptimizer(DistributedOptimizer):
             torch_private.foreach_mul_(gradients, factor)
         self.synchronize()
         if not self._gradients():  # Clipping and loss scaling must run on all ranks, and would skip this one.
-            for each in self._used:
+            for each in self._used or self._worker.parameters:
                 each.grad = torch.zeros_like(each) if each.requires_grad else None
+
+    def _draw(self, num_pieces: int) -> list[int]:
+        """Returns each rank's number of pieces."""
+        counts = list(self._shares.draw(num_pieces))
+        least = min(num_pieces if self._communicates else self._min_pieces, num_pieces // len(counts))
+        while min(counts) < least:
+            fewest, most = counts.index(min(counts)), counts.index(max(counts))
+            counts[fewest], counts[most] = counts[fewest] + 1, counts[most] - 1
+        return counts
 
     def _gradients(self) -> list[torch.Tensor]:
         return [each.grad for each in self._worker.parameters if each.grad is not None]

@@ -176,10 +176,8 @@ class Shares:
         now, delay = self._ranks.clock.now(), self.own_speed.seconds_for(self.min_rows) - self._step_seconds
         is_cold = self._num_timed == 1 and not self._has_retried
         if asks := is_cold or _RETRY_SHARE * (now - self._timed_at) >= delay:
-            self._timed_at, self._has_retried = (
-                now,
-                self._has_retried or is_cold,
-            )  # The retry may be steps away.
+            self._timed_at = now  # The retry may be many steps away.
+        self._has_retried |= is_cold
         return asks
 
     def settle(self) -> None:
