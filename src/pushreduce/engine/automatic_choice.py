@@ -170,9 +170,8 @@ class AutomaticChoice:
 
     def suits(self, saved: Chosen) -> bool:
         """Returns whether a saved choice has the pace that the script asks for now."""
-        if (
-            self._divides_batches
-        ):  # Earlier releases took their own pace instead, with which such a run continues.
+        # Earlier releases took their own pace instead of dividing batches, and such a run continues that way.
+        if self._divides_batches:
             return True
         return self._communicator.size == 1 or saved.settings.get("pace", "equal") == self._pace
 

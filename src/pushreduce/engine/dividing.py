@@ -44,15 +44,11 @@ class DividingOptimizer(DistributedOptimizer):
         self._timer = DeviceTimer(None, device) if device.type == "cuda" else None
         # The ranks' running statistics are averaged with equal weights, so none may be outdated.
         self._min_pieces = int(has_batch_statistics(model))
-        self._communicates: bool | None = None
+        self.communicates: bool | None = None
+        """Whether the passes make collective calls, so that all ranks need equal pieces. It is None at first."""
         self._num_samples: int | None = 1
         self._used: list[nn.Parameter] = []
         """The parameters that got a gradient from this rank's last piece."""
-
-    @property
-    def communicates(self) -> bool | None:
-        """Whether the passes make collective calls, so that all ranks need equal pieces. It is None at first."""
-        return self._communicates
 
     def accumulate(self, num_pieces: int, run_piece: Callable[[int], object], factor: float = 1.0) -> None:
         """Runs this rank's pieces, and leaves the gradients as a last backward pass under DDP would.
@@ -72,7 +68,7 @@ class DividingOptimizer(DistributedOptimizer):
             self._used = [each for each in self._worker.parameters if each.grad is not None]
         elif (early := self._worker.early_average) is not None:
             early.before_accumulating()  # After an overflow, no step has used the last mean.
-        if not self._communicates:
+        if not self.communicates:
             self._shares.end_step()
         if algorithm.replicas_are_identical:  # The plain mean of the ranks' gradients is the right one.
             self._num_samples = max(num_pieces // ranks.size, 1)
@@ -90,7 +86,7 @@ class DividingOptimizer(DistributedOptimizer):
     def _draw(self, num_pieces: int) -> list[int]:
         """Returns each rank's number of pieces."""
         counts = list(self._shares.draw(num_pieces))
-        least = min(num_pieces if self._communicates else self._min_pieces, num_pieces // len(counts))
+        least = min(num_pieces if self.communicates else self._min_pieces, num_pieces // len(counts))
         while min(counts) < least:
             fewest, most = counts.index(min(counts)), counts.index(max(counts))
             counts[fewest], counts[most] = counts[fewest] + 1, counts[most] - 1
@@ -102,7 +98,7 @@ class DividingOptimizer(DistributedOptimizer):
     @contextmanager
     def _watching_calls(self, *, are_equal: bool) -> Iterator[None]:
         """Keeps the parts equal from the first pass that makes a collective call. With unequal ones, it is too late."""
-        coordinator, did_communicate = self._worker.coordinator, self._communicates
+        coordinator, did_communicate = self._worker.coordinator, self.communicates
         check = coordinator.before_call
 
         def before_call() -> None:
@@ -111,15 +107,15 @@ class DividingOptimizer(DistributedOptimizer):
                     f"the loss makes a collective call{call_site()}, but the ranks compute unequal parts of this "
                     'batch: make the call outside the loss, or remove pace="own"'
                 )
-            self._communicates = True
+            self.communicates = True
             check()
 
-        self._communicates, coordinator.before_call = bool(did_communicate), before_call
+        self.communicates, coordinator.before_call = bool(did_communicate), before_call
         try:
             yield
         finally:
             coordinator.before_call = check
-        if self._communicates and not did_communicate and self.communicator.rank == 0:
+        if self.communicates and not did_communicate and self.communicator.rank == 0:
             say(
                 "pushreduce: the ranks compute equal parts of each batch, because the model or its loss makes "
                 "collective calls: remove those to let a fast host compute more"

@@ -57,17 +57,19 @@ class DividedOrder:
             )
         self._parts: deque[Part] = deque()  # They begin with that of the coming step.
         self._origin, self._samples_at_origin = 0, 0.0
-        self._num_steps = self._first_position = self._depth = 0
+        self._first_position, self._depth = 0, 1
 
     @property
     def samples(self) -> int:
         """The samples of all ranks before the coming step. If batches differ in size, it counts their mean."""
-        return round(self._samples_at_origin + self._num_steps * self._samples_per_batch)
+        return round(self._samples_before_step())
+
+    def _samples_before_step(self) -> float:
+        return self._samples_at_origin + self.shares.num_steps * self._samples_per_batch
 
     def begin_step(self) -> Part:
         """Returns the part whose pieces come next."""
         # Drawing may wait for other ranks, which would count as this rank's time if the loader did it.
-        self._depth = max(self._depth, len(self._parts), 1)
         while len(self._parts) < self._depth:
             self._draw()
         return self._parts[0]
@@ -75,11 +77,10 @@ class DividedOrder:
     def end_step(self) -> None:
         self._depth = max(self._depth, len(self._parts))
         self._first_position += len(self._parts.popleft().pieces)
-        self._num_steps += 1
         self.shares.end_step()
 
     def _draw(self) -> None:
-        rows, words = self._order.request(self._position_of(self._num_steps + len(self._parts)))
+        rows, words = self._order.request(self._position_after(len(self._parts)))
         counts, rank = self.shares.draw(len(rows)), self._ranks.rank
         # A row may hold several samples, as a sentence holds tokens. The rows of one batch are about equally long.
         largest = max(len(rows) * self._piece_size // self._batch_size, 1)
@@ -90,8 +91,8 @@ class DividedOrder:
         ]
         self._parts.append(Part([each / len(rows) for each in counts], counts[rank], pieces))
 
-    def _position_of(self, step: int) -> int:
-        return self._origin + step * self._order.stride
+    def _position_after(self, further_steps: int) -> int:
+        return self._origin + (self.shares.num_steps + further_steps) * self._order.stride
 
     def request(self, position: int) -> Request:
         index, number = position - self._first_position, 0
@@ -111,8 +112,7 @@ class DividedOrder:
 
     def gather_state(self) -> dict[str, Any]:
         """Returns the state of all ranks as plain data. Under some algorithms, they may stop at different steps."""
-        samples = self._samples_at_origin + self._num_steps * self._samples_per_batch
-        own = {"order": self._order.state_at(self._position_of(self._num_steps)), "samples": samples}
+        own = {"order": self._order.state_at(self._position_after(0)), "samples": self._samples_before_step()}
         places, weights = zip(*self._ranks.allgather((own, self._algorithm.statistics_weight)), strict=True)
         return {
             "places": list(places) if any(each != own for each in places) else [own],

@@ -17,10 +17,8 @@ _STATES_PER_WEIGHT = {"sgd": 1, "muon": 1, "adam": 2, "adamw": 2}
 
 def out_of_memory(settings: Settings, workload: Workload) -> str:
     """Returns the message for a device that is too small, with the options that would help and are not in use."""
-    remedies, is_divided = (
-        list(workload.ways_to_save_memory),
-        settings.optimizer.global_batch_size is not None,
-    )
+    remedies = list(workload.ways_to_save_memory)
+    is_divided = settings.optimizer.global_batch_size is not None
     if workload.batch_size_per_rank > 1:
         remedies.insert(
             0, "a lower --batch-size-per-rank" + " with more --accumulation-steps" * (not is_divided)
