@@ -12,7 +12,6 @@ import torch
 from torch import nn
 
 from experiments.task_suite import problems
-from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.optimizer import OptimizerSettings
 
@@ -76,6 +75,16 @@ TASKS = {
     "fine-tuning": Task("Fine-tuning distilgpt2, AdamW", problems.fine_tuning, _adamw, 2e-4, 60, 1, 2),
     "lora": Task("LoRA on SmolLM2, AdamW", problems.lora, _adamw, 1e-3, 60, 2, 2),
 }
+_SHORT_TEXT = partial(problems.fine_tuning, 32)
+SHORT_TASKS = {
+    "short-lora-text": _tuning(
+        "Short LoRA on distilgpt2", partial(_SHORT_TEXT, lora_rank=16), _adamw, 2e-3, 24, 4
+    ),
+    "short-lora-chats": Task("Short LoRA on SmolLM2", problems.lora, _adamw, 2e-3, 32, 4),
+    "short-fine-tuning": Task("Short fine-tuning of distilgpt2", _SHORT_TEXT, _adamw, 2e-4, 24, 4),
+}
+"""With divided batches, these replace the tasks whose batches are too small for four hosts."""
+DIVIDED_TASKS = {name: each for name, each in TASKS.items() if each.batch_size >= 4} | SHORT_TASKS
 
 
 def _add_variant(base: str, suffix: str, title: str, **changes: object) -> None:
@@ -92,8 +101,9 @@ _add_variant("convolutional", "skewed", "non-IID", problem=_SKEWED)
 for _name in ("adamw", "convolutional"):
     _add_variant(_name, "low", "a third of the rate", rate_factor=1 / 3)
     _add_variant(_name, "high", "three times the rate", rate_factor=3.0)
-for _name in ("classifier", "fine-tuning"):  # At these rates, `auto` does not whiten.
+for _name in ("classifier", "fine-tuning"):
     _add_variant(_name, "low", "an eighth of the rate", rate_factor=1 / 8)
+ALL_TASKS = TASKS | SHORT_TASKS
 
 
 class Rule(NamedTuple):
@@ -103,14 +113,15 @@ class Rule(NamedTuple):
     """The bits per parameter that the simulated link can average during one step."""
     speeds: tuple[float, ...] = ()
     """If they are given, these hosts replace the task's workers, and train for as long as the first would alone."""
+    divides: bool = False
+    """Whether those hosts instead divide the batches of one machine's job."""
 
 
-ALONE, DDP, AUTO, ALWAYS_WHITENED, FLEET = "alone", "ddp", "--algorithm auto", "whitened", "fleet"
+ALONE, DDP, AUTO, FLEET = "alone", "ddp", "--algorithm auto", "fleet"
 _LOCAL = "--algorithm localsgd --local-steps"
 RULES = {
     "auto-2.5": Rule("`auto`, 2.5 bits", AUTO, 2.5),
     "auto-0.25": Rule("`auto`, 0.25 bits", AUTO, 0.25),
-    ALWAYS_WHITENED: Rule("Whitened at any rate, 2.5 bits", streaming(4, 1, 4, False).options, 2.5),
     FLEET: Rule("`auto` on unequal hosts", AUTO, 2.5, speeds=(1, 1 / 2, 1 / 4, 1 / 4)),
     "isoloco": Rule(
         "IsoLoCo",
@@ -130,12 +141,24 @@ RULES = {
         0.03,
     ),
 }
+DIVIDED_RULES = {
+    f"divided-{'+'.join(map(str, fleet))}-{bits}": Rule(
+        f"{' + '.join(map(str, fleet))}, {bits} bits",
+        AUTO,
+        bits,
+        tuple(each / max(fleet) for each in fleet),
+        True,
+    )
+    for bits in (2.5, 0.25)
+    for fleet in ((3, 1), (1, 1), (1, 1, 1, 1))
+}
+ALL_RULES = RULES | DIVIDED_RULES
 
 
 class Run(NamedTuple):
     task: str
     rule: str
-    """A key of `RULES`, `ALONE` or `DDP`."""
+    """A key of `ALL_RULES`, `ALONE` or `DDP`."""
     steps: int
     rate: float
     seed: int

@@ -63,9 +63,9 @@ def translation() -> Problem:
 
 
 @cache
-def fine_tuning() -> Problem:
+def fine_tuning(sequence_length: int = 64, **settings: Any) -> Problem:
     data = DataSettings("fine-tuning", "task_suite/manual", model="distilbert/distilgpt2")
-    return _of_workload(data, FineTuningSettings(sequence_length=64), 4, 6)
+    return _of_workload(data, FineTuningSettings(sequence_length=sequence_length, **settings), 4, 6)
 
 
 @cache

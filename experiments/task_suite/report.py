@@ -13,7 +13,6 @@ from matplotlib.figure import Figure
 from experiments.harness.table_files import markdown_table, write_table
 from experiments.task_suite.plan import (
     ALONE,
-    ALWAYS_WHITENED,
     AUTO,
     DDP,
     FLEET,
@@ -76,11 +75,11 @@ def ratios_of(outcomes: Outcomes, rule: str, group: str = "Tasks and variants") 
 
 def write_report() -> None:
     outcomes = read_outcomes()
-    ours = [*AUTOMATIC, ALWAYS_WHITENED]
     peers = [
-        name for name in RULES if name not in (*ours, FLEET) and any(rule == name for _, rule in outcomes)
+        name
+        for name in RULES
+        if name not in (*AUTOMATIC, FLEET) and any(rule == name for _, rule in outcomes)
     ]
-    compared = {key: each for key, each in outcomes.items() if (key[0], ALWAYS_WHITENED) in outcomes}
     summary = [
         [group, *(_summary(ratios_of(outcomes, rule, group)) for rule in AUTOMATIC)] for group in GROUPS
     ]
@@ -88,7 +87,6 @@ def write_report() -> None:
     write_table(HERE / "speed_ups.md", _table(outcomes, [DDP, *AUTOMATIC], _speed_up))
     write_table(HERE / "losses.md", _table(outcomes, [ALONE, DDP, *AUTOMATIC], _loss))
     write_table(HERE / "peers.md", _table(outcomes, peers, _speed_up))
-    write_table(HERE / "low_rates.md", _table(compared, [DDP, *ours], _loss))
     write_table(HERE / "fleet.md", _fleet_table(outcomes))
     _draw(outcomes, HERE / "figure.png")
 

@@ -6,13 +6,13 @@ import fcntl
 import math
 from collections.abc import Callable, Sequence
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 from experiments.harness.table_files import read_rows, write_rows
-from experiments.task_suite.plan import ALONE, DDP, FLEET, HERE, SEEDS, TASKS, Run
+from experiments.task_suite.plan import ALL_TASKS, ALONE, DDP, FLEET, HERE, SEEDS, TASKS, Run
 
 RESULTS = HERE / "results.csv"
-_COLUMNS = (*Run._fields, "loss", "accuracy", "bits", "blocked_share", "options", "commit")
+_COLUMNS = (*Run._fields, "loss", "accuracy", "bits", "blocked_share", "time_share", "options", "commit")
 MIN_SPEED_UP = 0.25
 Row = dict[str, Any]
 
@@ -30,6 +30,15 @@ def store(run: Run, row: Row) -> None:
         RESULTS.with_suffix(".new").replace(RESULTS)
 
 
+class SameJob(NamedTuple):
+    """Each list has a run for each seed."""
+
+    together: list[Row]
+    alone: list[Row]
+    in_same_time: list[Row]
+    """The fastest host alone, with as many steps as it takes while the hosts run the job."""
+
+
 class Comparison:
     """Compares the rules on one task, and asks only for the runs that this needs.
 
@@ -38,7 +47,7 @@ class Comparison:
     """
 
     def __init__(self, name: str, seeds: Sequence[int], row_of: Callable[[Run], Row]) -> None:
-        self._name, self._task, self._seeds, self._row_of = name, TASKS[name], seeds, row_of
+        self._name, self._task, self._seeds, self._row_of = name, ALL_TASKS[name], seeds, row_of
         self._base = self._task.variant_of or name
 
     def rows(self, rule: str) -> list[Row]:
@@ -73,6 +82,15 @@ class Comparison:
     def rows_alone(self, length: float) -> list[Row]:
         """Returns the runs of one machine that trains `length` times as long, at the best rate for that length."""
         return self._with_all_seeds(self._best_alone(length))
+
+    def same_job(self, rule: str, rate_factor: float) -> SameJob:
+        """Compares hosts that divide the batches of one machine's job, at a multiple of that job's best rate."""
+        alone = _scaled(self._best_alone(1), rate_factor)
+        together = self._with_all_seeds(alone._replace(rule=rule))
+        num_steps = round(alone.steps * float(together[0]["time_share"]))
+        return SameJob(
+            together, *(self._with_all_seeds(each) for each in (alone, alone._replace(steps=num_steps)))
+        )
 
     def _best_alone(self, length: float) -> Run:
         rate = self._best_alone(length / 2).rate if length > 1 else self._task.first_rate

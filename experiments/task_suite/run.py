@@ -13,7 +13,7 @@ import argparse
 import time
 
 from experiments.task_suite import data
-from experiments.task_suite.plan import DDP, FLEET, RULES, SEEDS, TASKS, Run
+from experiments.task_suite.plan import ALL_RULES, DDP, FLEET, RULES, SEEDS, TASKS, Run
 from experiments.task_suite.report import write_report
 from experiments.task_suite.results import Comparison, Row, mean_of, read_results, store
 from experiments.task_suite.training import train
@@ -23,7 +23,7 @@ from pushreduce.communication.runtime.environment import find_commit
 def row_of(run: Run) -> Row:
     if run not in read_results():
         start = time.monotonic()
-        store(run, (row := train(run)) | ({"commit": find_commit()} if run.rule in RULES else {}))
+        store(run, (row := train(run)) | ({"commit": find_commit()} if run.rule in ALL_RULES else {}))
         print(f"{run}: loss {row['loss']:.4f} after {time.monotonic() - start:.0f} s", flush=True)
     return read_results()[run]
 

@@ -5,20 +5,34 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any
 
 import torch
 from torch import nn
 
-from experiments.task_suite.plan import ALONE, AUTO, DDP, LATENCY_SECONDS, RULES, STEP_SECONDS, TASKS, Run
+from experiments.task_suite.plan import (
+    ALL_RULES,
+    ALL_TASKS,
+    ALONE,
+    AUTO,
+    DDP,
+    LATENCY_SECONDS,
+    STEP_SECONDS,
+    Run,
+)
 from experiments.task_suite.problems import Problem
 from pushreduce.algorithms.auto.choice import Chooser
+from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser, Job
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.shares import Shares, has_batch_statistics
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.engine.worker import build_algorithm
 from pushreduce.training.settings.command_line import parse
 from pushreduce.workloads.batches import Batch
+from pushreduce.workloads.components.vocabulary import PADDING
 
 _MAX_GRAD_NORM, _WARMUP_SHARE = 1.0, 0.1
 
@@ -27,15 +41,17 @@ def train(run: Run) -> dict[str, Any]:
     """Returns the validation loss and accuracy, and the options, traffic and waiting of a distributed run."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # Subnormal numbers are slow on a CPU.
-    problem = TASKS[run.task].problem()
+    problem = ALL_TASKS[run.task].problem()
     torch.manual_seed(run.seed)
     model = problem.build_model().train()
-    return (_train_in_one_piece if run.rule in (ALONE, DDP) else _train_on_cluster)(run, problem, model)
+    if run.rule in (ALONE, DDP):
+        return _train_in_one_piece(run, problem, model)
+    return (_train_divided if ALL_RULES[run.rule].divides else _train_on_cluster)(run, problem, model)
 
 
 def _train_in_one_piece(run: Run, problem: Problem, model: nn.Module) -> dict[str, Any]:
     """DDP on an infinitely fast link is one machine with all workers' batches."""
-    task = TASKS[run.task]
+    task = ALL_TASKS[run.task]
     (batches,) = problem.shards(1, task.batch_size * (task.num_workers if run.rule == DDP else 1), run.seed)
     optimizer = task.optimizer(model)
 
@@ -48,32 +64,21 @@ def _train_in_one_piece(run: Run, problem: Problem, model: nn.Module) -> dict[st
 
 
 def _train_on_cluster(run: Run, problem: Problem, initial: nn.Module) -> dict[str, Any]:
-    task, rule = TASKS[run.task], RULES[run.rule]
+    task, rule = ALL_TASKS[run.task], ALL_RULES[run.rule]
     seconds_by_rank = [STEP_SECONDS / each for each in rule.speeds or [1] * task.num_workers]
     num_workers = len(seconds_by_rank)
     if rule.speeds:  # Unequal hosts share one stream of batches.
         shards = problem.shards(1, task.batch_size, run.seed) * num_workers
     else:
         shards = problem.shards(num_workers, task.batch_size, run.seed)
-    num_parameters = sum(each.numel() for each in initial.parameters() if each.requires_grad)
 
     def on_rank(communicator: Communicator) -> dict[str, Any]:
         model, options, clock = copy.deepcopy(initial), rule.options, communicator.clock
         optimizer, step_seconds = task.optimizer(model), seconds_by_rank[communicator.rank]
         if options == AUTO:
-            for group in optimizer.param_groups:
-                group["lr"] = run.rate
             chooser = Chooser(communicator, model, optimizer, pace="any" if rule.speeds else "equal")
             options = chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank).candidate.options
-        settings, start = parse(options.split()), clock.now()
-        algorithm = build_algorithm(
-            settings.algorithm,
-            model,
-            optimizer,
-            communicator,
-            settings.of_algorithm,
-            max_grad_norm=_MAX_GRAD_NORM,
-        )
+        algorithm, start = _algorithm_for(options, model, optimizer, communicator), clock.now()
 
         def step(num_samples: int) -> None:
             clock.sleep(step_seconds)
@@ -89,14 +94,84 @@ def _train_on_cluster(run: Run, problem: Problem, initial: nn.Module) -> dict[st
             run, problem, model, optimizer, zip(numbers, shards[communicator.rank], strict=False), step
         )
         blocked_share = algorithm.stats.blocked_seconds / (clock.now() - start)
-        traffic = {"bits": 8 * algorithm.stats.bytes_sent / run.steps / num_parameters, "options": options}
+        traffic = {"bits": _bits_per_step(run, algorithm), "options": options}
         with algorithm.consensus():
             traffic["blocked_share"] = (
                 max(communicator.allgather(blocked_share)) if rule.speeds else blocked_share
             )
             return validate(problem, model) | traffic if communicator.rank == 0 else {}
 
-    link = rule.link_bits * num_parameters * 2 * (num_workers - 1) / num_workers / STEP_SECONDS
+    return _on_ranks(run, initial, num_workers, on_rank)
+
+
+def _train_divided(run: Run, problem: Problem, initial: nn.Module) -> dict[str, Any]:
+    """The hosts take the steps of one machine. The time includes the last drain, but not `auto`'s measurement."""
+    task, seconds_by_rank = ALL_TASKS[run.task], [STEP_SECONDS / each for each in ALL_RULES[run.rule].speeds]
+    batches = list(islice(problem.shards(1, task.batch_size, run.seed)[0], run.steps))
+    typical_rows, min_rows = len(batches[0].targets), 1 + has_batch_statistics(initial)
+
+    def on_rank(communicator: Communicator) -> dict[str, Any]:
+        model, clock, rank = copy.deepcopy(initial), communicator.clock, communicator.rank
+        optimizer = task.optimizer(model)
+        chooser = GlobalBatchChooser(communicator, model, optimizer)
+        chooser.is_timed, chooser.job = True, Job(typical_rows, run.steps)
+        options = chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank).candidate.options
+        algorithm, start = _algorithm_for(options, model, optimizer, communicator), clock.now()
+        shares = Shares(algorithm, typical_rows, min_rows)
+        shares.begin_with(seconds_by_rank)
+        for number, batch in enumerate(batches):
+            counts = shares.draw(num_rows := len(batch.targets))
+            algorithm.weigh_by([each / num_rows for each in counts])
+            _set_rate(run, optimizer, number)
+            optimizer.zero_grad()
+            if not counts[rank]:
+                algorithm.skip_step()
+                continue
+            part = _rows_of(batch, slice(sum(counts[:rank]), sum(counts[: rank + 1])))
+            with algorithm.accumulating():
+                (problem.loss(model, part) * part.num_samples / task.batch_size).backward()
+            clock.sleep(seconds_by_rank[rank] * counts[rank] / num_rows)
+            algorithm.step(part.num_samples, loss_divisor=task.batch_size)
+        algorithm.finish()
+        facts = {"bits": _bits_per_step(run, algorithm), "options": options}
+        facts["time_share"] = max(communicator.allgather(clock.now() - start)) / (run.steps * STEP_SECONDS)
+        with algorithm.consensus():
+            return validate(problem, model) | facts if rank == 0 else {}
+
+    return _on_ranks(run, initial, len(seconds_by_rank), on_rank)
+
+
+def _rows_of(batch: Batch, rows: slice) -> Batch:
+    """Only translation counts its samples, which are the tokens of the targets."""
+    inputs, targets = batch.inputs[rows], batch.targets[rows]
+    return Batch(inputs, targets, batch.sample_count and int((targets[:, 1:] != PADDING).sum()))
+
+
+def _algorithm_for(
+    options: str, model: nn.Module, optimizer: torch.optim.Optimizer, communicator: Communicator
+) -> Algorithm:
+    settings = parse(options.split())
+    return build_algorithm(
+        settings.algorithm,
+        model,
+        optimizer,
+        communicator,
+        settings.of_algorithm,
+        max_grad_norm=_MAX_GRAD_NORM,
+    )
+
+
+def _bits_per_step(run: Run, algorithm: Algorithm) -> float:
+    return 8 * algorithm.stats.bytes_sent / run.steps / algorithm.parameters.num_elements
+
+
+def _on_ranks(
+    run: Run, model: nn.Module, num_workers: int, on_rank: Callable[[Communicator], dict[str, Any]]
+) -> dict[str, Any]:
+    num_bits = ALL_RULES[run.rule].link_bits * sum(
+        each.numel() for each in model.parameters() if each.requires_grad
+    )
+    link = num_bits * 2 * (num_workers - 1) / num_workers / STEP_SECONDS
     cluster = ClusterModel(num_workers, link, latency_seconds=LATENCY_SECONDS, step_seconds=STEP_SECONDS)
     return simulated_cluster(cluster, seed=run.seed).run(on_rank)[0]
 
@@ -111,11 +186,15 @@ def _take_steps(
 ) -> None:
     """Takes a step for each batch, which comes with its place in the schedule."""
     for number, batch in batches:
-        for group in optimizer.param_groups:
-            group["lr"] = run.rate * rate_factor(number, run.steps)
+        _set_rate(run, optimizer, number)
         optimizer.zero_grad()
         problem.loss(model, batch).backward()
         step(batch.num_samples)
+
+
+def _set_rate(run: Run, optimizer: torch.optim.Optimizer, step: float) -> None:
+    for group in optimizer.param_groups:
+        group["lr"] = run.rate * rate_factor(step, run.steps)
 
 
 def rate_factor(step: float, num_steps: int) -> float:

@@ -38,6 +38,7 @@ from typing import TYPE_CHECKING, Any
 from pushreduce._compat import importer as _importer
 
 if TYPE_CHECKING:
+    from pushreduce.engine.divided_sampler import DividedBatchSampler
     from pushreduce.engine.optimizer import DistributedOptimizer
     from pushreduce.engine.process import (
         host_mesh,
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Average",
     "DistributedOptimizer",
+    "DividedBatchSampler",
     "Max",
     "Min",
     "Product",
@@ -100,7 +102,8 @@ def __getattr__(name: str) -> Any:
         return import_module(f"pushreduce.{name}")
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    paths = "engine.process", "engine.optimizer", "engine.sampler", "integrations.horovod_style"
+    in_engine = "process", "optimizer", "sampler", "divided_sampler"
+    paths = *(f"engine.{each}" for each in in_engine), "integrations.horovod_style"
     modules = (import_module(f"pushreduce.{each}") for each in paths)
     value = next(getattr(module, name) for module in modules if hasattr(module, name))
     globals()[name] = value

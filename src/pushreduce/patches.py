@@ -33,6 +33,7 @@ TARGETS = (
     *(f"torch.distributed:{name}" for name in COLLECTIVES),
     "accelerate.accelerator:Accelerator.prepare",
     "accelerate.accelerator:Accelerator.prepare_optimizer",
+    "accelerate.accelerator:Accelerator.prepare_data_loader",
     "accelerate.accelerator:Accelerator.backward",
     "accelerate.accelerator:Accelerator.clip_grad_norm_",
     "accelerate.state:PartialState._prepare_backend",

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.choice import peak_rate
+from pushreduce._compat.adapters.chooser import peak_rate
 from pushreduce.algorithms.localsgd import algorithm as local_sgd
 from pushreduce.algorithms.oracles.global_view import SGD
 from pushreduce.communication.simulated.communicator import SimulatedCluster

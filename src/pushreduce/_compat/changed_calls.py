@@ -12,6 +12,7 @@ OLD_ATTRIBUTES: dict[str, str] = {
     "algorithms.auto.candidates:Candidate.suits": "candidates:suits",
     "algorithms.auto.candidates:Candidate.validated_workers": "candidates:validated_workers",
     "algorithms.auto.choice:Chooser.fits": "chooser:fits",
+    "algorithms.auto.choice:Chooser.learning_rate": "chooser:learning_rate",
     "algorithms.auto.choice:Chooser.suits_rate": "chooser:suits_rate",
     "algorithms.families.gradient_averaging:GradientAveraging._take_note": "_apply_counters",
     "algorithms.families.gradient_averaging:GradientAveraging._take_alone": "_single_worker_step",

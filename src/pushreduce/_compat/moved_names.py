@@ -21,6 +21,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "algorithms.auto.candidates": {
         "_compat.adapters.candidates": "CANDIDATES MAX_VALIDATED_WORKERS MIN_LOSS_REDUCTION family_of"
     },
+    "algorithms.auto.choice": {"_compat.adapters.chooser": "current_rate peak_rate scheduled_peak"},
     "algorithms.auto.measurement": {
         "_compat.adapters.chooser": "measure_isotropic_step",
         "communication.simulated.cluster.work": "num_products=newton_schulz_products",

@@ -30,7 +30,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar, Literal
 
-from pushreduce.algorithms.auto.candidates import whitening_helps
 from pushreduce.cli.entry import clean_exit
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import (
@@ -73,9 +72,9 @@ class _Options(Section):
     max_workers: int = MAX_RANKS
     """The largest number of ranks to predict."""
     optimizer: Literal["sgd", "adam", "adamw", "muon"] = "sgd"
-    """The optimizer that you will train with."""
+    """It has no effect, because auto's choice is the same for all of these."""
     learning_rate: float = 1e-3
-    """The peak learning rate. With Adam up to 1e-4, auto does not whiten its outer step."""
+    """It has no effect, because auto's choice is the same for all rates."""
     shards: Literal["iid", "dirichlet"] = "iid"
     """Whether the workers' data are IID, or non-IID with few classes each."""
     tolerance: float = field(default=TOLERANCE, metadata={"metavar": "POINTS"})
@@ -154,7 +153,6 @@ def plan(arguments: argparse.Namespace) -> None:
         seed=arguments.seed,
         output=arguments.output,
         compressions=[each.name for each in formats if not each.is_none],
-        whitens=whitening_helps(arguments.optimizer.startswith("adam"), arguments.learning_rate),
     )
 
 

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.auto.choice import Choice, Chooser
-from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser
+from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser, Job
 from pushreduce.algorithms.auto.joining_choice import first_choice
 from pushreduce.algorithms.auto.sharded_choice import ShardedChooser
 from pushreduce.communication.interface.communicator import Communicator
@@ -30,7 +30,7 @@ from pushreduce.engine.guards.restart import broadcast_optimizer_state
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.step_timer import StepTimer
-from pushreduce.engine.trial_steps import TrialSteps
+from pushreduce.engine.trial_steps import LONG_PASS_SECONDS, TrialSteps
 
 _ASSUMED_STEP_SECONDS = 1.0
 
@@ -69,7 +69,7 @@ class AutomaticChoice:
     Args:
         pace: See `Chooser`.
         joins: Whether the hosts come and go. Their rounds then measure the link, so the first choice is final.
-        global_batch_size: The size of the batches, if the ranks divide each one by their speeds.
+        divides_batches: Whether the job has the batches of one machine. The caller then calls `describe`.
     """
 
     def __init__(
@@ -80,19 +80,15 @@ class AutomaticChoice:
         pace: Literal["equal", "own", "any"] = "equal",
         *,
         joins: bool = False,
-        global_batch_size: int | None = None,
+        divides_batches: bool = False,
     ) -> None:
-        self._pace, self._divides_batches = pace, global_batch_size is not None
+        self._pace, self._divides_batches = pace, divides_batches
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
-        self._for_joining = first_choice(optimizer) if joins else None
+        self._for_joining = first_choice() if joins else None
         if not joins:
-            kind = ShardedChooser if is_sharded(model) else Chooser
+            kind = GlobalBatchChooser if divides_batches else ShardedChooser if is_sharded(model) else Chooser
             with account_of(communicator).during("measurement"):
-                self._chooser = (
-                    kind(communicator, model, optimizer, pace=pace)
-                    if global_batch_size is None
-                    else GlobalBatchChooser(communicator, model, optimizer, global_batch_size)
-                )
+                self._chooser = kind(communicator, model, optimizer, pace=pace)
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
         self._passes: _PassCounter | None = None
@@ -116,21 +112,27 @@ class AutomaticChoice:
             self.chosen = _as_data(self._choose())
         return self.chosen
 
-    def by_trial(self, trial: TrialSteps, peak_for: Callable[[int], float] | None = None) -> Choice:
+    def describe(self, job: Job) -> None:
+        """Tells the chooser about a job that has the batches of one machine."""
+        if self._for_joining is None:
+            assert isinstance(self._chooser, GlobalBatchChooser)
+            self._chooser.job = job
+
+    def by_trial(self, trial: TrialSteps, whole: TrialSteps | None = None) -> Choice:
         """Makes the final choice before training. It is collective, and the optimizer cannot be used afterwards.
 
         Args:
-            peak_for: Returns the peak learning rate for a choice's `num_fast_ranks`, if that changes it.
+            whole: Steps on a whole global batch, if those of `trial` have a part of one. They show how much time a
+                smaller part saves, and are left out if a pass is so long that it surely keeps its device busy.
         """
         if self.is_final or self._communicator.size == 1:
             return self._choose()
-
-        chooser = self._chooser
+        chooser, job = self._chooser, (self._communicator, self._model, self._optimizer)
         chooser.is_timed = True
-        seconds = trial.seconds_by_rank(self._communicator, self._model, self._optimizer, chooser.is_robust)
-        num_fast_ranks = chooser.choose(max(seconds), seconds_by_rank=seconds).num_fast_ranks
-        if peak_for is not None and num_fast_ranks:
-            chooser.learning_rate = peak_for(num_fast_ranks)
+        seconds = trial.seconds_by_rank(*job, chooser.is_robust)
+        if whole is not None and max(seconds) <= LONG_PASS_SECONDS * trial.passes_per_step:
+            assert isinstance(chooser, GlobalBatchChooser)
+            self.describe(chooser.job._replace(whole_seconds=whole.seconds_by_rank(*job, lambda _: True)))
         return self._choose_finally(seconds)
 
     def after_step(self, worker: GuardedWorker) -> None:

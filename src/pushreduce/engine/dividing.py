@@ -15,9 +15,8 @@ from torch import nn
 from pushreduce import algorithms, torch_private
 from pushreduce.algorithms.base.batch_queue import deal
 from pushreduce.algorithms.base.progress import DeviceTimer
-from pushreduce.algorithms.base.shares import Shares, has_batch_statistics
-from pushreduce.communication.interface.communicator import Handle
-from pushreduce.communication.interface.errors import CoordinationError, UsageError
+from pushreduce.algorithms.base.shares import has_batch_statistics
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.collectives.coordinator import call_site
 from pushreduce.engine.optimizer import DistributedOptimizer
@@ -31,15 +30,15 @@ class DividingOptimizer(DistributedOptimizer):
         **keywords: See `DistributedOptimizer`.
     """
 
+    _weighs_in_step = False
+
     def __init__(
         self, optimizer: torch.optim.Optimizer, model: nn.Module, num_pieces: int, **keywords: Any
     ) -> None:
-        self._global_batch_size = num_pieces
-        super().__init__(optimizer, model, algorithms.AUTO, **keywords)
-        self._notice.withdraw()
-        self._shares = shares = Shares(self.algorithm, num_pieces, wait=self._wait_for_speeds)
-        assert self._automatic is not None
-        self._automatic.seconds_of_batch = lambda: shares.own_speed.seconds_for(num_pieces)
+        super().__init__(optimizer, model, algorithms.AUTO, **keywords | {"divide_batches": True})
+        assert self.division is not None
+        self._shares = self.division.begin(num_pieces)
+        self.division.take_step = self._take_step
         device = self.algorithm.parameters.device
         self._timer = DeviceTimer(None, device) if device.type == "cuda" else None
         # The ranks' running statistics are averaged with equal weights, so none may be outdated.
@@ -59,7 +58,8 @@ class DividingOptimizer(DistributedOptimizer):
         """
         algorithm, ranks = self.algorithm, self.communicator
         self._shares.continue_with(algorithm)
-        counts = self._draw(num_pieces)
+        self._shares.least = num_pieces if self.communicates else self._min_pieces
+        counts = self._shares.draw(num_pieces)
         own = deal(range(num_pieces), dict(enumerate(map(range, counts))))[ranks.rank]
         with self.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), self._timed(len(own)):
             for index in own:
@@ -83,14 +83,11 @@ class DividingOptimizer(DistributedOptimizer):
             for each in self._used or self._worker.parameters:
                 each.grad = torch.zeros_like(each) if each.requires_grad else None
 
-    def _draw(self, num_pieces: int) -> list[int]:
-        """Returns each rank's number of pieces."""
-        counts = list(self._shares.draw(num_pieces))
-        least = min(num_pieces if self.communicates else self._min_pieces, num_pieces // len(counts))
-        while min(counts) < least:
-            fewest, most = counts.index(min(counts)), counts.index(max(counts))
-            counts[fewest], counts[most] = counts[fewest] + 1, counts[most] - 1
-        return counts
+    def _take_step(self, _: int | None, is_usable: bool) -> None:
+        count = self._num_samples if is_usable else None
+        # With a divisor, all-reduce SGD sends the gradients without first comparing the ranks' batch sizes.
+        is_final = (early := self._worker.early_average) is not None and not early.averages_early
+        self._worker.step(count, loss_divisor=count if is_final else None)
 
     def _gradients(self) -> list[torch.Tensor]:
         return [each.grad for each in self._worker.parameters if each.grad is not None]
@@ -136,23 +133,3 @@ class DividingOptimizer(DistributedOptimizer):
             raise
         timer.exit()
         timer.take_lap(lambda lap: self._shares.add_times(num_pieces, lap["seconds"], 0.0))
-
-    def _wait_for_speeds(self, handle: Handle) -> None:
-        left_behind = self._worker.coordinator.left_behind
-        self.communicator.wait_until(lambda: handle.done() or bool(left_behind()))
-        if not handle.done() and (who := left_behind()):
-            raise CoordinationError(
-                f"{who} after fewer steps than rank {self.communicator.rank}, but ranks that divide each batch must "
-                "all take every step: end training on all ranks at once"
-            )
-
-    def _samples_in_step(self, given: int | None) -> int | None:
-        return self._num_samples
-
-    def close(self) -> None:
-        if not self.is_closed:  # A rank that has stopped a step early owes the others its times.
-            own = self._shares.num_steps
-            for _ in range(own, max(self._worker.coordinator.meet("close()", own))):
-                self._shares.end_step()
-            self._shares.settle()
-        super().close()

@@ -63,6 +63,22 @@ def check_automatic(given: dict[str, Any], worker: str) -> None:
         raise SettingsError(f'worker is {worker!r}: remove it, because algorithm="auto" chooses the workers')
 
 
+def check_division(given: dict[str, Any], divides: bool, is_sharded: bool, *, has_own_choice: bool) -> None:
+    """Raises SettingsError if the keywords do not suit `divide_batches`.
+
+    Args:
+        has_own_choice: whether `auto` or `join` decides on the pace.
+    """
+    if not divides and given.get("only_worker") is not None:
+        raise SettingsError("only_worker has no effect unless the ranks divide each batch: remove it")
+    if divides and is_sharded:
+        raise SettingsError(
+            "the ranks of a sharded model cannot compute unequal parts: remove divide_batches"
+        )
+    if divides and given.get("pace") == "own" and not has_own_choice:
+        raise SettingsError('ranks that divide each batch take the same steps: remove pace="own"')
+
+
 @contextmanager
 def keyword_spelling(algorithm: str) -> Iterator[None]:
     """Rewrites the algorithm's options in a ValueError as keywords, so that `--tau-max 0` becomes `tau_max=0`."""

@@ -27,10 +27,12 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine import joining, process, trainers
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.division import Division
 from pushreduce.engine.guards.parameters import layout_of
 from pushreduce.engine.guards.worker import GuardedWorker, refuse_unsupported_sharding
 from pushreduce.engine.keywords import (
     check_automatic,
+    check_division,
     keyword_spelling,
     refusing_named_parameters,
     settings_of,
@@ -38,6 +40,7 @@ from pushreduce.engine.keywords import (
 from pushreduce.engine.membership.report import HostState
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import STATE_KEY, PartKeeper, is_own, keeping_own, outline_of, split
+from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.step_timer import EqualStepsNotice
 from pushreduce.engine.uncompiled import uncompiled, uncompiled_context
 from pushreduce.engine.worker import build_algorithm
@@ -87,6 +90,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         join: The hosts of a job whose hosts come and go, such as "node0,node1,node2". Each host is started by itself,
             at any time, with the job's secret in `PUSHREDUCE_SECRET`. It needs `algorithm="auto"`, and implies
             `pace="own"`. The ranks, and so all collective calls, are then those of this host.
+        divide_batches: If it is True, the ranks run the job of one machine, and divide each of its batches by their
+            speeds. Draw the batches from a `DividedBatchSampler`, or with `join` from a `SharedBatchSampler`, and give
+            `step` the `num_samples` of this rank's part.
         **settings: The algorithm's settings, named like its command-line flags, with underscores. Several algorithms
             share the following ones. `compression` is the format of messages, such as "bfloat16", "2bit",
             "topk:0.03" or "lowrank:4". `staleness` is the number of steps that training may continue while a message is
@@ -102,8 +108,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             model is sharded in another way, or if the algorithm does not support the model or the optimizer.
     """
 
-    _global_batch_size: int | None = None
-    """It is set if the ranks divide each batch (`dividing.py`)."""
+    _weighs_in_step = True
+    """With `divide_batches`, whether the size of this rank's part is unknown until `step`."""
 
     @refusing_named_parameters
     def __init__(
@@ -119,6 +125,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         skip_non_finite: bool = False,
         communicator: Communicator | None = None,
         join: str | Sequence[str] | None = None,
+        divide_batches: bool = False,
         **settings: Any,
     ) -> None:
         self.communicator = ranks = communicator or process.own_communicator()
@@ -145,16 +152,21 @@ class DistributedOptimizer(torch.optim.Optimizer):
             elif settings.get("measure_link") and join is None:
                 raise ValueError('measure_link has no effect without join: pass algorithm="auto" instead')
             refuse_unsupported_sharding(coordinator, model, wrapped)
+            check_division(
+                settings, divide_batches, is_sharded(model), has_own_choice=is_automatic or join is not None
+            )
+            pace = "equal" if divide_batches and join is None else settings.get("pace", "equal")
             layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
             return (
                 (layout, any(each.device.type != "cpu" for each in parameters_of(wrapped))),
-                settings.get("pace", "equal") if is_automatic else settings_of(algorithm, settings),
+                pace if is_automatic else settings_of(algorithm, settings),
                 algorithm,
                 worker,
                 seed,
                 max_grad_norm,
                 skip_non_finite,
                 join,
+                divide_batches,
             )
 
         loaded = plain_optimizer.take_waiting(wrapped)
@@ -188,7 +200,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 wrapped,
                 chosen[0][1],
                 joins=join is not None,
-                global_batch_size=self._global_batch_size,
+                divides_batches=divide_batches,
             )
             if is_automatic
             else None
@@ -196,6 +208,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._notice = notice = EqualStepsNotice()
         self.leave_trainers_consensus: Callable[[], None] = lambda: None
         """Set by a trainer that has entered `consensus()` for a script's hooks, which may go on training."""
+        self.division: Division | None = None
+        """It is None without `divide_batches`."""
         self.trainer_unscales = False
         """Set by a trainer while it unscales the gradients itself, so that this optimizer does not claim to do so."""
 
@@ -225,11 +239,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         def at_drain() -> None:
             notice.at_drain(self._worker)
+            if self.division is not None:
+                self.division.at_drain()
             if automatic is not None:
                 automatic.at_drain()
 
         with keeping_own(model, wrapped, all(are_own)):
-            self._worker = GuardedWorker(coordinator, model, wrapped, build)
+            weighs = divide_batches and self._weighs_in_step
+            self._worker = GuardedWorker(coordinator, model, wrapped, build, weighs_in_step=weighs)
             self._worker.at_drain = at_drain
             # With join, no state may bring back a choice that the other hosts do not have.
             self.part_keeper = PartKeeper(self._worker, self.name, automatic if join is None else None)
@@ -240,6 +257,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     "the optimizer was wrapped with a state that lacks the algorithm's part",
                     "load its state after pushreduce.init()",
                 )
+        if divide_batches:
+            self.division = Division(self._worker, automatic)
+            notice.withdraw()
         plain_optimizer.keepers.add(self.part_keeper)
         trainers.register(self)
 
@@ -361,19 +381,17 @@ class DistributedOptimizer(torch.optim.Optimizer):
         # Without this, a scheduler warns about the order of calls if the first update is delayed.
         for each in parts_of(self.wrapped):
             torch_private.mark_as_stepped(each)
-        if self.algorithm.updater.unscale(
-            getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
-        ):
-            self._worker.step(self._samples_in_step(num_samples))
+        scaling = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
+        is_usable = self.algorithm.updater.unscale(*scaling)
+        if self.division is not None:
+            self.division.take_step(num_samples, is_usable)
         else:
-            self._worker.step(None)
+            num_samples = self.samples_per_step if num_samples is None else num_samples
+            self._worker.step(num_samples if is_usable else None)
         self._notice.after_step(self._worker)
         joining.warn_of_same_data(self._worker)
         if self._automatic is not None:
             self._automatic.after_step(self._worker)
-
-    def _samples_in_step(self, given: int | None) -> int | None:
-        return self.samples_per_step if given is None else given
 
     @uncompiled
     def no_sync(self) -> AbstractContextManager[None]:
@@ -445,6 +463,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         You need it only if the process continues with other work, because the resources are also released at exit. A
         second call does nothing.
         """
+        if self.division is not None and not self.is_closed:
+            self.division.close()
         self._worker.close()
 
     # -- state -----------------------------------------------------------------------------------------------------

@@ -10,9 +10,10 @@ import numpy as np
 from torch.utils.data import Sampler
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.membership.algorithm import Data
 from pushreduce.engine.membership.description import describe_samples
-from pushreduce.engine.membership.host import LiveHost
+from pushreduce.engine.membership.host import LiveHost, rows_per_unit, units_of_rank
 from pushreduce.engine.optimizer import DistributedOptimizer
 
 
@@ -39,7 +40,8 @@ class SharedBatchSampler(Sampler[list[int]]):
 
     Args:
         dataset: The training data. Only its length is used, except that hosts with `join` compare a few samples.
-        batch_size: The number of samples in a batch. An epoch's last batch may have fewer.
+        batch_size: The number of samples in a batch. An epoch's last batch may have fewer. If the optimizer has `join`
+            and `divide_batches=True`, the hosts that are present divide this number by their speeds.
         optimizer: The optimizer whose messages deal the batches.
         shuffle: Whether each epoch has its own random order.
         seed: The seed of those orders.
@@ -64,29 +66,23 @@ class SharedBatchSampler(Sampler[list[int]]):
         first_epoch: int = 0,
         epochs: int | None = None,
     ) -> None:
-        if not isinstance(optimizer, DistributedOptimizer):
-            raise UsageError(
-                "SharedBatchSampler gets its batches from a DistributedOptimizer: wrap the optimizer first"
-            )
-        self._worker = optimizer.part_keeper.worker
-        own = len(dataset), batch_size, shuffle, seed, first_epoch, epochs
-        if any(each != own for each in self._worker.coordinator.meet("SharedBatchSampler()", own)):
-            raise UsageError(
-                "SharedBatchSampler's arguments differ between ranks: give all ranks the whole data set and the same "
-                "arguments"
-            )
-        if min(len(dataset), batch_size) < 1 or min(seed, first_epoch) < 0:
-            raise UsageError(
-                f"SharedBatchSampler got {len(dataset)} samples, {batch_size=}, {seed=} and {first_epoch=}: the first "
-                "two must be at least 1, and the others at least 0"
-            )
-        if self._worker.has_sampler:
-            raise UsageError(
-                "the optimizer has a SharedBatchSampler already: iterate over that one again for each epoch, and use "
-                "another kind of sampler for validation"
-            )
-        self._worker.has_sampler = True
-        self._num_samples, self._batch_size, self._shuffle, self._seed, self._epoch, self._epochs = own
+        self._worker = claim_optimizer(
+            self, optimizer, dataset, batch_size, seed, shuffle, first_epoch, epochs
+        )
+        if first_epoch < 0:
+            raise UsageError(f"SharedBatchSampler got {first_epoch=}: it must be at least 0")
+        self._whole_batch_size = None
+        if optimizer.division is not None:
+            if self._worker.live is None:
+                raise UsageError("with divide_batches=True and without join, use a DividedBatchSampler")
+            self._whole_batch_size, batch_size = batch_size, rows_per_unit(batch_size)
+        self._num_samples, self._batch_size, self._shuffle, self._seed = (
+            len(dataset),
+            batch_size,
+            shuffle,
+            seed,
+        )
+        self._epoch, self._epochs = first_epoch, epochs
         self.num_batches = math.ceil(len(dataset) / batch_size)
         """The number of batches in an epoch, for all ranks together."""
         self._offset = first_epoch * self.num_batches
@@ -109,7 +105,10 @@ class SharedBatchSampler(Sampler[list[int]]):
         self._offset = 0  # The hosts may have resumed from different epochs.
 
     def __iter__(self) -> Iterator[list[int]]:
-        epoch, order_of = self._epoch, lru_cache(2)(self._order_of)
+        epoch = self._epoch
+        order_of = lru_cache(2)(
+            lambda each: order_of_epoch(self._num_samples, each, self._seed, self._shuffle)
+        )
         if self._epochs is not None and epoch >= self._epochs:
             raise UsageError(f"SharedBatchSampler has completed its {self._epochs} epochs: raise epochs")
 
@@ -120,14 +119,15 @@ class SharedBatchSampler(Sampler[list[int]]):
 
         end = (epoch + 1) * self.num_batches - self._offset
         while self._has_batch(before=end):
-            yield self._worker.draw_batch(batch_at, end)
+            batch = self._worker.draw_batch(batch_at, end)
+            if self._whole_batch_size is not None:
+                for _ in range(units_of_rank(self._whole_batch_size, self._worker.algorithm) - 1):
+                    # At the end of the run, a host must use its batches before it waits for the others.
+                    queue = self._worker.batch_queue
+                    if queue.has_batch(end) or (queue.end < end and self._has_batch(before=end)):
+                        batch += self._worker.draw_batch(batch_at, end)
+            yield batch
         self._epoch = epoch + 1
-
-    def _order_of(self, epoch: int) -> np.ndarray:
-        order = np.arange(self._num_samples)
-        if self._shuffle:
-            np.random.default_rng([self._seed, epoch]).shuffle(order)
-        return order
 
     def _has_batch(self, before: int) -> bool:
         if self._worker.is_in_consensus:
@@ -135,3 +135,41 @@ class SharedBatchSampler(Sampler[list[int]]):
                 "a SharedBatchSampler hands out each batch once, for training: inside consensus(), use another loader"
             )
         return self._worker.await_batch(before)
+
+
+def order_of_epoch(num_samples: int, epoch: int, seed: int, shuffle: bool) -> np.ndarray:
+    order = np.arange(num_samples)
+    if shuffle:
+        np.random.default_rng([seed, epoch]).shuffle(order)
+    return order
+
+
+def claim_optimizer(
+    sampler: object,
+    optimizer: DistributedOptimizer,
+    dataset: Sized,
+    batch_size: int,
+    seed: int,
+    *others: object,
+) -> GuardedWorker:
+    """Checks the arguments of an optimizer's only sampler, and returns the optimizer's worker. It is collective."""
+    name = type(sampler).__name__
+    if not isinstance(optimizer, DistributedOptimizer):
+        raise UsageError(f"{name} gets its batches from a DistributedOptimizer: wrap the optimizer first")
+    worker, own = optimizer.part_keeper.worker, (len(dataset), batch_size, seed, *others)
+    if any(each != own for each in worker.coordinator.meet(f"{name}()", own)):
+        raise UsageError(
+            f"{name}'s arguments differ between ranks: give all ranks the whole data set and the same arguments"
+        )
+    if min(len(dataset), batch_size) < 1 or seed < 0:
+        raise UsageError(
+            f"{name} got {len(dataset)} samples, {batch_size=} and {seed=}: the first two must be at least 1, and the "
+            "seed at least 0"
+        )
+    if worker.has_sampler:
+        raise UsageError(
+            f"the optimizer has a {name} already: iterate over that one again for each epoch, and use another kind of "
+            "sampler for validation"
+        )
+    worker.has_sampler = True
+    return worker

@@ -13,8 +13,17 @@ _MIN_GAIN, _MIN_SECONDS = 1.25, 0.05
 """The notice needs this gain, and this difference between two ranks' steps. Smaller ones may be noise."""
 
 
+def working_seconds(worker: GuardedWorker, *, waits_for_gpu: bool) -> float:
+    """Reads a clock that stops during the algorithm's communication and during evaluations."""
+    algorithm, stats = worker.algorithm, worker.algorithm.stats
+    if algorithm.device_timer is not None:
+        algorithm.device_timer.read(wait=waits_for_gpu)
+    stopped = stats.blocked_seconds + stats.communication_seconds + worker.consensus_seconds
+    return algorithm.communicator.clock.now() - stopped
+
+
 class StepTimer:
-    """Times the first steps after its creation, on a clock that stops during communication and evaluations.
+    """Times the first steps after its creation, in `working_seconds`.
 
     Args:
         waits_for_gpu: whether each of those steps waits for a GPU. Otherwise its times arrive a step or two late.
@@ -27,14 +36,10 @@ class StepTimer:
         self._seconds: list[float] = []
 
     def end_step(self, worker: GuardedWorker) -> None:
-        algorithm, stats = worker.algorithm, worker.algorithm.stats
         self.num_steps += 1
         if self.num_steps > NUM_TIMED_STEPS:
             return
-        if algorithm.device_timer is not None:
-            algorithm.device_timer.read(wait=self._waits_for_gpu)
-        end = algorithm.communicator.clock.now() - stats.blocked_seconds - stats.communication_seconds
-        end -= worker.consensus_seconds
+        end = working_seconds(worker, waits_for_gpu=self._waits_for_gpu)
         if self.num_steps > 1:
             self._seconds.append(max(end - self._last_end, 0.0))
         self._last_end = end
@@ -73,6 +78,6 @@ class EqualStepsNotice:
             say(
                 f"pushreduce: rank {seconds.index(max(seconds))} takes {max(seconds):.3g} s per step and rank "
                 f"{seconds.index(min(seconds))} takes {min(seconds):.3g} s, so equal steps waste "
-                f'{100 * (1 - 1 / gain):.0f} % of the ranks\' capacity: pass algorithm="auto" and pace="own", and draw '
-                "the batches from a SharedBatchSampler"
+                f'{100 * (1 - 1 / gain):.0f} % of the ranks\' capacity: pass algorithm="auto" and '
+                "divide_batches=True, and draw the batches from a DividedBatchSampler"
             )

@@ -14,7 +14,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.devices.gpus import synchronise
 from pushreduce.engine.sharding import is_sharded
 
-_LONG_PASS_SECONDS = 1.0
+LONG_PASS_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class TrialSteps:
         def is_long(pass_seconds: float) -> bool:
             """A long pass dominates the step, and a CPU needs no update to show its peak memory."""
             # The ranks that share a model must make equally many passes, whatever their clocks say.
-            return device.type == "cpu" and pass_seconds > _LONG_PASS_SECONDS and not is_sharded(model)
+            return device.type == "cpu" and pass_seconds > LONG_PASS_SECONDS and not is_sharded(model)
 
         def time_first_step() -> float:
             return self.passes_per_step * seconds if is_long(seconds := time_pass()) else 0.0

@@ -26,6 +26,7 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.engine import trainers
+from pushreduce.engine.divided_sampler import DividedBatchSampler
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.unsupported import refuse_in_trainer
 
@@ -96,6 +97,17 @@ def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: A
     return original(self, *arguments, **keywords)
 
 
+def _check_loader(
+    original: Callable[..., Any], self: Any, data_loader: Any, *arguments: Any, **keywords: Any
+) -> Any:
+    if isinstance(getattr(data_loader, "batch_sampler", None), DividedBatchSampler):
+        raise UsageError(
+            "Accelerate would shard the parts of a DividedBatchSampler again: leave that loader and the optimizer out "
+            "of prepare(), and move the batches to the device yourself"
+        )
+    return original(self, data_loader, *arguments, **keywords)
+
+
 def _check_in_backward(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
     """Covers an optimizer that is wrapped after `prepare()`, which the accelerator therefore never sees."""
     for optimizer in _open_optimizers():
@@ -140,6 +152,7 @@ def _trains_a_model_of(optimizer: DistributedOptimizer, accelerator: Any) -> boo
 
 patches.install("accelerate.accelerator:Accelerator.prepare", _check_when_preparing)
 patches.install("accelerate.accelerator:Accelerator.prepare_optimizer", _check_when_preparing)
+patches.install("accelerate.accelerator:Accelerator.prepare_data_loader", _check_loader)
 patches.install("accelerate.accelerator:Accelerator.backward", _check_in_backward)
 patches.install("accelerate.accelerator:Accelerator.clip_grad_norm_", _clip_with_torch)
 patches.install("accelerate.state:PartialState._prepare_backend", _stay_alone_if_told)

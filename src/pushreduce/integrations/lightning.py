@@ -38,6 +38,7 @@ from pushreduce.communication.runtime.launch import SIZE_OF_SRUN, SIZE_OF_TORCHR
 from pushreduce.engine import process
 from pushreduce.engine.guards.unfreezing import move_to_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.integrations.divided_loader import DividedLoader
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
 from pushreduce.integrations.unsupported import refuse_in_trainer
 
@@ -104,6 +105,7 @@ class PushReduceStrategy(ParallelStrategy):
     does for DDP.
 
     - Each rank's data loaders get their share of the data as under DDP, unless you set `use_distributed_sampler=False`.
+      With `divide_batches=True`, the ranks instead divide each batch of the training loader by their speeds.
     - Validation, checkpoints and `on_train_epoch_end` use the consensus model, and the module holds it after `fit`.
     - Only rank 0 writes checkpoints.
     - When one rank stops training, the others stop too.
@@ -134,6 +136,7 @@ class PushReduceStrategy(ParallelStrategy):
         super().__init__(cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
         self._is_fitting = self._has_failed = False
         self._running: list[DistributedOptimizer] = []
+        self._divided: DividedLoader | None = None
         self.num_nodes = 1  # The trainer sets it.
         if _has_launcher():
             self._connect()
@@ -198,6 +201,7 @@ class PushReduceStrategy(ParallelStrategy):
             return
         self._running = []
         self.follow_optimizers(trainer)
+        self._divided = DividedLoader(self._running) if any(each.division for each in self._running) else None
         # With a process group, Lightning would broadcast a signal flag before every batch, for which all ranks wait.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
         if not any(isinstance(callback, _FirstCallback) for callback in trainer.callbacks):
@@ -205,6 +209,18 @@ class PushReduceStrategy(ParallelStrategy):
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         self.follow_optimizers(self.lightning_module.trainer)  # The module's own hook has just run.
+
+    def process_dataloader(self, dataloader: object) -> object:
+        if self._divided is not None and self._is_fitting and self.lightning_module.trainer.training:
+            return self._divided.divide(dataloader)
+        return dataloader
+
+    def training_step(self, *arguments: Any, **keywords: Any) -> Any:
+        if self._divided is None:
+            return super().training_step(*arguments, **keywords)
+        self._divided.begin_batch([*arguments, *keywords.values()][0])
+        self._divided.end_batch(output := super().training_step(*arguments, **keywords))
+        return output
 
     def follow_optimizers(self, trainer: Any) -> None:
         """Wraps the optimizers, also if a hook has replaced them during the fit. All ranks must do that together."""

@@ -58,12 +58,17 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
         trainer: A `Trainer`, or a subclass such as `SFTTrainer`, that was created after `pushreduce.init()`.
         algorithm: The name of the algorithm, as for `pushreduce train --algorithm`.
         **settings: Further keyword arguments for `DistributedOptimizer`, such as `staleness=5`. With
-            `algorithm="auto"` and `pace="own"`, the ranks divide the batches of each step by their speeds.
+            `algorithm="auto"` and `pace="own"` or `divide_batches=True`, the ranks divide the batches of each step by
+            their speeds.
 
     Raises:
         UsageError: If the trainer does not see all ranks, shards the model, or is already distributed.
     """
     _check_trainer(trainer)
+    if (is_told_to_divide := settings.pop("divide_batches", False)) and algorithm != algorithms.AUTO:
+        raise UsageError(
+            'a trainer divides its batches only with algorithm="auto": pass that, or remove divide_batches'
+        )
     callback = _callback_of(trainer.callback_handler)
     if distributed_optimizer_in(trainer.optimizer) or (callback is not None and callback.closes_optimizer):
         raise UsageError(
@@ -78,7 +83,8 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     previous: DistributedOptimizer | None = None
 
     wants_division = (
-        (algorithm, settings.get("pace")) == (algorithms.AUTO, "own")
+        algorithm == algorithms.AUTO
+        and (is_told_to_divide or settings.get("pace") == "own")
         and trainer.accelerator.num_processes > 1
         and settings.get("join") is None
     )
@@ -86,7 +92,7 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     def wrap(optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
         if wants_division and not (obstacle := obstacle_to_dividing(trainer)):
             num_pieces = trainer.args.gradient_accumulation_steps * trainer.accelerator.num_processes
-            return DividingOptimizer(optimizer, trainer.model, num_pieces, **settings | {"pace": "equal"})
+            return DividingOptimizer(optimizer, trainer.model, num_pieces, **settings)
         if wants_division and trainer.accelerator.is_main_process:
             say(
                 f"pushreduce: a fast host cannot compute more of each batch than a slow one, because {obstacle}"

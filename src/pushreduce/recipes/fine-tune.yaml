@@ -2,12 +2,13 @@
 data:
   dataset: fine-tuning                 # Give the file or folder as --data-dir.
   model: HuggingFaceTB/SmolLM2-135M    # Any causal language model, by name or folder.
-  batch_size_per_rank: 4               # Many ranks may lower it, unless you remove it from `adaptable` below.
+  batch_size_per_rank: 4               # The most sequences that a rank computes at once.
 optimizer:
   optimizer: adamw
+  global_batch_size: 4                 # The ranks divide it. With null, each takes batch_size_per_rank sequences.
   base_lr: 5.0e-5                      # For a global batch of 16 sequences. It scales with the batch.
   reference_batch_size: 16
-  max_lr_scaling: 2.0                  # More ranks raise the rate to at most twice base_lr.
+  max_lr_scaling: 2.0                  # Without a global batch, more ranks raise the rate to at most twice base_lr.
   weight_decay: 0.0
   max_grad_norm: 1.0
   schedule: cosine
@@ -16,8 +17,8 @@ optimizer:
 training:
   autocast: auto                       # bfloat16, if all GPUs support it.
   epochs: 1.0
-  min_steps: 200                       # If many ranks would take fewer steps, each gets a smaller batch.
-  adaptable: [batch_size_per_rank]
+  min_steps: 200                       # Without one, each of many ranks gets a smaller batch to keep this many steps.
+  adaptable: [global_batch_size, batch_size_per_rank]
   evaluate_every_epochs: 0.5
   checkpoint_every_epochs: null
   checkpoint_every_minutes: 30.0

@@ -27,7 +27,7 @@ from pushreduce.simulation.planning import (
 )
 
 _CLEAR_SPEED_UP = 1.25
-_SLOW_LINK_CANDIDATES = (*all_streaming(), *all_streaming(whitens=False))
+_SLOW_LINK_CANDIDATES = all_streaming()
 
 
 def report_plan(
@@ -39,7 +39,6 @@ def report_plan(
     seed: int,
     output: Path,
     compressions: Sequence[str] = (),
-    whitens: bool = True,
 ) -> None:
     """Prints the tables and the recommendation, draws the plot `output`, and writes .md and .csv files next to it.
 
@@ -47,12 +46,11 @@ def report_plan(
         parameter_bytes: the size of each parameter tensor, in the order of the forward pass.
         counts: the numbers of ranks to predict.
         compressions: see `predict`.
-        whitens: the result of `whitening_helps` for the optimizer.
     """
     predictions = []
-    choices = {each: choice_of_auto(model, parameter_bytes, each, whitens=whitens) for each in counts}
+    choices = {each: choice_of_auto(model, parameter_bytes, each) for each in counts}
     chosen = [each for each in dict.fromkeys(choices.values()) if each is not ALL_REDUCE]
-    shown = chosen or all_streaming(whitens=whitens)[:1]
+    shown = chosen or _SLOW_LINK_CANDIDATES[:1]
     work = sum(num_ranks * num_draws_of(num_ranks) for num_ranks in counts)
     with tqdm(total=work, unit="rank", disable=None, leave=False) as bar:
         for num_ranks in counts:

@@ -101,14 +101,12 @@ def variant_of(candidate: Candidate) -> Variant:
     return algorithms.load(spec.cost_model_of_settings)(name, candidate.options, settings)
 
 
-def choice_of_auto(
-    model: ClusterModel, parameter_bytes: Sequence[int], num_ranks: int, *, whitens: bool = True
-) -> Candidate:
-    """Returns what auto chooses if it measures the times of this cluster model. See also `whitening_helps`."""
+def choice_of_auto(model: ClusterModel, parameter_bytes: Sequence[int], num_ranks: int) -> Candidate:
+    """Returns what auto chooses if it measures the times of this cluster model."""
     from pushreduce.algorithms.auto.choice import decide  # Importing torch takes seconds.
     from pushreduce.algorithms.auto.measurement import Link
 
-    candidates, num_bytes = all_streaming(whitens=whitens), sum(parameter_bytes)
+    candidates, num_bytes = all_streaming(), sum(parameter_bytes)
     num_elements, latency_seconds = (
         num_bytes // BYTES_PER_ELEMENT,
         model.average_seconds(BYTES_PER_ELEMENT, num_ranks),

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from pushreduce import algorithms
 from pushreduce.settings.command_line import with_values
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import leaves, option
@@ -18,6 +19,24 @@ from pushreduce.workloads.interface import Workload
 
 _WARM_UP_SHARE, _MAX_WARM_UP_STEPS = 0.1, 50
 _INTERVALS = ("evaluate_every_epochs", "checkpoint_every_epochs")
+
+
+def without_too_small_batch(settings: Settings, num_ranks: int) -> tuple[Settings, str]:
+    """Drops a recipe's global batch if the algorithm needs a part of it for more ranks than it has samples.
+
+    Returns:
+        The settings, and a line that tells the user about a change, or "".
+    """
+    batch_size, adaptable = settings.optimizer.global_batch_size, settings.training.adaptable or ()
+    is_enough = (
+        batch_size is None or batch_size >= num_ranks or settings.algorithm in (algorithms.AUTO, "allreduce")
+    )
+    if is_enough or settings.resume or "global_batch_size" not in adaptable:
+        return settings, ""
+    return with_values(settings, {"global_batch_size": None}), (
+        f"each rank takes its own batches, because {num_ranks} ranks cannot divide one of {batch_size} equally. To "
+        "keep one machine's job, add --algorithm auto, or give a --global-batch-size"
+    )
 
 
 def adapt_to_ranks(settings: Settings, workload: Workload, num_ranks: int) -> tuple[Settings, str]:

@@ -154,13 +154,13 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
 
 
 def _describe_step(run: Run) -> str:
-    samples, order = f"{run.samples_per_step} {run.workload.sample_noun}", run.divided_order
-    if order is None:
+    samples = f"{run.samples_per_step} {run.workload.sample_noun}"
+    if run.parts is None:
         return f"{samples} per rank in each step"
-    how = "by their speeds" if order.shares.follow_speeds else "equally"
-    divided = f", which the ranks divide {how}" * (run.communicator.size > 1)
-    hint = " (--algorithm auto divides them by speed)" * (bool(divided) and not order.shares.follow_speeds)
-    return f"{samples} in each step{divided}, at most {run.workload.batch_size_per_rank} at once{hint}"
+    size = run.workload.batch_size_per_rank
+    return f"{samples} in each step{run.parts.description}" + f", at most {size} at once" * (
+        size < run.samples_per_step
+    )
 
 
 def _origin_of_rate(run: Run) -> str:

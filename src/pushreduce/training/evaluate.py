@@ -18,6 +18,7 @@ from torch.optim.swa_utils import update_bn
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.consensus_buffers import average_buffers
+from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.interface.agreement import AgreedError, agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.training.moving_average import MovingAverage
@@ -83,43 +84,37 @@ def evaluate(
         with nullcontext() if moving_average is None else moving_average.in_place():
             if batch_norm == "reestimate":
                 reestimate_batch_norm(model, workload, communicator, held.own_passes)
-            measured, batch = score_together(model, workload, communicator, stop_wanted, held.own_passes)
+            sums, batch = _sums_by_rank(model, workload, communicator, stop_wanted, held.own_passes)
+            measured = _measure_together(workload, sums)
             # A diverged model has no useful predictions, and sampling from its output distribution would fail.
             is_finite = math.isfinite(measured["validation_loss"])
             samples = held.samples(batch, _NUM_SHOWN_SAMPLES) if is_finite else None
-    is_scored = (
-        communicator.size == 1 and square == 0 and moving_average is None and batch_norm != "reestimate"
-    )
-    own_results = [measured] if is_scored else _own_results(held, communicator, workload, own, stop_wanted)
-    headline = workload.metrics[0].name
     squares = dict(zip(algorithm.worker_of_rank, communicator.allgather(square), strict=True))
+    has_own_statistics = batch_norm == "reestimate" or (communicator.size > 1 and has_batch_statistics(model))
+    if any(squares.values()) or moving_average is not None or has_own_statistics:
+        sums = _own_sums(held, communicator, workload, own, stop_wanted)
+    headline = workload.metrics[0].name
     return Evaluation(
         measured=measured,
-        headline_by_rank=[each.get(headline) for each in own_results],
+        headline_by_rank=[workload.measure(each).get(headline) for each in sums],
         consensus_distance=(sum(squares.values()) / len(squares)) ** 0.5,
         samples=samples,
     )
 
 
-def _own_results(
+def _own_sums(
     held: RankModel,
     communicator: Communicator,
     workload: Workload,
     own: Tensor,
     stop_wanted: Callable[[], bool],
 ) -> list[dict[str, float]]:
-    """Returns the metrics of each rank's `own` parameters on its part of the validation set. It is collective."""
-
-    def score_own_part() -> dict[str, float]:
-        with held.own_passes():
-            return score(held.module, workload, stop_wanted)[0]
-
+    """Returns the sums of each rank's `own` parameters on its part of the validation set. It is collective."""
     held.swap_weights(own)
     try:
-        sums = agree(communicator, score_own_part)
+        return _sums_by_rank(held.module, workload, communicator, stop_wanted, held.own_passes)[0]
     finally:
         held.swap_weights(own)
-    return [workload.measure(each) for each in sums]
 
 
 def score_together(
@@ -138,6 +133,17 @@ def score_together(
         AgreedError: A validation sample cannot be read, or all samples were skipped.
         EvaluationStoppedError: See `evaluate`.
     """
+    sums, batch = _sums_by_rank(model, workload, communicator, stop_wanted, own_passes)
+    return _measure_together(workload, sums), batch
+
+
+def _sums_by_rank(
+    model: nn.Module,
+    workload: Workload,
+    communicator: Communicator,
+    stop_wanted: Callable[[], bool],
+    own_passes: _OwnPasses,
+) -> tuple[list[dict[str, float]], Batch | None]:
     first: list[Batch | None] = []
 
     def score_own_part() -> dict[str, float]:
@@ -146,13 +152,16 @@ def score_together(
         first.append(batch)
         return sums
 
-    gathered = agree(communicator, score_own_part)
+    return agree(communicator, score_own_part), first[0]
+
+
+def _measure_together(workload: Workload, gathered: list[dict[str, float]]) -> dict[str, float]:
     # A rank without samples reports no names.
     names = dict.fromkeys(name for sums in gathered for name in sums)
     measured = workload.measure({name: sum(sums.get(name, 0.0) for sums in gathered) for name in names})
     if not measured:
         raise AgreedError("no validation sample can be read: replace the corrupt files")
-    return measured, first[0]
+    return measured
 
 
 @torch.no_grad()

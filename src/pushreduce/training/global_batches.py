@@ -1,11 +1,13 @@
-"""Gives each rank its part of every batch of a job with a single rank (`--global-batch-size`).
+"""Gives each rank its part of every step of a job that has the batches of a single rank (`--global-batch-size`).
 
-The batches, and so the samples of each step, do not depend on the ranks. `Shares` says how many rows of a batch each
-rank computes, and the rank cuts those into pieces of at most `--batch-size-per-rank`.
+Among fixed ranks, `Shares` says how many rows of a batch each one computes, so the samples of each step do not depend
+on the ranks. At their own pace, the ranks are dealt their rows. A rank cuts its part into pieces of at most
+`--batch-size-per-rank`.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import deque
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -14,6 +16,9 @@ import numpy as np
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.shares import Shares, has_batch_statistics
+from pushreduce.engine.membership.host import rows_per_unit, units_of_rank
+from pushreduce.engine.worker import Worker
+from pushreduce.training.shared_data import SharedOrder
 from pushreduce.workloads.batches import Request
 from pushreduce.workloads.interface import WholeStream, Workload
 
@@ -28,36 +33,140 @@ class Part(NamedTuple):
     """A part without rows has one piece that must not be used, because a loader would otherwise search far ahead."""
 
 
-class DividedOrder:
-    """An `Order` of this rank's pieces. A position counts the pieces since this process started.
-
-    Raises:
-        ValueError: on all ranks, if the workload or the algorithm cannot divide such batches.
-    """
+class PartsOrder(ABC):
+    """An `Order` of this rank's pieces. A position counts the pieces since this process started."""
 
     stride = 1
 
-    def __init__(self, workload: Workload, algorithm: Algorithm, batch_size: int) -> None:
+    def __init__(self, workload: Workload, batch_size: int) -> None:
         if batch_size > workload.num_train_samples:
             raise ValueError(
                 f"--global-batch-size {batch_size} is larger than the training set of {workload.num_train_samples} "
                 f"{workload.sample_noun}: lower it"
             )
+        self._batch_size, self._piece_size = batch_size, workload.batch_size_per_rank
+        self._parts: deque[Part] = deque()  # They begin with that of the coming step.
+        self._first_position, self._depth = 0, 1
+
+    @property
+    @abstractmethod
+    def description(self) -> str:
+        """Says how the ranks get their parts, as the continuation of "N samples in each step"."""
+
+    @abstractmethod
+    def _draw(self) -> Part:
+        """Returns the part that follows those in `_parts`."""
+
+    def begin_step(self) -> Part:
+        """Returns the part whose pieces come next."""
+        # Drawing may wait for other ranks, which would count as this rank's time if the loader did it.
+        while len(self._parts) < self._depth:
+            self._parts.append(self._draw())
+        return self._parts[0]
+
+    def end_step(self) -> None:
+        self._depth = max(self._depth, len(self._parts))
+        self._first_position += len(self._parts.popleft().pieces)
+
+    def _cut(self, request: Request, own: np.ndarray, rows_per_batch: int) -> list[Request]:
+        # A row may hold several samples, as a sentence holds tokens. The rows of one batch are about equally long.
+        largest, (rows, words) = max(rows_per_batch * self._piece_size // self._batch_size, 1), request
+        return [
+            Request(rows[each], None if words is None else words[each])
+            for each in np.array_split(own, -(-len(own) // largest))
+        ]
+
+    def request(self, position: int) -> Request:
+        index, number = position - self._first_position, 0
+        while True:
+            if number == len(self._parts):
+                self._parts.append(self._draw())
+            if index < len(pieces := self._parts[number].pieces):
+                return pieces[index]
+            index, number = index - len(pieces), number + 1
+
+    def state_at(self, position: int) -> dict[str, Any]:
+        """A rank's own state means nothing with other ranks."""
+        return {}
+
+    def resume(self, state: dict[str, Any]) -> int:
+        return self._first_position
+
+
+class DealtOrder(PartsOrder):
+    """The parts of a rank at its own pace. Among fixed hosts they are whole batches, and with --join a host's share."""
+
+    def __init__(self, workload: Workload, worker: Worker, batch_size: int) -> None:
+        super().__init__(workload, batch_size)
+        whole, self._worker = whole_stream_in(workload, batch_size), worker
+        # Rows from different batches of sentences would differ too much in length.
+        self._divides = worker.live is not None and whole.batches.order.stride == batch_size
+        self.unit = rows_per_unit(batch_size) if self._divides else batch_size
+        self.units = SharedOrder(whole_stream_in(workload, self.unit), worker, self.unit)
+        self.batches = whole.batches.in_order(self)
+        self._num_units, self._num_drawn = deque[int](), 0
+
+    @property
+    def description(self) -> str:
+        return (
+            ", which the hosts that are present divide by their speeds" if self._divides else " of each rank"
+        )
+
+    def begin_step(self) -> Part:
+        part = super().begin_step()
+        for _ in range(self._num_units.popleft()):
+            self.units.count_used()
+        return part
+
+    def _draw(self) -> Part:
+        count = units_of_rank(self._batch_size, self._worker.algorithm) if self._divides else 1
+        all_rows, all_words = zip(
+            *(self.units.request(self._num_drawn + each) for each in range(count)), strict=True
+        )
+        self._num_drawn += count
+        self._num_units.append(count)
+        rows, words = np.concatenate(all_rows), None if all_words[0] is None else np.concatenate(all_words)
+        rows_per_batch = self._batch_size if self._divides else len(rows)
+        pieces = self._cut(Request(rows, words), np.arange(len(rows)), rows_per_batch)
+        return Part(
+            [len(rows) / rows_per_batch] * self._worker.algorithm.communicator.size, len(rows), pieces
+        )
+
+
+class DividedOrder(PartsOrder):
+    """The parts of ranks that all take every step.
+
+    Raises:
+        ValueError: on all ranks, if the workload or the algorithm cannot divide such batches.
+    """
+
+    def __init__(self, workload: Workload, algorithm: Algorithm, batch_size: int) -> None:
+        super().__init__(workload, batch_size)
         whole, self._ranks = whole_stream_in(workload, batch_size), algorithm.communicator
         self._algorithm = algorithm
         self._order, self._samples_per_batch = whole.batches.order, whole.samples_per_batch
         self.batches = whole.batches.in_order(self)
-        self._batch_size, self._piece_size = batch_size, workload.batch_size_per_rank
         min_rows = 2 if has_batch_statistics(algorithm.model) and self._piece_size > 1 else 1
-        self.shares = Shares(algorithm, len(self._order.request(0).rows), min_rows)
+        self._typical_rows = len(self._order.request(0).rows)
+        self.shares = Shares(algorithm, self._typical_rows, min_rows)
         if not algorithm.follows_shares and batch_size < min_rows * self._ranks.size:
             raise ValueError(
                 f"with this algorithm, each of the {self._ranks.size} ranks needs a part of every batch: raise "
                 f"--global-batch-size to {min_rows * self._ranks.size}, or use --algorithm auto"
             )
-        self._parts: deque[Part] = deque()  # They begin with that of the coming step.
         self._origin, self._samples_at_origin = 0, 0.0
-        self._first_position, self._depth = 0, 1
+
+    @property
+    def description(self) -> str:
+        if self._ranks.size == 1:
+            return ""
+        if not self._algorithm.follows_shares:
+            return ", which the ranks divide equally (--algorithm auto divides them by speed)"
+        if not self.shares.follow_speeds:
+            return ", which one worker computes"
+        if (num_idle := self._ranks.size - self._typical_rows // self.shares.min_rows) > 0:
+            return f", so that {num_idle} of the ranks get none (raise --global-batch-size to use them)"
+        return ", which the ranks divide by their speeds"
 
     @property
     def samples(self) -> int:
@@ -67,48 +176,18 @@ class DividedOrder:
     def _samples_before_step(self) -> float:
         return self._samples_at_origin + self.shares.num_steps * self._samples_per_batch
 
-    def begin_step(self) -> Part:
-        """Returns the part whose pieces come next."""
-        # Drawing may wait for other ranks, which would count as this rank's time if the loader did it.
-        while len(self._parts) < self._depth:
-            self._draw()
-        return self._parts[0]
-
     def end_step(self) -> None:
-        self._depth = max(self._depth, len(self._parts))
-        self._first_position += len(self._parts.popleft().pieces)
+        super().end_step()
         self.shares.end_step()
 
-    def _draw(self) -> None:
-        rows, words = self._order.request(self._position_after(len(self._parts)))
-        counts, rank = self.shares.draw(len(rows)), self._ranks.rank
-        # A row may hold several samples, as a sentence holds tokens. The rows of one batch are about equally long.
-        largest = max(len(rows) * self._piece_size // self._batch_size, 1)
+    def _draw(self) -> Part:
+        request = self._order.request(self._position_after(len(self._parts)))
+        counts, rank = self.shares.draw(num_rows := len(request.rows)), self._ranks.rank
         own = np.arange(counts[rank]) + sum(counts[:rank]) if counts[rank] else np.arange(1)
-        pieces = [
-            Request(rows[each], None if words is None else words[each])
-            for each in np.array_split(own, -(-len(own) // largest))
-        ]
-        self._parts.append(Part([each / len(rows) for each in counts], counts[rank], pieces))
+        return Part([each / num_rows for each in counts], counts[rank], self._cut(request, own, num_rows))
 
     def _position_after(self, further_steps: int) -> int:
         return self._origin + (self.shares.num_steps + further_steps) * self._order.stride
-
-    def request(self, position: int) -> Request:
-        index, number = position - self._first_position, 0
-        while True:
-            if number == len(self._parts):
-                self._draw()
-            if index < len(pieces := self._parts[number].pieces):
-                return pieces[index]
-            index, number = index - len(pieces), number + 1
-
-    def state_at(self, position: int) -> dict[str, Any]:
-        """A rank's own state means nothing with other ranks. See `gather_state`."""
-        return {}
-
-    def resume(self, state: dict[str, Any]) -> int:
-        return self._first_position
 
     def gather_state(self) -> dict[str, Any]:
         """Returns the state of all ranks as plain data. Under some algorithms, they may stop at different steps."""

@@ -35,13 +35,12 @@ def share_out(host: LiveHost, settings: Settings, workload: Workload, order: Sha
     """Tells the host which batches the run has, and what the other hosts must have in common with it."""
     sections = [settings.data, settings.optimizer, *filter(None, [settings.of_workload])]
     values = [("seed", settings.seed), ("epochs", settings.training.epochs)]
-    values += [each for section in sections for each in leaves(section) if each[0] not in _OF_HOST]
+    of_host = _OF_HOST | ({"batch_size_per_rank"} if settings.optimizer.global_batch_size else set())
+    values += [each for section in sections for each in leaves(section) if each[0] not in of_host]
     job = {documented_option(settings, name): str(value) for name, value in values}
     job |= {f"the {subject}": str(value) for subject, value in workload.describe_data().items()}
     noun, num_samples = workload.sample_noun, workload.num_train_samples
-    description = (
-        f"{num_samples} {noun} in batches of {workload.batch_size_per_rank} with seed {settings.seed}"
-    )
+    description = f"{num_samples} {noun} in batches of {order.batch_size} with seed {settings.seed}"
     end = order.number_at(max(1, round(settings.training.epochs * num_samples)))
     host.share_out(Data(description, end, order.number_at), job)
 

@@ -22,7 +22,7 @@ def _step_warnings(run: Run) -> list[str]:
     if num_steps >= (_FEW_STEPS_IF_PRETRAINED if run.workload.is_pretrained else _FEW_STEPS):
         return []
     remedy = f"raise {_length_option(run)}"
-    if training.max_steps is None and run.divided_order is not None:
+    if training.max_steps is None and run.parts is not None:
         remedy += ", or lower --global-batch-size" * (run.global_batch_size > 1)
     elif training.max_steps is None:
         remedy += ", or lower --batch-size-per-rank" * (run.workload.batch_size_per_rank > 1)

@@ -260,7 +260,7 @@ class TrainingLoop(Run):
             samples_before = max(samples_before, self._samples_before_drain)
         self._samples_before_drain = 0
         self._generation = self._worker.live.generation if self._worker.live else 0
-        part = None if self.divided_order is None else self.divided_order.begin_step()
+        part = None if self.parts is None else self.parts.begin_step()
         if part is not None and self.algorithm.follows_shares:
             self.algorithm.weigh_by(part.shares)
         with self._times.computing():
@@ -291,8 +291,8 @@ class TrainingLoop(Run):
         if has_rejoined:
             facts["follows_gap"] = True
         self._times.end_step(partial(self._add_times, facts, part))
-        if self.divided_order is not None:
-            self.divided_order.end_step()
+        if self.parts is not None:
+            self.parts.end_step()
         self._losses.add(loss, facts)
         if self._losses.are_due:
             self._losses.fetch()
@@ -351,7 +351,7 @@ class TrainingLoop(Run):
         losses, num_samples = [], 0
         for index in range(num_passes):
             batch = self._load(self.batches.__next__)
-            if self.shared_order is not None:
+            if self.shared_order is not None and part is None:
                 self.shared_order.count_used()
             is_last = index + 1 == num_passes
             share = 1.0 if part is None else part.shares[self.communicator.rank] / num_passes

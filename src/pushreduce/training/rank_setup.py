@@ -14,13 +14,14 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import count
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch import nn
 
 from pushreduce import algorithms, workloads
 from pushreduce.algorithms.auto.choice import Choice
+from pushreduce.algorithms.auto.global_batch_choice import Job
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.accounting import account_of
@@ -30,7 +31,7 @@ from pushreduce.communication.runtime.launch import is_torchrun
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.trial_steps import TrialSteps
 from pushreduce.training import console, first_look, memory
-from pushreduce.training.adaptation import adapt_to_ranks
+from pushreduce.training.adaptation import adapt_to_ranks, without_too_small_batch
 from pushreduce.training.compute.autocast import autocast, precision_on
 from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
@@ -47,7 +48,7 @@ from pushreduce.training.model import (
 )
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.schedule import LearningRate, build_optimizer
+from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.command_line import with_algorithm
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.batches import Batch
@@ -125,6 +126,7 @@ def run_rank(
     """
     settings = replace(settings, data=workloads.resolve(settings.data))
     first_device = torch.device("cpu") if settings.training.fsdp else device
+    settings, fallback = without_too_small_batch(settings, communicator.size)
     settings = _completed(settings, communicator, workload, device)
     settings, adaptation = adapt_to_ranks(settings, workload, communicator.size)
 
@@ -172,8 +174,8 @@ def run_rank(
             build_on_all(communicator, open_log)
         else:
             agree_with_root(communicator, open_log)
-        if adaptation and communicator.rank == 0:
-            logger.info("%s", adaptation)
+        for line in filter(None, [fallback, adaptation] if communicator.rank == 0 else []):
+            logger.info("%s", line)
         if choice is not None and communicator.rank == 0:
             logger.info("%s", choice.reason)
             if choice.warning:
@@ -310,28 +312,33 @@ def choose_algorithm(
         AgreedError: on all ranks, if the optimizer does not fit the model or a batch cannot be read.
     """
     optimizer = build_on_all(communicator, lambda: build_optimizer(settings.optimizer, model))
-
-    def peak_for(num_ranks: int) -> float:
-        num_ranks = communicator.size if settings.optimizer.lr_scaling_ranks else num_ranks
-        return LearningRate.of_run(settings, workload, num_ranks).peak
-
-    own, joins = settings.optimizer, settings.join is not None
-    # Hosts that join may have different numbers of ranks, so the rate of one rank decides.
-    of_one_rank = own.learning_rate or own.base_lr * workload.batch_size_per_rank / own.reference_batch_size
-    for options in (optimizer.defaults, *optimizer.param_groups):
-        options["lr"] = of_one_rank if joins else peak_for(communicator.size)
-    may_share = settings.may_share_data and workload.whole_stream() is not None
-    pace: Literal["any", "equal"] = "any" if may_share else "equal"
+    batch_size, piece_size = settings.optimizer.global_batch_size, workload.batch_size_per_rank
+    may_share = settings.may_share_data and workload.whole_stream() is not None and batch_size is None
     automatic = AutomaticChoice(
-        communicator, model, optimizer, pace, joins=joins, global_batch_size=own.global_batch_size
+        communicator,
+        model,
+        optimizer,
+        "any" if may_share else "equal",
+        joins=settings.join is not None,
+        divides_batches=batch_size is not None,
     )
-    num_passes = own.samples_of_step(size := workload.batch_size_per_rank, 1) / size
-    if own.global_batch_size is not None and (smallest := workload.min_batch_size_per_rank):
-        # All ranks wait for the slowest one's trial, so that should be no larger than its part of a step.
-        size = min(size, max(own.global_batch_size // communicator.size, smallest))
-        num_passes = own.global_batch_size / size
-    passes = _trial_passes(settings, communicator, workload, model, size, num_passes)
-    return automatic.by_trial(TrialSteps(passes, num_passes), peak_for)
+
+    def trial_on(num_samples: int) -> TrialSteps:
+        size = min(piece_size, num_samples)
+        of_emulated_step = (batch_size or num_samples) / size
+        return TrialSteps(
+            _trial_passes(settings, communicator, workload, model, size, of_emulated_step), num_samples / size
+        )
+
+    if batch_size is None:
+        return automatic.by_trial(trial_on(settings.optimizer.samples_of_step(piece_size, 1)))
+    # All ranks wait for the slowest one's trial, so that should be no larger than its part of a step.
+    part = min(
+        max(batch_size // communicator.size, workload.min_batch_size_per_rank or piece_size), batch_size
+    )
+    num_steps = settings.training.epochs * workload.num_train_samples / batch_size
+    automatic.describe(Job(batch_size, max(num_steps, 1.0), may_take_own_pace=True, timed_rows=part))
+    return automatic.by_trial(trial_on(part), trial_on(batch_size) if part < batch_size else None)
 
 
 def _trial_passes(

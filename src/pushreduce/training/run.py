@@ -35,7 +35,7 @@ from pushreduce.training.checkpointing.verified_files import copy_state, write_s
 from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.evaluate import reestimate_batch_norm
-from pushreduce.training.global_batches import DividedOrder
+from pushreduce.training.global_batches import DealtOrder, DividedOrder, PartsOrder
 from pushreduce.training.milestones import Milestones
 from pushreduce.training.model import compile_model
 from pushreduce.training.moving_average import MovingAverage
@@ -146,20 +146,25 @@ class Run:
         self.shared_order: SharedOrder | None = None
         """It is None if each rank trains on its own shard."""
         self.divided_order: DividedOrder | None = None
-        """It is None unless the ranks divide each batch."""
-        if (batch_size := settings.optimizer.global_batch_size) is not None:
-            self.divided_order = DividedOrder(workload, self.algorithm, batch_size)
+        """It is None unless the ranks divide each batch, and all take every step."""
+        self.parts: PartsOrder | None = None
+        """It is None without --global-batch-size."""
+        if (batch_size := settings.optimizer.global_batch_size) is not None and self.algorithm.has_own_pace:
+            self.parts = dealt = DealtOrder(workload, self._worker, batch_size)
+            self.shared_order, batches = dealt.units, dealt.batches
+        elif batch_size is not None:
+            self.parts = self.divided_order = DividedOrder(workload, self.algorithm, batch_size)
             batches = self.divided_order.batches
         elif self.algorithm.has_own_pace and settings.may_share_data and (whole := workload.whole_stream()):
             self.shared_order = SharedOrder(whole, self._worker, workload.batch_size_per_rank)
             batches = whole.batches.in_order(self.shared_order)
-            if self._worker.live is not None:
-                joining.share_out(self._worker.live, settings, workload, self.shared_order)
         elif settings.join is not None:
             raise ValueError(f"each rank of {workload.name} can read only its own shard: remove --join")
         else:
             workload.keep_only_shard()
             batches = workload.train_batches()
+        if self._worker.live is not None and self.shared_order is not None:
+            joining.share_out(self._worker.live, settings, workload, self.shared_order)
         self.batches = DeviceBatches(batches, device, self.dtype, channels_last=channels_last)
         self.samples_per_step = settings.optimizer.samples_of_step(workload.batch_size_per_rank, 1)
         """The maximum number of samples that one rank processes in a step. It is the same on all ranks."""
@@ -206,6 +211,7 @@ class Run:
             if replica.disks.are_several:
                 mode = self.settings.training.copy_rank_states
                 self.copy_policy = CopyPolicy(mode, self.communicator, replica.disks, self.device)
+                self.copy_policy.are_states_alike = self.algorithm.replicas_are_identical
                 checkpoints.copies_rank_states = self.copy_policy.copies
             if (exchange := replica.exchange) is not None:
                 self.account.bytes_copied = lambda: exchange.bytes_sent

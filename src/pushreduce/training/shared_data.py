@@ -22,7 +22,7 @@ class SharedOrder:
 
     def __init__(self, whole: WholeStream, worker: Worker, batch_size: int) -> None:
         self._order, self._samples_per_batch = whole.batches.order, whole.samples_per_batch
-        self._worker, self._batch_size = worker, batch_size
+        self._worker, self.batch_size = worker, batch_size
         self._origin, self._samples_at_origin = 0, 0.0
         """The position in the whole stream from which places count batches, and the samples before it."""
         self._places_left: list[int] = []
@@ -87,7 +87,7 @@ class SharedOrder:
             "order": self._order.state_at(self._origin + places[0] * self._order.stride),
             "samples": self._samples_at_origin + places[0] * self._samples_per_batch,
             "places": [each - places[0] for each in places],
-            "batch_size": self._batch_size,
+            "batch_size": self.batch_size,
         }
 
     def restore(self, state: dict[str, Any] | None, samples: int) -> int:
@@ -101,7 +101,7 @@ class SharedOrder:
             self._samples_at_origin = samples
             return 0
         self._origin, self._samples_at_origin = self._order.resume(state["order"]), state["samples"]
-        if state["batch_size"] == self._batch_size:
+        if state["batch_size"] == self.batch_size:
             *self._places_left, self._next_place = state["places"]
             return 0
         # The stream continues from the first unused batch, so the later ones that were used come again.

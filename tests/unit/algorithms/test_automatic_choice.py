@@ -142,20 +142,8 @@ def test_the_plan_recommends_what_auto_chooses_on_the_same_cluster(num_hosts, la
     assert len(chosen) == 4
 
 
-class Mine(torch.optim.AdamW):
-    pass
-
-
-@pytest.mark.parametrize(("bits", "optimizer_class"), [(2.5, torch.optim.Adam), (0.25, Mine)])
-def test_adam_at_a_low_rate_gets_the_same_schedule_without_whitening(bits, optimizer_class):
-    low, high = (
-        choice_of(lambda model, rate=rate: optimizer_class(model.parameters(), rate), bits).candidate
-        for rate in (1e-4, 2e-4)
-    )
-    assert (low.period, low.staleness, low.num_fragments) == (high.period, high.staleness, high.num_fragments)
-    assert (low.settings["outer"], low.settings["low_memory"]) == ("nesterov", True)
-    assert high.settings["outer"] == "whitened"
-    assert low is choice_of_auto(cluster_model(bits), [4 * WIDTH**2] * NUM_LAYERS, 2, whitens=False)
+def test_the_choice_does_not_depend_on_the_learning_rate():
+    assert choice_of(lambda model: torch.optim.Adam(model.parameters(), 1e-5), 2.5).candidate is FIRST
 
 
 def test_ranks_with_different_optimizers_make_the_same_choice():
@@ -165,27 +153,6 @@ def test_ranks_with_different_optimizers_make_the_same_choice():
         return Chooser(communicator, model, optimizer).choose(1.0).candidate
 
     assert cluster(2.5).run(body) == [FIRST] * 2
-
-
-def test_a_low_rate_on_many_workers_comes_with_a_warning():
-    reason = choice_of(lambda model: torch.optim.Adam(model.parameters(), 1e-5), 2.5, num_hosts=9).reason
-    assert re.search("does not whiten.*at most 8 workers, so check your loss", reason)
-
-
-def test_unfreezing_does_not_make_a_decayed_rate_the_peak():
-    def body(communicator):
-        model = network()
-        model[0].requires_grad_(False)
-        inner = torch.optim.AdamW(model.parameters(), 1e-3)
-        optimizer = DistributedOptimizer(inner, model, "auto", communicator=communicator)
-        train(communicator, model, optimizer, range(NUM_TIMED_STEPS + 1), 1.0)
-        inner.param_groups[0]["lr"] = 1e-5
-        model[0].requires_grad_(True)
-        train(communicator, model, optimizer, range(NUM_TIMED_STEPS + 2), 1.0)
-        optimizer.finish()
-        return optimizer.algorithm.settings.outer, optimizer.algorithm.parameters.num_elements
-
-    assert cluster(2.5).run(body) == [("whitened", NUM_PARAMETERS)] * 2
 
 
 @pytest.mark.parametrize(

@@ -107,17 +107,8 @@ def test_errors_name_all_missing_keys_and_point_to_the_example(tmp_path: Path) -
         model_of(file)
 
 
-@pytest.mark.parametrize(
-    ("options", "whitens"),
-    [
-        ("--optimizer adamw --learning-rate 5e-5", False),
-        ("--optimizer adamw", True),
-        ("--learning-rate 5e-5", True),
-    ],
-)
-def test_the_recommendation_is_that_of_auto_for_the_optimizer(
-    tmp_path, monkeypatch, capsys, options, whitens
-):
+def test_the_recommendation_is_that_of_auto_for_any_optimizer(tmp_path, monkeypatch, capsys):
+    options = "--optimizer adamw --learning-rate 5e-5"
     monkeypatch.setattr("pushreduce.simulation.planning.variants_of", lambda *_: [baseline()])
     monkeypatch.setattr("pushreduce.simulation.plan_view.draw", lambda *_: None)
     monkeypatch.chdir(tmp_path)
@@ -126,4 +117,4 @@ def test_the_recommendation_is_that_of_auto_for_the_optimizer(
         "sys.argv", f"plan --cluster cluster.yaml --model-bytes 1e8 --max-workers 2 {options}".split()
     )
     plan.main()
-    assert f"or {streaming(4, 1, 4, False, whitens=whitens).options}." in capsys.readouterr().out
+    assert f"or {streaming(4, 1, 4, False).options}." in capsys.readouterr().out

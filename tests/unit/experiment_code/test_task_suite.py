@@ -47,10 +47,8 @@ def test_every_rule_has_valid_options():
 
 
 def test_every_stored_run_has_the_current_options_of_its_rule():
-    of_auto = [each.options for whitens in (True, False) for each in all_streaming(whitens=whitens)]
-    of_fleet = [
-        each.options for whitens in (True, False) for each in all_streaming(whitens=whitens, speed_ratio=4)
-    ]
+    of_auto = [each.options for each in all_streaming()]
+    of_fleet = [each.options for each in all_streaming(speed_ratio=4)]
     for run, row in read_results().items():
         if run.rule == FLEET:
             assert row["options"] in [f"{each} --pace own" for each in of_fleet], run

@@ -87,7 +87,5 @@ def report_plan(
     output: Any,
     compressions: Any = (),
     family: str = "sgd",
-    whitens: bool = True,
 ) -> None:
-    options = {"seed": seed, "output": output, "compressions": compressions}
-    report(model, parameter_bytes, counts, accuracies, whitens=whitens and family != "slow adam", **options)
+    report(model, parameter_bytes, counts, accuracies, seed=seed, output=output, compressions=compressions)

@@ -1,4 +1,4 @@
-"""What `auto` offered in commit a5a8bcc: members of `Chooser`, and the time of IsoLoCo's outer step."""
+"""What `auto` offered in commit a5a8bcc: members of `Chooser`, the peak rate, and the time of IsoLoCo's step."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 import torch
 
 from pushreduce.algorithms.auto.candidates import is_lean
-from pushreduce.algorithms.auto.choice import whitens_at
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.communication.interface.communicator import Communicator
@@ -29,7 +28,40 @@ def init_chooser(
 
 
 def suits_rate(self: Any, learning_rate: float) -> bool:
-    return whitens_at(self._optimizer, learning_rate) == whitens_at(self._optimizer, self.learning_rate)
+    return True
+
+
+learning_rate = property(
+    lambda self: vars(self).get("learning_rate") or peak_rate(self._optimizer),
+    lambda self, rate: vars(self).update(learning_rate=rate),
+)
+
+
+def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:
+    """Returns the peak learning rate of the largest parameter group, as far as it can be known.
+
+    Args:
+        earlier: an earlier result. It counts unless one of torch's schedulers has recorded its peak in the group.
+    """
+    return max(scheduled_peak(optimizer) or earlier, current_rate(optimizer))
+
+
+def scheduled_peak(optimizer: torch.optim.Optimizer) -> float:
+    """Returns the peak rate that one of torch's schedulers has recorded in the largest parameter group, or 0."""
+    group = _largest_group(optimizer)
+    return max(float(group.get(key, 0.0)) for key in ("initial_lr", "max_lr"))
+
+
+def current_rate(optimizer: torch.optim.Optimizer) -> float:
+    """Returns the learning rate of the largest parameter group."""
+    return float(_largest_group(optimizer).get("lr") or 0.0)
+
+
+def _largest_group(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """A group that a rate of 0 holds still says nothing about training, so it counts only if all groups are such."""
+    groups = optimizer.param_groups
+    training = [group for group in groups if any(group.get(key) for key in ("lr", "initial_lr", "max_lr"))]
+    return max(training or groups, key=lambda group: sum(each.numel() for each in group["params"]))
 
 
 def fits(self: Any, candidate: Any, parameters: Sequence[torch.nn.Parameter]) -> bool:

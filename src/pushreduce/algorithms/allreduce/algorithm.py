@@ -169,7 +169,11 @@ class AllReduceSGD(Algorithm):
         own = self._vote_of_step(num_samples) if self._acts_like_ddp else Vote()
         messages = self._begin_round(own, num_samples)
         # Without samples, the counters must first show that the zeros are needed.
-        if num_samples > 0 and not own.holds_mean and not self._weights_before_sending:
+        if (
+            num_samples > 0
+            and not own.holds_mean
+            and (self._loss_divisor or not self._weights_before_sending)
+        ):
             self._post_gradients()
         agreed = self._read(messages)
         self._copy_changed_buffers(agreed.votes, _BEFORE_UPDATE)

@@ -23,8 +23,9 @@ _MIN_FRAGMENTS = 3
 _WHITENED = {4: ("4bit:hadamard", 0.8, 0.5), 2: ("2bit:hadamard", 0.9, 0.6)}
 """The format, the outer rate and the outer momentum for each number of bits. Rounding to 2 bits shortens an update."""
 _NOT_WHITENED = {4: ("4bit", 1.0, 0.5), 2: ("2bit:hadamard", 1.1, 0.6)}
-"""These are only for Adam, whose steps are bounded. Four bits then need no rotation, which saves arithmetic."""
-_MAX_LOW_RATE = 1e-4
+"""Release 0.3.0 chose these for Adam at low rates. Such a run with --join still changes between them."""
+_FLOOR = 1.5
+_FRAGMENTS_OF_ONLY_WORKER = 8
 SUITE_WORKERS = 8
 """The largest number of workers in the suite."""
 SUITE_SHARES = {4: (1.26, 0.57), 9: (0.95, 0.32)}
@@ -88,8 +89,14 @@ def _streaming(period: int, staleness: int, bits: int, offload: bool, whitens: b
         "outer_lr": rate,
         "outer_momentum": momentum,
     }
-    flags = {"low_memory": not whitens, "offload": offload}
-    return Candidate("localsgd", settings | {name: True for name, is_set in flags.items() if is_set})
+    settings |= {"outer_floor": _FLOOR} if whitens else {"low_memory": True}
+    return Candidate("localsgd", settings | ({"offload": True} if offload else {}))
+
+
+def only_worker(worker: int, staleness: int, *, offload: bool) -> Candidate:
+    """Returns Local SGD in which one worker takes the steps of one machine, and streams its weights to the others."""
+    usual = streaming(_FRAGMENTS_OF_ONLY_WORKER * staleness, staleness, 4, offload, whitens=False)
+    return usual.with_settings(compression=_WHITENED[4][0], outer_momentum=0.0, only_worker=worker)
 
 
 def all_streaming(
@@ -109,11 +116,6 @@ def all_streaming(
 def is_lean(settings: Mapping[str, Any]) -> bool:
     """Returns whether a choice's settings are those of `streaming`. The choices of earlier releases are not."""
     return settings.get("outer") == "whitened" or bool(settings.get("low_memory"))
-
-
-def whitening_helps(is_adam: bool, peak_rate: float) -> bool:
-    """At a low rate, Adam does not overshoot, so whitening would only shrink the directions with the most progress."""
-    return not is_adam or peak_rate > _MAX_LOW_RATE
 
 
 def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 1.0) -> float:
@@ -140,9 +142,7 @@ def evidence_for(candidate: Candidate, num_workers: int) -> str:
         f"with {period} local steps, our tasks averaged {mean:.2f} times DDP's speed-up in steps over one "
         f"machine, and their worst variant got {worst:.2f}"
     )
-    if candidate.settings.get("low_memory"):
-        clause = "it does not whiten, because our tasks did better without that at such low learning rates"
-    elif candidate.period > period and num_workers <= SUITE_WORKERS:
+    if candidate.period > period and num_workers <= SUITE_WORKERS:
         clause += ", and more local steps get less"
     if num_workers > SUITE_WORKERS:
         clause += f", but they had at most {SUITE_WORKERS} workers, so check your loss"

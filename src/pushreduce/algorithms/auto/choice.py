@@ -24,7 +24,6 @@ from pushreduce.algorithms.auto.candidates import (
     is_lean,
     relative_steps,
     too_many_workers,
-    whitening_helps,
 )
 from pushreduce.algorithms.auto.measurement import (
     Link,
@@ -166,9 +165,7 @@ class Chooser:
         self._obstacle = ""
         """Why hosts with several ranks cannot be those workers, in words."""
         self._link: Link | None = None
-        self._offloads = self._whitens = False
-        self.learning_rate = 0.0
-        """The highest peak learning rate of any rank, as far as it is known."""
+        self._offloads = False
         self.measure_new_model()
 
     def _split_by_host(self) -> HostSplit | None:
@@ -187,6 +184,11 @@ class Chooser:
         """The device of the weights that the algorithm works on."""
         return self._parameters[0].device
 
+    @property
+    def _unknown_optimizers(self) -> list[str]:
+        """The names of those that may need averaged gradients."""
+        return [type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each))]
+
     def _measure_within(self, hosts: HostSplit) -> tuple[str, float]:
         """Returns why a host's ranks cannot be one worker, or else their time per element for the exchange."""
         job = self._communicator, hosts, self._parameters
@@ -200,7 +202,7 @@ class Chooser:
         return float(min(self._communicator.allgather(room))) / num_bytes
 
     def measure_new_model(self) -> None:
-        """Starts afresh with the parameters that are trainable now, but remembers the peak rate. It is collective."""
+        """Starts afresh with the parameters that are trainable now. It is collective."""
         self._parameters = [each for each in self._model.parameters() if each.requires_grad]
         self._link, self._lasting_obstacle, self._host_seconds_per_element = None, "", 0.0
         if self._has_large_hosts and not self._communicator.can_split_by_host:
@@ -215,7 +217,6 @@ class Chooser:
         Args:
             has_trained: whether the peak memory so far includes a step. Otherwise only a small model is sure to fit.
         """
-        self.learning_rate = max(self._communicator.allgather(peak_rate(self._optimizer, self.learning_rate)))
         if self._communicator.size == 1 or not self._parameters:
             return
         communicator, device = self._communicator, self._device
@@ -226,15 +227,10 @@ class Chooser:
             self._obstacle = "a GPU has no room for the sum of its host's gradients"
         hosts = None if self._obstacle else self._split
         offloads = spare_copies < _MAX_EXTRA_COPIES + (hosts is not None)
-        whitens = any(communicator.allgather(whitens_at(self._optimizer, self.learning_rate)))
-        if self._link is not None and (hosts, offloads, whitens) == (
-            self._hosts,
-            self._offloads,
-            self._whitens,
-        ):
+        if self._link is not None and (hosts, offloads) == (self._hosts, self._offloads):
             return
-        self._hosts, self._offloads, self._whitens = hosts, offloads, whitens
-        candidates = all_streaming(offload=offloads, whitens=whitens)
+        self._hosts, self._offloads = hosts, offloads
+        candidates = all_streaming(offload=offloads)
         place = torch.device("cpu") if offloads else device
         job = num_elements, device, [each.compression for each in candidates], place
         self._link = (
@@ -287,7 +283,7 @@ class Chooser:
         if host_seconds := self._host_seconds_per_element * num_elements if self._hosts else 0.0:
             facts += f", plus {duration(host_seconds)} if a host's GPUs are one worker"
         job = num_elements, self._num_workers, step_seconds, arithmetic_seconds, num_passes
-        candidates = all_streaming(offload=self._offloads, whitens=self._whitens, speed_ratio=speeds.ratio)
+        candidates = all_streaming(offload=self._offloads, speed_ratio=speeds.ratio)
         may_all_reduce = self._can_all_reduce and self._pace != "own"
         decision = decide(
             self._link,
@@ -298,7 +294,7 @@ class Chooser:
             host_seconds=host_seconds,
         )
         candidate = self._for_this_job(decision.candidate)
-        unknown = [type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each))]
+        unknown = self._unknown_optimizers
         if unknown and self._pace == "own":
             raise UsageError(
                 f'{unknown[0]} may need averaged gradients, which pace="own" rules out: remove pace, or if it does not '
@@ -397,39 +393,6 @@ class Chooser:
         if self._obstacle:
             text += f". Every rank sends its own messages instead of one per host, because {self._obstacle}"
         return text
-
-
-def whitens_at(optimizer: torch.optim.Optimizer, learning_rate: float) -> bool:
-    """Returns whether the outer step should whiten for an optimizer with this peak rate."""
-    is_adam = all(any("Adam" in base.__name__ for base in type(each).__mro__) for each in parts_of(optimizer))
-    return whitening_helps(is_adam, learning_rate)
-
-
-def peak_rate(optimizer: torch.optim.Optimizer, earlier: float = 0.0) -> float:
-    """Returns the peak learning rate of the largest parameter group, as far as it can be known.
-
-    Args:
-        earlier: an earlier result. It counts unless one of torch's schedulers has recorded its peak in the group.
-    """
-    return max(scheduled_peak(optimizer) or earlier, current_rate(optimizer))
-
-
-def scheduled_peak(optimizer: torch.optim.Optimizer) -> float:
-    """Returns the peak rate that one of torch's schedulers has recorded in the largest parameter group, or 0."""
-    group = _largest_group(optimizer)
-    return max(float(group.get(key, 0.0)) for key in ("initial_lr", "max_lr"))
-
-
-def current_rate(optimizer: torch.optim.Optimizer) -> float:
-    """Returns the learning rate of the largest parameter group."""
-    return float(_largest_group(optimizer).get("lr") or 0.0)
-
-
-def _largest_group(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """A group that a rate of 0 holds still says nothing about training, so it counts only if all groups are such."""
-    groups = optimizer.param_groups
-    training = [group for group in groups if any(group.get(key) for key in ("lr", "initial_lr", "max_lr"))]
-    return max(training or groups, key=lambda group: sum(each.numel() for each in group["params"]))
 
 
 def _is_local(optimizer_class: type) -> bool:

@@ -9,17 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-import torch
-
 from pushreduce.algorithms.auto.candidates import Candidate, all_streaming, streaming
-from pushreduce.algorithms.auto.choice import (
-    NEGLIGIBLE_SECONDS,
-    Choice,
-    decide,
-    duration,
-    peak_rate,
-    whitens_at,
-)
+from pushreduce.algorithms.auto.choice import NEGLIGIBLE_SECONDS, Choice, decide, duration
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.algorithms.auto.speeds import speeds_of
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
@@ -28,12 +19,9 @@ from pushreduce.compression.formats import format_named
 _NUM_FRAGMENTS, _FIRST_BITS, _FEWER_BITS = 4, 4, 2
 
 
-def first_choice(optimizer: torch.optim.Optimizer) -> Choice:
-    """Returns the choice with which a host starts. It must be the same on all hosts, whatever their state."""
-    # A host that has loaded a late checkpoint has a lower rate in its groups than a new one.
-    rate = peak_rate(optimizer, float(optimizer.defaults.get("lr") or 0.0))
-    first = _candidate(_FIRST_BITS, whitens=whitens_at(optimizer, rate))
-    candidate = first.with_settings(pace="own", measure_link=True)
+def first_choice() -> Choice:
+    """Returns the choice with which every host starts."""
+    candidate = _candidate(_FIRST_BITS, whitens=True).with_settings(pace="own", measure_link=True)
     return Choice(candidate, f"auto starts with `{candidate.options}`")
 
 

@@ -12,6 +12,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache
+from operator import add
 from typing import NamedTuple
 
 import torch
@@ -27,6 +28,7 @@ _MEMORY = 0.5
 _SECONDS_BETWEEN_EXCHANGES, _MAX_STEPS_BETWEEN_EXCHANGES = 1.0, 50
 _MIN_GAIN, _MIN_SAVED_SECONDS = 1.03, 0.005
 """A new division must shorten the step by this much, so that noise leaves the parts of equal ranks equal."""
+_NUM_KEPT_DIVISIONS = 256
 _RETRY_SHARE = 0.02
 """A rank that was too slow for any part is timed again when that costs the others this share of their time."""
 
@@ -42,14 +44,18 @@ class Speed(NamedTuple):
 
 
 @lru_cache
-def divide(num_rows: int, speeds: tuple[Speed, ...], min_rows: int = 1) -> tuple[int, ...]:
+def divide(num_rows: int, speeds: tuple[Speed, ...], min_rows: int = 1, least: int = 0) -> tuple[int, ...]:
     """Returns each rank's rows, such that the last rank finishes as early as possible.
 
     Args:
         min_rows: a rank gets at least this many or none.
+        least: every rank gets at least this many, as far as there are enough.
     """
-    counts, min_rows = [0] * len(speeds), min(min_rows, num_rows)
-    ends = sorted((each.seconds_for(min_rows), rank) for rank, each in enumerate(speeds))
+    least, min_rows = min(least, num_rows // len(speeds)), min(min_rows, num_rows)
+    counts, num_rows = [least] * len(speeds), num_rows - least * len(speeds)
+    ends = sorted(
+        (each.seconds_for(least + 1 if least else min_rows), rank) for rank, each in enumerate(speeds)
+    )
     while num_rows:
         _, rank = heapq.heappop(ends)
         if (more := 1 if counts[rank] else min_rows) <= num_rows:
@@ -81,7 +87,7 @@ class Shares:
 
     Args:
         typical_rows: the size of the batch by which two divisions are compared.
-        min_rows: see `divide`.
+        min_rows, least: see `divide`.
         wait: waits for an exchange, and may raise if it knows that a rank will not take part.
     """
 
@@ -90,25 +96,44 @@ class Shares:
         algorithm: Algorithm,
         typical_rows: int,
         min_rows: int = 1,
+        *,
+        least: int = 0,
         wait: Callable[[Handle], object] = lambda _: None,
     ) -> None:
         self._ranks, self._wait = algorithm.communicator, wait
-        self._typical_rows, self.min_rows = typical_rows, min_rows
+        self._typical_rows, self.min_rows, self.least = typical_rows, min_rows, least
         self.continue_with(algorithm)
-        self._divisions = deque([_Division(0, (Speed(),) * self._ranks.size)])
-        """The one in use, and those that follow it."""
+        self._divisions = deque([_Division(0, (Speed(),) * self._ranks.size)], _NUM_KEPT_DIVISIONS)
+        self._agreed = self._divisions[0].speeds
         self._num_drawn = self.num_steps = self._first_open_step = 0
         self._pending: Handle | None = None
-        self._next_exchange, self._interval = 1, 1
+        self._next_exchange, self._interval, self._sent_at = 1, 1, 0
         self._num_timed, self._timed_at = 0, self._ranks.clock.now()
         self._rows = self._seconds = self._steps = self._fixed_seconds = self._step_seconds = 0.0
         self._has_retried = False
 
     def continue_with(self, algorithm: Algorithm) -> None:
         """Takes an algorithm that may have replaced the earlier one. All ranks call it before the same draw."""
-        self._algorithm, self.follow_speeds = algorithm, algorithm.follows_shares and self._ranks.size > 1
+        self._algorithm, settings, workers = (
+            algorithm,
+            getattr(algorithm, "settings", None),
+            algorithm.worker_of_rank,
+        )
+        self._of_only_worker: tuple[Speed, ...] = ()
+        if (only := getattr(settings, "only_worker", None)) is not None:
+            only = min(only, max(workers))  # The run may have been resumed with fewer workers.
+            self._of_only_worker = tuple(Speed(1.0 if each == only else math.inf) for each in workers)
+        self.follow_speeds = algorithm.follows_shares and len(workers) > 1 and only is None
         # An exchange may queue behind the algorithm's messages, and must arrive before a step needs it.
-        self._lag = 1 + int(getattr(getattr(algorithm, "settings", None), "delay_steps", 0))
+        self._lag = 1 + int(getattr(settings, "delay_steps", 0))
+
+    @property
+    def recent_shares(self) -> list[float]:
+        """Each rank's share of a typical batch at about this step. It is the same on all ranks."""
+        return [each / self._typical_rows for each in self._divide(self._typical_rows, self._agreed)]
+
+    def _divide(self, num_rows: int, speeds: tuple[Speed, ...]) -> tuple[int, ...]:
+        return divide(num_rows, self._of_only_worker or speeds, self.min_rows, self.least)
 
     @property
     def own_speed(self) -> Speed:
@@ -126,23 +151,27 @@ class Shares:
             self._rows, self._seconds, self._steps = 1.0, speeds[self._ranks.rank].seconds_per_row, 1.0
             self._add_division(0, speeds)
 
-    def draw(self, num_rows: int) -> tuple[int, ...]:
-        """Returns each rank's rows of the next batch. It may wait until all ranks have ended this one's last step."""
-        step, self._num_drawn = self._num_drawn, self._num_drawn + 1
+    def draw(self, num_rows: int, step: int | None = None) -> tuple[int, ...]:
+        """Returns each rank's rows of a batch. It may wait until all ranks have ended this one's last step.
+
+        Args:
+            step: the batch's number, if it is not the next. All ranks get the same result for the same number.
+        """
+        step = self._num_drawn if step is None else step
+        self._num_drawn = max(self._num_drawn, step + 1)
         if step >= self._first_open_step:
             self.settle()
-        while len(self._divisions) > 1 and self._divisions[1].first_step <= step:
-            self._divisions.popleft()
-        first_step, speeds, retried = self._divisions[0]
-        counts = list(divide(num_rows, speeds, self.min_rows))
-        for rank in sorted(retried) if step == first_step else ():
+        begun = (each for each in reversed(self._divisions) if each.first_step <= step)
+        first_step, speeds, retried = next(begun, self._divisions[0])
+        counts = list(self._divide(num_rows, speeds))
+        for rank in sorted(retried) if step == first_step and self.follow_speeds else ():
             if not counts[rank] and max(counts) >= self.min_rows:
                 largest = counts.index(max(counts))
                 counts[rank] = self.min_rows if counts[largest] >= 2 * self.min_rows else counts[largest]
                 counts[largest] -= counts[rank]
         return tuple(counts)
 
-    def add_times(self, num_rows: int, seconds: float, fixed_seconds: float) -> None:
+    def add_times(self, num_rows: float, seconds: float, fixed_seconds: float) -> None:
         """Counts one of this rank's steps, without its waiting. That may happen some steps after `end_step`."""
         if not num_rows:
             return
@@ -156,13 +185,20 @@ class Shares:
         self._rows, self._seconds = kept * self._rows, kept * self._seconds
         self._steps, self._fixed_seconds = kept * self._steps, kept * self._fixed_seconds
 
-    def end_step(self) -> None:
+    def end_step(self, after: Callable[[int, int], int] = add) -> None:
+        """Counts a step.
+
+        Args:
+            after: takes the number of a batch and a number of steps, and returns the first batch of a step that is so
+                much later. It is needed if a step has several batches.
+        """
         self.num_steps += 1
         if not self.follow_speeds or self.num_steps < self._next_exchange:
             return
         self.settle()
+        self._agreed, self._sent_at = self._divisions[-1].speeds, self.num_steps
         # The first division is a guess, so waiting for a better one costs less than another step with it.
-        self._first_open_step = self._num_drawn + self._lag * (self.num_steps > 1)
+        self._first_open_step = after(self._num_drawn, self._lag * (self.num_steps > 1))
         rows = torch.zeros(self._ranks.size, 4, dtype=torch.float64, device="cpu")
         rows[self._ranks.rank] = rows.new_tensor(
             [*self.own_speed, self._asks_for_retry(), self._first_open_step]
@@ -204,15 +240,20 @@ class Shares:
         retried = frozenset(rank for rank, each in enumerate(rows) if each[2] > 0.5)
         self._add_division(first_step, speeds, retried)
         wanted = math.ceil(_SECONDS_BETWEEN_EXCHANGES / self._step_seconds)
-        self._interval = max(self._interval, min(wanted, _MAX_STEPS_BETWEEN_EXCHANGES, first_step))
+        self._interval = max(
+            self._interval, min(wanted, _MAX_STEPS_BETWEEN_EXCHANGES, self._sent_at + self._lag)
+        )
 
     def _add_division(
         self, first_step: int, speeds: tuple[Speed, ...], retried: frozenset[int] = frozenset()
     ) -> None:
         old = self._divisions[-1].speeds
         before, after = (
-            seconds_of_step(divide(self._typical_rows, each, self.min_rows), speeds) for each in (old, speeds)
+            seconds_of_step(self._divide(self._typical_rows, each), speeds) for each in (old, speeds)
         )
         is_better = before >= max(_MIN_GAIN * after, after + _MIN_SAVED_SECONDS)
-        self._divisions.append(_Division(first_step, speeds if is_better else old, retried))
+        if is_better or (retried and not self.least):
+            if self._divisions[-1].first_step == first_step:
+                self._divisions.pop()
+            self._divisions.append(_Division(first_step, speeds if is_better else old, retried))
         self._step_seconds = after

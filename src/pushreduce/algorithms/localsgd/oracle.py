@@ -190,6 +190,7 @@ class _Outer:
         self._seed = seed
         self._wires: dict[int, CompressedMean] = {}  # By the fragment's first element.
         self._sizes: dict[int, list[int]] = {}
+        self._directions: dict[int, Vector] = {}
         self._learning_rate = 0.0
         self._isotropic: dict[int, list[list[int]]] = {}
         self._settings, self._y, self._u = settings, y, np.zeros_like(y)
@@ -214,6 +215,7 @@ class _Outer:
         changes = np.stack([weight * (each.values - y) for weight, each in zip(weights, sent, strict=True)])
         unchanged = [each.unchanged for each in sent]
         decay = wire.take_decay(changes, y) if wire and post["rounded"] else 0.0
+        steps = np.array([each.num_steps for each in sent])
         is_lean = self._settings.low_memory or outer == "whitened"
         if wire and (self._settings.always_compress or is_lean or outer in ("isoloco", "sparseloco")):
             sends = np.array([each.num_steps > 0 for each in sent], dtype=float)
@@ -246,16 +248,18 @@ class _Outer:
         gamma = self._learning_rate if self._settings.outer == "slowmo" else 1.0
         if samples > self._samples_before[a] and gamma > 0:  # A rank has taken a step since the last round.
             d = (y - z) / gamma
+            gain = steps.max() / np.mean(weights * steps) if has_own_pace else 1.0
+            if self._settings.outer_floor:  # The decay is then that of the new y.
+                rates = np.divide(decay, y, out=np.zeros_like(y), where=y != 0)
+                y -= gain * self._floor(a, d, steps.max() if has_own_pace else block) * d
+                decay = rates * y
             for first, rows, columns in matrices:
                 matrix = d[first : first + rows * columns].reshape(rows, columns)
                 has_moved = (matrix != 0) | (u[first : first + rows * columns].reshape(rows, columns) != 0)
                 matrix[:] = (_whitened if outer == "whitened" else _isotropic)(matrix) * (
                     has_moved if sizes else 1.0
                 )
-            d -= decay
-            if has_own_pace:
-                steps = np.array([each.num_steps for each in sent])
-                d *= steps.max() / np.mean(weights * steps)
+            d = gain * (d - decay)
             u[:] = self._settings.outer_momentum * u + d
             step = u if self._settings.outer == "slowmo" else d + self._settings.outer_momentum * u
             if sizes:
@@ -271,6 +275,15 @@ class _Outer:
             y[:] = z
         self._samples_before[a:b] = samples
         self.results[number] = y.copy()
+
+    def _floor(self, first: int, change: Vector, num_steps: int) -> float:
+        """Compares every k-th entry of a fragment's last two changes, where k is odd and leaves about 1,024."""
+        now = change[:: len(change) // 2048 * 2 + 1].copy()
+        before, self._directions[first] = self._directions.get(first), now
+        cosine = (
+            1.0 if before is None else now @ before / (np.linalg.norm(now) * np.linalg.norm(before) or 1.0)
+        )
+        return float(self._settings.outer_floor * max(cosine, 0.0) ** (32 / max(num_steps, 4)))
 
 
 def _whitened(matrix: Vector) -> Vector:

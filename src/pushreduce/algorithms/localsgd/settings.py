@@ -29,6 +29,10 @@ class LocalSGDSettings(WireSettings):
     """The momentum of the outer step. It is SlowMo's beta, and DiLoCo uses 0.9. With sparseloco, it is the factor by
     which the residual decays in each block.
     """
+    outer_floor: float = field(default=0.0, kw_only=True)
+    """Add up to this multiple of the workers' mean change to --outer whitened's step, for as long as that change keeps
+    its direction. Whitening alone would slow down a loss that is still falling fast.
+    """
     delay_steps: int = 0
     """A worker waits for an average after this many local steps. The maximum, --local-steps, gives CO2."""
     num_fragments: int = 1
@@ -44,6 +48,10 @@ class LocalSGDSettings(WireSettings):
     offload: bool = field(default=False, kw_only=True)
     """Keep the outer optimizer's state and the messages in host memory, from which a GPU fetches small pieces. This
     leaves its memory to the model, and adds copies to the steps. It needs --outer whitened or --low-memory.
+    """
+    only_worker: int | None = field(default=None, kw_only=True)
+    """With --global-batch-size, this worker computes every batch alone, and the others only follow its weights. auto
+    chooses that if no other host can shorten the job. It needs --outer whitened or --low-memory.
     """
 
     pace: Literal["equal", "own"] = field(default="equal", kw_only=True)
@@ -63,8 +71,10 @@ class LocalSGDSettings(WireSettings):
         "averaged_steps": "[0, inf)",
         "outer_lr": "(0, inf)",
         "outer_momentum": "[0, 1)",
+        "outer_floor": "[0, 2]",
         "delay_steps": "[0, inf)",
         "num_fragments": "[1, inf)",
+        "only_worker": "[0, inf)",
         "max_staleness": "[1, 10000]",
     }
     ONLY_WITH = (
@@ -73,6 +83,7 @@ class LocalSGDSettings(WireSettings):
             "outer",
             ("slowmo", "nesterov", "isoloco", "sparseloco", "whitened"),
         ),
+        OnlyWith(("outer_floor",), "outer", ("whitened",)),
         OnlyWith(("low_memory", "offload"), "outer", ("nesterov", "whitened")),
         OnlyWith(("max_staleness", "measure_link"), "pace", ("own",)),
     )
@@ -111,6 +122,10 @@ class LocalSGDSettings(WireSettings):
         if self.offload and not self.is_lean:
             raise SettingsError(
                 "with --outer nesterov, --offload also needs --low-memory, which changes the results slightly"
+            )
+        if self.only_worker is not None and (self.pace == "own" or not self.is_lean):
+            raise SettingsError(
+                "--only-worker needs --outer whitened or --low-memory, and no --pace own: remove it"
             )
         if self.pace == "own":
             self._check_own_pace()

@@ -5,12 +5,13 @@ elements of one fragment, a round is:
 
     s_i <- x_i                                          (1)  `offer`
     z <- y + mean_i Q(w_i (s_i - y))                    (2)  `send`, while the local steps go on
-    d <- g whiten(y - z)                                (3)  `apply`
+    d <- g whiten(y - z),  y <- y - g f (y - z)         (3)  `apply`
     u <- beta u + d,  y <- y - alpha (d + beta u)       (4)
     x_i <- x_i + y - s_i                                (5)  `follow`
 
-This is Streaming DiLoCo (Douillard et al. 2025) with a whitened outer gradient (`whitening.py`). Q is the compression.
-Line 5 keeps the steps that the worker has taken since line 1. A worker without an offer takes part with s_i = y.
+This is Streaming DiLoCo (Douillard et al. 2025) with a whitened outer gradient (`whitening.py`) and a floor f
+(`floor.py`). Q is the compression. Line 5 keeps the steps that the worker has taken since line 1. A worker
+without an offer takes part with s_i = y.
 
 The weight w_i is in proportion to the samples in the change. With n_i its steps, the gain is
 
@@ -38,7 +39,7 @@ import torch
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.local_update import trained_by
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
-from pushreduce.algorithms.streaming.fragment import Fragment, Offer
+from pushreduce.algorithms.streaming.fragment import Fragment, Gain, Offer
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import HostCopy, LateReads
@@ -190,11 +191,10 @@ class StreamingLocalSGD:
 
         return Round(fragment, offer, mean, decay, CombinedHandle(handles, complete))
 
-    def apply(self, sent: Round, gain: float, outer: OuterState | None = None) -> None:
+    def apply(self, sent: Round, gain: Gain, outer: OuterState | None = None) -> None:
         """Runs lines 3 and 4 once the round's handle has been waited for. It does not touch the model.
 
         Args:
-            gain: g, or 0 if the round holds no step. Momentum alone must not move y.
             outer: another y and u than those that x follows, such as the copy that a new host is fetching.
         """
         fragment, staging, follows = sent.fragment, self.staging, outer in (None, self.outer)
@@ -317,15 +317,21 @@ class StreamingLocalSGD:
         self._flat.copy_from(self.settled().weights)
 
     def residuals(self) -> dict[str, Any]:
-        """Returns the entries of a state for what compression has left out, with the keys that `LocalSGD` has too."""
+        """Returns the entries of a state for the floor, and for what compression has left out as in `LocalSGD`."""
+        state: dict[str, Any] = {}
+        if self.fragments[0].floor.limit:
+            state["directions"] = [each.floor.previous for each in self.fragments]
         if self.format is None:
-            return {}
+            return state
         blocks = [[each.mixed_places, each.mixed_errors] for each in self.fragments]
-        return {"rests": {}, "bases": [[] for _ in blocks], "mixed_blocks": blocks}
+        return state | {"rests": {}, "bases": [[] for _ in blocks], "mixed_blocks": blocks}
 
     def load_residuals(self, state: dict[str, Any]) -> None:
-        """Restores those of `residuals` that belong to the same fragments, and sets the others to zero."""
+        """Restores those of `residuals` that belong to the same fragments, and resets the others."""
         self.staging.wait()
+        directions = state.get("directions", ())
+        for index, fragment in enumerate(self.fragments):
+            fragment.floor.previous = directions[index] if len(directions) == len(self.fragments) else None
         saved = state.get("mixed_blocks", ())
         for index, fragment in enumerate(self.fragments):
             if index < len(saved) and torch.equal(saved[index][0].cpu(), fragment.mixed_places.cpu()):
@@ -334,7 +340,7 @@ class StreamingLocalSGD:
                 fragment.mixed_errors.zero_()
 
 
-def gain_of(samples: Sequence[float], num_steps: Sequence[int], unit: float) -> float:
-    """Returns g for workers whose w_i is their `samples` over `unit`, or 0 if none has taken a step."""
+def gain_of(samples: Sequence[float], num_steps: Sequence[int], unit: float) -> Gain:
+    """Returns the gain for workers whose w_i is their `samples` over `unit`."""
     total = sum(each * its_steps for each, its_steps in zip(samples, num_steps, strict=True))
-    return len(samples) * max(num_steps) / (total / unit) if total else 0.0
+    return Gain(len(samples) * max(num_steps) / (total / unit) if total else 0.0, max(num_steps))

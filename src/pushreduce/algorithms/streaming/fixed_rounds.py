@@ -25,7 +25,7 @@ from pushreduce.algorithms.localsgd.blocks import Blocks
 from pushreduce.algorithms.localsgd.replicas import agree_on_weights, is_at
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import Round, StreamingLocalSGD
-from pushreduce.algorithms.streaming.fragment import Fragment
+from pushreduce.algorithms.streaming.fragment import Fragment, Gain
 from pushreduce.algorithms.streaming.own_pace import OwnPace
 from pushreduce.communication.interface.communicator import Communicator, Handle
 from pushreduce.compression.compressors import CombinedHandle
@@ -143,7 +143,8 @@ class FixedRounds(Blocks):
         sent, counters = self._sent[0]
         totals = ControlCounters.sum_from(counters.wait(), self.communicator.size)
         if self._pace is None:
-            gain = float(self._have_moved(self._round % self._num_fragments, totals.samples))
+            have_moved = self._have_moved(self._round % self._num_fragments, totals.samples)
+            gain = Gain(float(have_moved), self.settings.local_steps)
         else:
             gain = self._pace.receive()
         self._rule.apply(sent, gain)

@@ -18,6 +18,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.families.fragments import decaying_in, layout_of
 from pushreduce.algorithms.localsgd.outer_step import OuterStep
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.streaming.floor import Floor
 from pushreduce.algorithms.streaming.whitening import whiten
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import HostCopy, LateReads
@@ -37,6 +38,13 @@ class Offer(NamedTuple):
     """The indices of the parameters that the last step has not trained."""
     total: HostCopy | None = None
     """A number that is finite if the snapshot is. Only workers that may come and go have it."""
+
+
+class Gain(NamedTuple):
+    factor: float
+    """g, or 0 if the round holds no step. Momentum alone must not move y."""
+    num_steps: int
+    """The steps of the fastest worker."""
 
 
 class _Group(NamedTuple):
@@ -73,8 +81,9 @@ class Fragment:
         self._flat = flat = owner.parameters
         self.elements, self.length = elements, elements.stop - elements.start
         self._staging, self._is_fixed = staging, num_workers is not None
+        self.floor = Floor(settings.outer_floor)
         # A mean of more than two equal weights is rounded, but a mean of zeros is not.
-        self._sends_changes = wire_format is not None or num_workers not in (1, 2)
+        self._sends_changes = wire_format is not None or num_workers not in (1, 2) or self.floor.limit > 0
         self._whitens, self._keeps_snapshot = settings.outer == "whitened", settings.delay_steps > 0
         outline = torch.empty(self.length, device="meta")
         self.layout = layout = layout_of(flat, outline, elements.start, by_rows=True)
@@ -200,7 +209,7 @@ class Fragment:
         snapshot: torch.Tensor | None,
         mean: torch.Tensor,
         decay: torch.Tensor,
-        gain: float,
+        gain: Gain,
         late_reads: LateReads,
     ) -> list[torch.Tensor]:
         """Updates y and u, overwrites `mean`, and replaces `snapshot` by its distance to the new y.
@@ -210,6 +219,9 @@ class Fragment:
             its place.
         """
         staging, factors, distances = self._staging, dict(zip(self.decaying, decay, strict=True)), []
+        floor = None
+        if gain.factor and self.floor.limit:
+            floor = self.floor.after(mean, gain.num_steps).mul_(gain.factor)
 
         def step_group(group: _Group) -> None:
             vectors = [
@@ -218,15 +230,15 @@ class Fragment:
             with staging.fetched(*(() if group.is_large else vectors), writes=3) as copies:
                 y, u, s, d = copies or vectors
                 assert y is not None and u is not None and d is not None  # noqa: PT018
-                if gain:
+                if gain.factor:
                     if not self._whitens:
                         self._add_decay(group, d, y, factors, sign=1)
-                    distances.extend(self._to_gradient(d, y, s, group.elements.start, late_reads))
+                    distances.extend(self._to_gradient(d, y, s, group.elements.start, floor, late_reads))
                     for matrix in group.step.matrices:
                         whiten(matrix.view_of(d), matrix.view_of(u), staging)
                     if self._whitens:  # Whitening would spread the decay over all directions.
                         self._add_decay(group, d, y, factors, sign=-1)
-                    self._descend(group, y, u, d, gain)
+                    self._descend(group, y, u, d, gain.factor)
                 for move, new in () if s is None else staging.pieces(s, y, writes=1):
                     torch.sub(new, move, out=move)
 
@@ -253,24 +265,26 @@ class Fragment:
         weights: torch.Tensor,
         snapshot: torch.Tensor | None,
         first: int,
+        floor: torch.Tensor | None,
         late: LateReads,
     ) -> list[torch.Tensor]:
-        """Turns the mean of the messages into y - z."""
+        """Turns the mean of the messages into y - z, and takes the floor's step, before whitening overwrites that."""
         distances, first = [], self.elements.start + first
-        for z, y, s in self._staging.pieces(mean, weights, snapshot, writes=1):
+        for z, y, s in self._staging.pieces(mean, weights, snapshot, writes=1 + (floor is not None)):
             if self.format is not None and self.format.name == "float16":
                 late.add(z.sum().isfinite(), refuse_overflow)
-            if not self._is_fixed:
-                # A new host has only a part of y, and whitening would spread the rounding errors of y - z over it.
+            if self._is_fixed:
+                if self._sends_changes:
+                    z.add_(y)
+                if s is None:
+                    distances.append(self._flat.partial_distances(z, first))
+                else:
+                    distances.append(torch.stack([torch.dist(a, b) for a, b in in_cpu_pieces(z, s)]))
+                torch.sub(y, z, out=z)
+            else:  # A new host has only a part of y, and whitening would spread the rounding errors of y - z over it.
                 z.neg_()
-                continue
-            if self._sends_changes:
-                z.add_(y)
-            if s is None:
-                distances.append(self._flat.partial_distances(z, first))
-            else:
-                distances.append(torch.stack([torch.dist(a, b) for a, b in in_cpu_pieces(z, s)]))
-            torch.sub(y, z, out=z)
+            if floor is not None:
+                y.sub_(z, alpha=floor.item()) if floor.is_cpu else y.addcmul_(z, floor, value=-1)
             first += len(z)
         return distances
 

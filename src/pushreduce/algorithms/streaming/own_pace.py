@@ -20,6 +20,7 @@ import torch
 from pushreduce.algorithms.base.batch_queue import Claimant
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import gain_of
+from pushreduce.algorithms.streaming.fragment import Gain
 from pushreduce.communication.interface.communicator import Communicator, Handle
 
 _NUM_TIMED_STEPS = 5
@@ -127,7 +128,7 @@ class OwnPace:
         seconds += min(self._max_staleness * self._fastest_seconds, _RESERVE_SHARE * self._total_seconds)
         return min(seconds / self._step_seconds, self._max_staleness * (_MIN_RESERVE_ROUNDS + 1))
 
-    def receive(self) -> float:
+    def receive(self) -> Gain:
         """Reads the rows of the oldest round, which is done, deals the batches they ask for, and returns the gain."""
         rank, size = self._communicator.rank, self._communicator.size
         rows = [_Row(*each) for each in (size * self._in_flight.popleft()[0].wait()).view(size, -1).tolist()]

@@ -183,6 +183,8 @@ class Coordinator:
         """The members by algorithm number. They are held strongly, as ranks collect garbage at different times."""
         self.before_call: Callable[[], object] = lambda: None
         """Runs at the start of every call. It may raise if it knows that some rank will not make the call."""
+        self.waited_seconds = 0.0
+        """The time that this rank has spent in calls, without drains."""
         self._position = Position()
         self._activity: _Activity | None = None
         self._status, self._status_at, self._was_urgent = Status(), -math.inf, False
@@ -288,7 +290,10 @@ class Coordinator:
         delay = 0.0 if is_restart else 1.0
         self._activity = _Activity(self._clock.now() + delay, call=RESTART if is_restart else own.description)
         try:
-            if own.drains or self._wait_unless_needed(gathering, own) or _to_drain(self._headers(gathering)):
+            start = self._clock.now()
+            is_needed = own.drains or self._wait_unless_needed(gathering, own)
+            self.waited_seconds += self._clock.now() - start
+            if is_needed or _to_drain(self._headers(gathering)):
                 with account_of(self.communicator).during("drains"):
                     self._drain(gathering, own)
         except RankEndedError as error:

@@ -10,6 +10,7 @@ from functools import partial
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.initial_model import keeping
@@ -43,7 +44,11 @@ from pushreduce.engine.worker import Worker
 
 
 class GuardedWorker(Worker):
-    """The worker of a user's script, which runs a list of guards (`guard.py`). The constructor is collective."""
+    """The worker of a user's script, which runs a list of guards (`guard.py`). The constructor is collective.
+
+    Args:
+        weighs_in_step: Whether the ranks' batches differ in size, so that `backward()` must not average the gradients.
+    """
 
     held: HeldEntries
     """The entries that a script resets after every step. Only a worker with replicas has them."""
@@ -54,8 +59,11 @@ class GuardedWorker(Worker):
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
         build: Callable[[list[nn.Parameter]], Algorithm],
+        *,
+        weighs_in_step: bool = False,
     ) -> None:
         self.coordinator, self.model, self.optimizer = coordinator, model, optimizer
+        self._weighs_in_step = weighs_in_step
         self.is_in_consensus = self.is_superseded = self.has_sampler = self.has_stepped = False
         self.loaded: LoadedState | None = None
         self.drift: DriftCheck | None = None
@@ -151,6 +159,8 @@ class GuardedWorker(Worker):
         algorithm = self.algorithm
         self.coordinator.members[algorithm.number] = self
         self.early_average = early = algorithm if isinstance(algorithm, EarlyAverage) else None
+        if early is not None and self._weighs_in_step:
+            early.averages_early = early.sends_tentatively = False
         self.known, self.drift, self._clipping, is_like_ddp = KnownParameters(algorithm), None, None, False
         if algorithm.replicas_are_identical and communicator.size > 1:
             name = f"drift.{algorithm.number}"
@@ -206,6 +216,7 @@ class GuardedWorker(Worker):
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def step(self, num_samples: int | None, *, loss_divisor: int | None = None) -> None:
+        """A script's gradients are a mean. With `loss_divisor`, they are rescaled once the guards have seen them."""
         self.refuse_closed()
         with self.coordinator.lock:
             if not self.has_stepped:
@@ -219,6 +230,11 @@ class GuardedWorker(Worker):
             if self._weights.steps_to_skip > 0:
                 self._weights.steps_to_skip -= 1
                 return
+            gradients = (
+                [each.grad for each in self.parameters if each.grad is not None] if loss_divisor else []
+            )
+            if num_samples and loss_divisor and gradients and num_samples != loss_divisor:
+                torch_private.foreach_mul_(gradients, num_samples / loss_divisor)
             with self.coordinator.stepping(self.algorithm, "step()"):
                 super().step(num_samples, loss_divisor=loss_divisor)
             for guard in reversed(self._guards):

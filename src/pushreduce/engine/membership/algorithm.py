@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
-from statistics import fmean, median_low
+from statistics import median_high, median_low
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -239,10 +239,10 @@ class ChangingRounds(Algorithm):
         self._recent.append((max(now - self._step_began_at - waited, 1e-9), waited, num_samples))
         self._step_began_at = now
         working, waiting, samples = zip(*self._recent, strict=True)
-        seconds = median_low(working[-_NUM_TIMED_STEPS:])
+        speeds = [each / seconds for seconds, each in zip(working, samples, strict=True)]
         self._handover.own = self._handover.own._replace(
-            step_seconds=seconds,
-            samples_per_second=fmean(samples) / seconds,
+            step_seconds=median_low(working[-_NUM_TIMED_STEPS:]),
+            samples_per_second=median_high(speeds[-_NUM_TIMED_STEPS:]),
             blocked_share=sum(waiting) / (sum(working) + sum(waiting)),
         )
 

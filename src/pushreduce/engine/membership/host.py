@@ -10,8 +10,9 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import nn
 
-from pushreduce.algorithms.base.algorithm import Shared
+from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.batch_queue import BatchQueue
+from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
@@ -25,6 +26,19 @@ from pushreduce.engine.membership.algorithm import ChangingRounds, Data
 from pushreduce.engine.membership.description import Sharded, shared_buffers
 
 T = TypeVar("T")
+_MAX_UNITS = 64
+
+
+def rows_per_unit(global_batch_size: int) -> int:
+    """Hosts that divide a batch are dealt units of this size, because the ledger lists every one of them."""
+    return math.ceil(global_batch_size / _MAX_UNITS)
+
+
+def units_of_rank(global_batch_size: int, algorithm: Algorithm) -> int:
+    """Returns the units of this rank's next step. They follow its host's share of the present hosts' total speed."""
+    unit, min_rows = rows_per_unit(global_batch_size), 1 + has_batch_statistics(algorithm.model)
+    rows = global_batch_size * (algorithm.progress.share or 1.0) / algorithm.communicator.size
+    return max(round(rows / unit), math.ceil(min_rows / unit))
 
 
 class LiveQueue(BatchQueue):

@@ -26,7 +26,7 @@ import torch
 from pushreduce import torch_private
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import Round, StreamingLocalSGD, gain_of
-from pushreduce.algorithms.streaming.fragment import Fragment, Offer
+from pushreduce.algorithms.streaming.fragment import Fragment, Gain, Offer
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.engine.membership.ledger import Claim, Ledger, Row, Version, elect
@@ -90,7 +90,7 @@ class _Pending(NamedTuple):
     part: int
     offer: Contribution | None
     sent: Round | None
-    gain: float
+    gain: Gain
 
 
 class _ClosedError(Exception):
@@ -252,6 +252,10 @@ class Rounds:
     def _serve(self, members: Members) -> None:
         """Takes rounds until all members are connected to the next membership."""
         self._link.begin_membership()
+        for each in self._parts:  # A new member has not seen the last means.
+            each.floor.previous = (
+                torch.empty(0, device="cpu") if self._followed.ledger.version.samples else None
+            )
         while True:
             start, number = self._clock.now(), self._followed.ledger.round
             index = number % len(self._parts)
@@ -269,7 +273,7 @@ class Rounds:
             self._waited_seconds = 0.0
             samples = [row.num_samples for row in rows]
             gain, sent = gain_of(samples, [row.num_steps for row in rows], max(samples)), None
-            if gain:
+            if gain.factor:
                 own = offer.offer if offer and rows[members.rank].num_steps else None
                 name = f"change of membership {members.membership.number}"
                 sent = self._rule.send(members, name, part, own, samples[members.rank] / max(samples))
@@ -280,7 +284,7 @@ class Rounds:
             self._pending = _Pending(ledger, by_name, index, offer, sent, gain)
             message_seconds = self._waited_seconds
             members.barrier()
-            if gain:
+            if gain.factor:
                 self._link.add(rows, message_seconds, self._waited_seconds - message_seconds, part.num_bytes)
             self._round_seconds.append(self._clock.now() - start)
             self._apply(self._pending)

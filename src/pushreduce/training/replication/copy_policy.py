@@ -39,6 +39,8 @@ class CopyPolicy:
         """Set it on all ranks if the link has been measured already."""
         self.is_hurried = False
         """Set it on all ranks if the run is stopping. Unfinished copies would be worse than none."""
+        self.are_states_alike = False
+        """Set it if all ranks have the same optimizer state, so that a copy protects next to nothing."""
         self._since = communicator.clock.now()
         self._has_explained = False
 
@@ -64,7 +66,9 @@ class CopyPolicy:
             with account_of(communicator).during("measurement"):
                 self.link = measure_link(communicator, num_bytes // 4, self._device, ())
         seconds = self.link.average_seconds(num_bytes / 4)
-        is_cheap = seconds <= max(_FREE_SECONDS, _MAX_SHARE * min(intervals))
+        is_cheap = seconds <= max(
+            _FREE_SECONDS, 0.0 if self.are_states_alike else _MAX_SHARE * min(intervals)
+        )
         if not is_cheap and not self._has_explained and communicator.rank == 0:
             self._has_explained = True
             logger.info(

@@ -24,6 +24,18 @@ _ALSO_FIXED_BY = {
     "warmup_epochs": {*_SCALING, "learning_rate", "warmup_steps"},
 }
 """Adapting a setting would also change the learning rates that these others stand for."""
+_OF_OWN_BATCHES = {
+    *(
+        "batch_size_per_rank",
+        "accumulation_steps",
+        "lr_scaling_ranks",
+        "max_lr_scaling",
+        "min_steps",
+        "adaptable",
+    ),
+    *("pace", "fsdp", "trace", "shard_proportions"),
+}
+"""These options describe a run in which each rank has its own batches."""
 
 
 def with_limits(settings: Settings, stated: Collection[str], given: Mapping[str, Any]) -> Settings:
@@ -41,6 +53,11 @@ def with_limits(settings: Settings, stated: Collection[str], given: Mapping[str,
         raise SettingsError(
             f"{option(both[0])} is given, so it cannot be adapted: remove it from --adaptable"
         )
+    if given["recipe"] is not None and any(
+        given.get(name) not in (None, False, "equal") for name in _OF_OWN_BATCHES
+    ):
+        others = tuple(each for each in settings.training.adaptable or () if each != "global_batch_size")
+        settings = with_values(settings, {"global_batch_size": None, "adaptable": others or None})
     values = dict(leaves(settings)) | dict(given)
     limit = settings.optimizer.max_lr_scaling
     if "max_lr_scaling" not in stated:
@@ -75,4 +92,5 @@ def kept_on_resume(saved: Settings, new: Settings) -> set[str]:
     """Returns the settings for which a saved run keeps its own value over that of the file that would start `new`."""
     adapted = set(saved.training.adaptable or ()).intersection(new.training.adaptable or ())
     is_unlimited = saved.optimizer.max_lr_scaling is None  # So are all runs of earlier releases.
+    adapted |= {"global_batch_size"}.intersection(new.training.adaptable or ())
     return {"min_steps", "adaptable", *adapted, *["max_lr_scaling"] * is_unlimited}

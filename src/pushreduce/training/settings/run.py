@@ -90,6 +90,10 @@ class Settings(Section):
             self._check_join()
         if self.optimizer.global_batch_size is not None:
             self._check_global_batch()
+        elif getattr(self.of_algorithm, "only_worker", None) is not None:
+            raise SettingsError(
+                "--only-worker has no effect without --global-batch-size: give it the value None"
+            )
         if self.resume and self.run_dir is None:
             raise SettingsError("--resume needs the directory of the run: add --run-dir")
         if self.dry_run and (self.resume or self.join is not None or self.evaluate is not None):
@@ -123,8 +127,6 @@ class Settings(Section):
     def _check_global_batch(self) -> None:
         unsupported = {
             "--accumulation-steps": self.optimizer.accumulation_steps > 1,
-            "--join": self.join is not None,
-            "--pace own": getattr(self.of_algorithm, "pace", None) == "own",
             "--fsdp": self.training.fsdp,
             "--shards dirichlet": self.data.shards != "iid",
             "--shard-proportions": self.data.shard_proportions is not None,
@@ -147,7 +149,7 @@ class Settings(Section):
             raise SettingsError(
                 "a host that joins late would lack the moving average: remove --ema-decay or --join"
             )
-        if self.training.max_steps is not None:
+        if self.training.max_steps is not None and self.optimizer.global_batch_size is None:
             raise SettingsError(
                 "hosts that come and go have no common steps: replace --max-steps by --epochs"
             )

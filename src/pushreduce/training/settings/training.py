@@ -32,7 +32,7 @@ class TrainingSettings(Section):
     adaptable: tuple[str, ...] | None = field(default=None, kw_only=True, compare=False)
     """The settings that --min-steps may change, out of batch_size_per_rank, epochs, evaluate_every_epochs,
     checkpoint_every_epochs and warmup_epochs. A new run lists those that you have not set, unless its recipe has
-    a list.
+    a list. A recipe also lists global_batch_size, which is dropped if the algorithm cannot divide it among the ranks.
     """
     evaluate_every_epochs: float = 1.0
     """The number of epochs between evaluations of the consensus model."""
@@ -99,8 +99,9 @@ class TrainingSettings(Section):
     }
 
     def check(self) -> None:
-        if unknown := [name for name in self.adaptable or () if name not in ADAPTABLE]:
-            raise SettingsError(f"--adaptable has {unknown[0]}: choose from {', '.join(ADAPTABLE)}")
+        known = (*ADAPTABLE, "global_batch_size")
+        if unknown := [name for name in self.adaptable or () if name not in known]:
+            raise SettingsError(f"--adaptable has {unknown[0]}: choose from {', '.join(known)}")
         if self.autocast not in ("none", "auto") and self.dtype != "float32":
             raise SettingsError(
                 f"--autocast {self.autocast} needs float32 parameters: remove --dtype {self.dtype} or --autocast"

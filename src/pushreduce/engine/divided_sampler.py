@@ -1,0 +1,172 @@
+"""`DividedBatchSampler`, which gives each rank of a script its part of every batch of one machine.
+
+A loader may draw far ahead, and a script may look at a batch without training on it. So the sampler never assumes which
+batch a step belongs to. The script tells the step how large its part was.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterator, Sized
+from statistics import median_low
+
+from torch import nn
+from torch.utils.data import Sampler
+
+from pushreduce.algorithms.base.shares import has_batch_statistics
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.division import required
+from pushreduce.engine.guards.backward_hook import BackwardHook
+from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.sampler import claim_optimizer, order_of_epoch
+from pushreduce.engine.step_timer import working_seconds
+
+_NUM_TIMED_STEPS = 3
+"""The median of this many ignores a step that an evaluation or a new loader has delayed."""
+
+
+class DividedBatchSampler(Sampler[list[int]]):
+    """Divides each batch of a job among the ranks by their speeds, so that together they take one machine's steps.
+
+    Pass it to a `DataLoader` as `batch_sampler`. All ranks get equally many batches, so `len(loader)`, schedulers and
+    collective calls work as on one machine. Every rank needs all the data, and computes at least one sample of each
+    batch, or two with BatchNorm. Create one sampler for each optimizer, on all ranks.
+
+    Example:
+        ```python
+        optimizer = pushreduce.DistributedOptimizer(optimizer, model, "auto", divide_batches=True)
+        loader = DataLoader(dataset, batch_sampler=pushreduce.DividedBatchSampler(dataset, 32, optimizer))
+        for epoch in range(epochs):
+            for inputs, targets in loader:
+                optimizer.zero_grad()
+                loss_function(model(inputs), targets).backward()
+                optimizer.step(num_samples=len(inputs))
+        optimizer.finish()
+        ```
+
+    Args:
+        dataset: The training data. Only its length is used.
+        batch_size: The batch size that the job has on one machine.
+        optimizer: An optimizer with `divide_batches=True`.
+        shuffle: Whether each epoch has its own random order.
+        seed: The seed of those orders.
+        drop_last: Whether to leave out an epoch's last batch if it is smaller than the others.
+
+    Raises:
+        ValueError: On all ranks, if an argument is invalid or differs between ranks, or if the optimizer does not suit.
+    """
+
+    def __init__(
+        self,
+        dataset: Sized,
+        batch_size: int,
+        optimizer: DistributedOptimizer,
+        *,
+        shuffle: bool = True,
+        seed: int = 0,
+        drop_last: bool = False,
+    ) -> None:
+        self._worker = worker = claim_optimizer(
+            self, optimizer, dataset, batch_size, seed, shuffle, drop_last
+        )
+        if worker.live is not None:
+            raise UsageError("hosts that join cannot know their number of batches: use a SharedBatchSampler")
+        if optimizer.division is None:
+            raise UsageError(
+                "a DividedBatchSampler needs a DistributedOptimizer with divide_batches=True: add that"
+            )
+        self._num_samples, self._batch_size, self._shuffle, self._seed = (
+            len(dataset),
+            batch_size,
+            shuffle,
+            seed,
+        )
+        self._length = len(dataset) // batch_size if drop_last else math.ceil(len(dataset) / batch_size)
+        self._ranks, least = optimizer.communicator, 1 + has_batch_statistics(worker.model)
+        self._min_samples = least * self._ranks.size
+        if batch_size < self._min_samples:
+            raise UsageError(
+                f"each of the {self._ranks.size} ranks needs a part of every batch: raise batch_size from {batch_size} "
+                f"to {self._min_samples}, or use fewer ranks"
+            )
+        # Under SyncBatchNorm, a rank's gradients also come from the others' losses, so they cannot be weighed.
+        is_coupled = any(isinstance(each, nn.SyncBatchNorm) for each in worker.model.modules())
+        self._shares = optimizer.division.begin(batch_size, batch_size if is_coupled else least)
+        optimizer.division.take_step = self._take_step
+        self._epoch: int | None = None
+        self._num_passes, self._passes_per_step, self._samples_per_row = 0, 1, 0.0
+        trainable = [each for each in worker.parameters if each.requires_grad]
+        self._hook = BackwardHook(trainable, -1, lambda: False, lambda _: None, self._count_pass)
+        self._step_began_at: float | None = None
+        self._seconds_per_row: deque[float] = deque(maxlen=_NUM_TIMED_STEPS)
+        self.sizes: set[int] = set()
+        """The sizes of the parts that this rank has been given."""
+
+    @property
+    def sampler(self) -> DividedBatchSampler:
+        """The object on which trainers call `set_epoch`."""
+        return self
+
+    def set_epoch(self, epoch: int) -> None:
+        """Selects the order of the next iteration, which a resumed run needs. Otherwise it follows the steps so far."""
+        self._epoch = epoch
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __iter__(self) -> Iterator[list[int]]:
+        # All ranks begin an epoch after the same step, whatever other iterations some of them have made.
+        num_steps, self._step_began_at = self._shares.num_steps, self._now()
+        epoch = num_steps if self._epoch is None else self._epoch
+        return self._parts(
+            order_of_epoch(self._num_samples, epoch, self._seed, self._shuffle).tolist(), num_steps
+        )
+
+    def _parts(self, order: list[int], num_steps: int) -> Iterator[list[int]]:
+        for index in range(self._length):
+            part = order[index * self._batch_size : (index + 1) * self._batch_size]
+            if (
+                len(part) >= self._min_samples
+            ):  # Otherwise all ranks compute all of it, which has the same mean.
+                self._shares.continue_with(self._worker.algorithm)
+                counts = self._shares.draw(len(part), num_steps * self._length + index)
+                part = part[sum(counts[: self._ranks.rank]) :][: counts[self._ranks.rank]]
+            self.sizes.add(len(part))
+            yield part
+
+    def _count_pass(self) -> None:
+        self._num_passes += 1
+        if self._worker.is_closed:
+            self._hook.remove()
+
+    def _now(self) -> float:
+        return working_seconds(self._worker, waits_for_gpu=False) - self._worker.coordinator.waited_seconds
+
+    def _take_step(self, num_samples: int | None, is_usable: bool) -> None:
+        num_samples, algorithm, shares = required(num_samples), self._worker.algorithm, self._shares
+        shares.continue_with(algorithm)
+        is_weighed = algorithm.follows_shares and algorithm.replicas_are_identical
+        if algorithm.follows_shares:
+            algorithm.weigh_by(shares.recent_shares)
+        self._worker.step(
+            num_samples if is_usable else None, loss_divisor=self._batch_size if is_weighed else None
+        )
+        self._passes_per_step, self._num_passes = self._num_passes or 1, 0
+        if shares.follow_speeds:
+            self._time_step(num_samples)
+        shares.end_step(self._first_batch_after)
+
+    def _time_step(self, num_samples: int) -> None:
+        seconds = max(self._now() - (self._step_began_at or 0.0), 1e-9)
+        if not self._samples_per_row:  # A step may have several batches, or count tokens.
+            self._samples_per_row = (
+                sum(self._worker.coordinator.meet("step()", num_samples)) / self._batch_size
+            )
+        rows, self._step_began_at = num_samples / self._samples_per_row, self._now()
+        self._seconds_per_row.append(seconds / rows)
+        self._shares.add_times(rows, rows * median_low(self._seconds_per_row), 0.0)
+
+    def _first_batch_after(self, number: int, num_steps: int) -> int:
+        """The batches that a step accumulates must be divided alike, because they get one weight."""
+        return number + -(number % self._length) % self._passes_per_step + num_steps * self._passes_per_step
