@@ -129,6 +129,12 @@ def test_the_ranks_of_a_trainer_divide_its_batches_by_their_speeds(
 
 
 @pytest.mark.slow
+def test_the_ranks_of_lightning_divide_its_batches_by_their_speeds(tmp_path: Path):
+    program = python(str(CHECKS / "divided_lightning.py"))
+    assert "all checks passed" in output_of(launched(2, program, "torchrun"), tmp_path)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "remedy"),
     [

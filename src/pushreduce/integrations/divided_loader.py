@@ -14,6 +14,32 @@ from pushreduce.engine.divided_sampler import DividedBatchSampler
 from pushreduce.engine.optimizer import DistributedOptimizer
 
 
+def undivided(loader: Any) -> DataLoader[Any]:
+    """Returns a copy of the loader with the batches of one machine, from which Lightning can count the steps."""
+    batches, _ = _plain_samplers_of(loader)
+    return _with_batches(
+        loader, BatchSampler(range(len(loader.dataset)), batches.batch_size, batches.drop_last)
+    )
+
+
+def _plain_samplers_of(loader: Any) -> tuple[BatchSampler, Any]:
+    batches, order = getattr(loader, "batch_sampler", None), getattr(loader, "sampler", None)
+    is_shuffle = type(order) is RandomSampler and not order.replacement and len(order) == len(loader.dataset)
+    if type(batches) is not BatchSampler or not (
+        is_shuffle or type(order) in (DistributedSampler, SequentialSampler)
+    ):
+        raise UsageError(
+            "divide_batches=True needs a training DataLoader with batch_size and shuffle, and not one with its own "
+            "sampler or a stream of data: remove divide_batches"
+        )
+    return batches, order
+
+
+def _with_batches(loader: DataLoader[Any], batches: object) -> DataLoader[Any]:
+    vars(loader := copy(loader))["batch_sampler"] = batches  # A loader refuses an assignment.
+    return loader
+
+
 class DividedLoader:
     """One rank's side of one fit. Lightning calls `step` itself, so this tells the step the size of the rank's part."""
 
@@ -29,14 +55,10 @@ class DividedLoader:
 
     def divide(self, loader: Any) -> DataLoader[Any]:
         """Returns a copy of the loader that yields this rank's parts. It is collective."""
-        batches, order = getattr(loader, "batch_sampler", None), getattr(loader, "sampler", None)
-        is_plain = type(order) in (DistributedSampler, SequentialSampler) or (
-            type(order) is RandomSampler and not order.replacement and len(order) == len(loader.dataset)
-        )
-        if type(batches) is not BatchSampler or not is_plain or self._sampler is not None:
+        batches, order = _plain_samplers_of(loader)
+        if self._sampler is not None:
             raise UsageError(
-                "divide_batches=True needs one training DataLoader with batch_size and shuffle, which is neither "
-                "reloaded nor has its own sampler or a stream of data: remove divide_batches"
+                "divide_batches=True needs one training DataLoader that is not reloaded: remove it"
             )
         self._sampler = DividedBatchSampler(
             loader.dataset,
@@ -55,9 +77,8 @@ class DividedLoader:
             counted, self._num_samples = self._num_samples, 0
             take_step(given or counted or None, is_usable)
 
-        division.take_step, divided = take_counted_step, copy(loader)
-        vars(divided)["batch_sampler"] = self._sampler  # A loader refuses an assignment.
-        return divided
+        division.take_step = take_counted_step
+        return _with_batches(loader, self._sampler)
 
     def begin_batch(self, batch: Any) -> None:
         self._batch = batch

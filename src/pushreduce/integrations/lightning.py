@@ -38,7 +38,7 @@ from pushreduce.communication.runtime.launch import SIZE_OF_SRUN, SIZE_OF_TORCHR
 from pushreduce.engine import process
 from pushreduce.engine.guards.unfreezing import move_to_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.integrations.divided_loader import DividedLoader
+from pushreduce.integrations.divided_loader import DividedLoader, undivided
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
 from pushreduce.integrations.unsupported import refuse_in_trainer
 
@@ -196,12 +196,20 @@ class PushReduceStrategy(ParallelStrategy):
         self._is_fitting = trainer.state.fn == TrainerFn.FITTING
         if self._is_fitting and self._layer_sync is not None:  # sync_batchnorm=True
             self.model = self._layer_sync.apply(self.model)
+        self._divided = None
         super().setup(trainer)
         if not self._is_fitting:  # The optimizers of an earlier fit are closed.
             return
         self._running = []
         self.follow_optimizers(trainer)
-        self._divided = DividedLoader(self._running) if any(each.division for each in self._running) else None
+        if any(each.division for each in self._running):
+            if trainer.fit_loop._combined_loader is not None and not self._arguments:
+                raise UsageError(
+                    "the training data was loaded before the strategy knew of divide_batches=True: pass that to "
+                    "PushReduceStrategy, and return the plain optimizer from configure_optimizers"
+                )
+            # Lightning loads the data again if `configure_optimizers` has had it loaded in order to count the steps.
+            self._divided, trainer.fit_loop._combined_loader = DividedLoader(self._running), None
         # With a process group, Lightning would broadcast a signal flag before every batch, for which all ranks wait.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
         if not any(isinstance(callback, _FirstCallback) for callback in trainer.callbacks):
@@ -211,9 +219,11 @@ class PushReduceStrategy(ParallelStrategy):
         self.follow_optimizers(self.lightning_module.trainer)  # The module's own hook has just run.
 
     def process_dataloader(self, dataloader: object) -> object:
-        if self._divided is not None and self._is_fitting and self.lightning_module.trainer.training:
+        if not (self._is_fitting and self.lightning_module.trainer.training):
+            return dataloader
+        if self._divided is not None:
             return self._divided.divide(dataloader)
-        return dataloader
+        return undivided(dataloader) if self._arguments.get("divide_batches") else dataloader
 
     def training_step(self, *arguments: Any, **keywords: Any) -> Any:
         if self._divided is None:

@@ -17,6 +17,9 @@ class Version:
     u: np.ndarray
     parent: "Version | None" = None
     offers: list = field(default_factory=list)
+    membership: str = ""
+    changes: dict = field(default_factory=dict)
+    began_untrained: bool = True
 
     def history(self):
         versions, each = [], self
@@ -80,7 +83,9 @@ class Oracle:
                     self.sent[f"{token} {number}"].append(host.offer)
                 case {"event": "round", "tag": tag, "after": after}:
                     if tag not in self.versions:
-                        self.versions[tag] = self.outer_step(self.version(after), self.sent[tag])
+                        self.versions[tag] = self.outer_step(
+                            self.version(after), self.sent[tag], tag.rpartition(" ")[0]
+                        )
                     assert self.versions[tag].parent is self.versions[after], (
                         "two hosts disagree about a round"
                     )
@@ -91,8 +96,22 @@ class Oracle:
                     host.base[own] = y[own]
         return self
 
-    def outer_step(self, before, offers):
-        after = Version(before.y.copy(), before.u.copy(), before, [each for each in offers if each.steps])
+    def floor(self, version, own, change, num_steps):
+        """Compares a change with the last one of the same membership. The fragments are too short to be sampled."""
+        before, version.changes[own.start] = version.changes.get(own.start), change
+        if before is None:
+            return self.settings.outer_floor * version.began_untrained
+        cosine = max(before @ change / (np.linalg.norm(before) * np.linalg.norm(change)), 0)
+        return self.settings.outer_floor * cosine ** (32 / max(num_steps, 4))
+
+    def outer_step(self, before, offers, membership):
+        after = Version(
+            before.y.copy(), before.u.copy(), before, [each for each in offers if each.steps], membership
+        )
+        if membership == before.membership:
+            after.changes, after.began_untrained = dict(before.changes), before.began_untrained
+        else:
+            after.began_untrained = before.parent is None or not self.whole_steps(before)
         if not (offers := after.offers):
             return after
         own, d = offers[0].elements, np.zeros_like(before.y)
@@ -103,6 +122,7 @@ class Oracle:
             [each.change / len(each.steps) for each in offers], 0, np.multiply(samples, steps)
         )
         d[own] = -mean_step * max(steps)
+        after.y[own] -= self.floor(after, own, d[own].copy(), max(steps)) * d[own]
         first = 0
         for shape in self.shapes:
             low, high = max(first, own.start), min(first + int(np.prod(shape)), own.stop)
@@ -117,5 +137,5 @@ class Oracle:
     def whole_steps(self, version):
         """Returns the batch of every step that all fragments of a version contain."""
         counts = Counter(step for each in version.history() for offer in each.offers for step in offer.steps)
-        assert max(counts.values()) <= self.num_parts, "a change was applied twice"
+        assert max(counts.values(), default=0) <= self.num_parts, "a change was applied twice"
         return sorted(batch for (_, _, batch), count in counts.items() if count == self.num_parts)

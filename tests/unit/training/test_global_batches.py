@@ -331,3 +331,96 @@ def test_a_trainers_gpus_are_timed_also_after_a_pass_that_has_failed():
         return parts[-1]
 
     assert run_on_fake_gpus(SimulatedCluster(2), body, copy_seconds=0.0) == [6, 2]
+
+
+def log_of_auto(options, folder, bits_per_second, slowness="1 3", latency_seconds=1e-3):
+    size = len(slowness.split())
+    cluster = ClusterModel(
+        size, bits_per_second, latency_seconds=latency_seconds, step_seconds=1.0, ranks_per_host=1
+    )
+    assert (
+        train_simulated(settings_of(f"{IMAGES} --algorithm auto {options}", folder, slowness), cluster) == 0
+    )
+    return (folder / "run" / "log.txt").read_text(), json.loads((folder / "run" / "summary.json").read_text())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("slowness", "worker"), [("1 3", 0), ("3 1", 1)])
+def test_the_fastest_host_computes_alone_if_the_link_is_too_slow_for_anything_else(
+    slowness, worker, tmp_path
+):
+    options = "--global-batch-size 4 --epochs 6 --evaluate-every-epochs 6 --learning-rate 0.002"
+    log, summary = log_of_auto(options, tmp_path, 1e3, slowness)
+    assert f"--only-worker {worker}`" in log
+    assert (
+        "train on that host. For the others to be useful, communication would have to take less than 250 ms"
+        in log
+    )
+    steps = [
+        each
+        for each in read_records(tmp_path / "run" / f"metrics.rank{worker}.jsonl")
+        if each["kind"] == "step"
+    ]
+    assert [each["num_samples"] for each in steps] == [4] * 600
+    assert sum(each["blocked_seconds"] for each in steps) < 1
+    _, alone = log_of_auto(options, tmp_path / "alone", 1e9, "1")
+    assert summary["validation_loss"] == pytest.approx(alone["validation_loss"], rel=0.1, abs=0.01)
+    resumed = parse(f"--run-dir {tmp_path / 'run'} --resume --epochs 6.1 --emulated-rank-slowness 1".split())
+    assert train_simulated(resumed, ClusterModel(1, 1e9, latency_seconds=1e-3, step_seconds=1.0)) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("epochs", "takes_own_pace"), [(20, True), (2, False)])
+def test_ranks_take_whole_batches_if_a_part_takes_as_long_and_the_run_is_long(
+    epochs, takes_own_pace, used, tmp_path, monkeypatch
+):
+    spending = EmulatedCompute.spending
+    monkeypatch.setattr(EmulatedCompute, "pass_seconds", lambda *_: 0.2)
+    monkeypatch.setattr(EmulatedCompute, "spending", lambda self, step, share=1.0: spending(self, step))
+    options = f"--global-batch-size 16 --batch-size-per-rank 16 --epochs {epochs} --evaluate-every-epochs 20"
+    log, summary = log_of_auto(options, tmp_path, 1e9, "1 1")
+    assert ("each rank takes whole batches" in log) == takes_own_pace
+    assert ("so train on that host" in log) != takes_own_pace
+    assert min(used.values()) == epochs
+    assert used.total() <= 400 * epochs + 2 * 3 * (8 + 16)  # The trial has its own batches.
+    if takes_own_pace:
+        assert summary["wall_seconds"] == pytest.approx(0.2 * 25 * epochs / 2, rel=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recipe", ["fine-tune", "lora", "qlora"])
+def test_a_recipe_has_a_global_batch_unless_an_option_is_about_each_ranks_own(recipe):
+    def batch_with(options):
+        return parse(f"--recipe {recipe} --data-dir x {options}".split()).optimizer.global_batch_size
+
+    for options in ("", "--learning-rate 1e-4 --max-steps 9", "--algorithm auto --join a,b", "--no-trace"):
+        assert batch_with(options) == 4
+    for options in (
+        "--batch-size-per-rank 8",
+        "--accumulation-steps 2",
+        f"{STREAMING} --pace own",
+        "--trace",
+    ):
+        assert batch_with(options) is None
+    assert batch_with("--global-batch-size 32 --batch-size-per-rank 8") == 32
+
+
+@pytest.mark.slow
+def test_the_rate_and_the_steps_of_a_recipe_do_not_depend_on_the_ranks(tmp_path):
+    model, data = save_model(tmp_path / "model"), save_chats(tmp_path / "chats.jsonl", 60)
+
+    def rates_on(size, options=""):
+        folder = tmp_path / f"{size}{options}".replace(" ", "")
+        words = f"--recipe lora --model {model} --data-dir {data} --run-dir {folder} --auto-resume {options}".split()
+        cluster = ClusterModel(size, 1e9, latency_seconds=1e-3, step_seconds=1.0, ranks_per_host=1)
+        assert train_simulated(parse(words), cluster) == 0
+        assert parse(words).optimizer == load(folder / "settings.yaml").optimizer
+        steps = [each for each in read_records(folder / "metrics.rank0.jsonl") if each["kind"] == "step"]
+        return [each["learning_rate"] for each in steps], (folder / "log.txt").read_text()
+
+    expected, _ = rates_on(1, "--batch-size-per-rank 4")
+    assert rates_on(1)[0] == rates_on(3)[0] == expected
+    rates, log = rates_on(5, "--algorithm auto")
+    assert rates == expected
+    assert "so that 1 of the ranks get none" in log
+    assert "each rank takes its own batches, because 5 ranks cannot divide one of 4" in rates_on(5)[1]

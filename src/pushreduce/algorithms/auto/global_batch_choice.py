@@ -31,7 +31,9 @@ _TOLERANCE = 1.03
 """An option that is closer to one machine's result is preferred while it takes at most this many times as long."""
 _MIN_OWN_STEPS = 200
 """Whole batches give the weights fewer updates, which a shorter run cannot make up for."""
-_MIN_BUSY_SHARE = 0.01
+_MIN_USEFUL_SHARE = 0.8
+"""Parts are too small if the ranks compute less than this share of the samples that they would in whole batches."""
+_MIN_SHARE_OF_ROWS = 0.01
 _MARGIN, _MAX_ARITHMETIC_SHARE = 1.25, 0.01
 """An only worker's messages get this multiple of their time to arrive, and may cost it this share of its own."""
 
@@ -88,13 +90,17 @@ class GlobalBatchChooser(Chooser):
             )
         is_compared = self.is_timed and self._ranks_on_host[0] < len(speeds) and min(seconds_by_rank) > 0
         if is_compared and job.may_take_own_pace:
-            options += self._at_own_pace([each.seconds_for(job.batch_size) for each in speeds], parameters)
+            options += self._at_own_pace(
+                [each.seconds_for(job.batch_size) for each in speeds], divided, parameters
+            )
         best = together = min(options, key=lambda each: each.seconds * each.price)
         expectation = warning = ""
         if is_compared:
             alone, fastest = min((self._seconds_alone(rank, each), rank) for rank, each in enumerate(speeds))
             for each in self._on_one_host(link, num_elements, alone, fastest):
-                best = each if _TOLERANCE * each.seconds < best.seconds else best
+                # One machine's steps are preferred to local ones, and a busy fleet to an idle one.
+                bias = 1 / _TOLERANCE if best.candidate.algorithm == ALL_REDUCE.algorithm else _TOLERANCE
+                best = each if each.seconds < bias * best.seconds else best
             expectation, warning = self._compare(alone, divided, together.seconds, best.seconds)
         reason = (
             f"auto chose `{best.candidate.options}`, because a divided batch takes {duration(divided)} and averaging "
@@ -121,7 +127,7 @@ class GlobalBatchChooser(Chooser):
         speeds = []
         for seconds, whole in zip(seconds_by_rank, self.job.whole_seconds, strict=True):
             per_row = min(
-                max((whole - seconds) / (size - rows), _MIN_BUSY_SHARE * seconds / size), seconds / rows
+                max((whole - seconds) / (size - rows), _MIN_SHARE_OF_ROWS * seconds / size), seconds / rows
             )
             speeds.append(Speed(per_row, seconds - rows * per_row))
         return tuple(speeds)
@@ -143,9 +149,12 @@ class GlobalBatchChooser(Chooser):
         count = candidate.num_fragments
         return count * link.average_seconds(num_elements / count, candidate.compression) / self.job.num_steps
 
-    def _at_own_pace(self, seconds: list[float], parameters: Sequence[nn.Parameter] | None) -> list[_Option]:
+    def _at_own_pace(
+        self, seconds: list[float], divided: float, parameters: Sequence[nn.Parameter] | None
+    ) -> list[_Option]:
         total = sum(min(seconds) / each for each in seconds)
-        if self.job.num_steps / total < _MIN_OWN_STEPS or self._unknown_optimizers:
+        are_busy = min(seconds) / total >= _MIN_USEFUL_SHARE * divided
+        if are_busy or self.job.num_steps / total < _MIN_OWN_STEPS or self._unknown_optimizers:
             return []
         (chooser := copy(self))._pace = "own"
         choice = Chooser.choose(chooser, max(seconds), parameters, seconds_by_rank=seconds)

@@ -269,3 +269,56 @@ def test_the_schedule_of_train_does_not_go_back_after_an_evaluation(on_hosts, tm
     ]
     assert len(around) == 3
     assert all(after >= before - 8 for before, after in around), around
+
+
+@pytest.mark.slow
+def test_the_parts_of_a_scripts_batch_follow_the_hosts_that_are_present(on_hosts):
+    def script(communicator, network):
+        network.sleep(20.0 * (network.label == "c"))
+        model, optimizer = wrap(communicator, divide_batches=True)
+        sampler, parts = SharedBatchSampler(DATA, 24, optimizer, epochs=16), []
+        for _ in range(16):
+            parts.append([])
+            for rows in sampler:
+                if len(rows) > 1:  # BatchNorm needs two.
+                    optimizer.zero_grad()
+                    model(DATA[rows]).square().mean().backward()
+                network.sleep(len(rows) / {"a": 36, "b": 12, "c": 24}[network.label])
+                optimizer.step(num_samples=len(rows))
+                parts[-1].append(rows)
+        optimizer.finish()
+        optimizer.close()
+        return parts
+
+    parts = on_hosts(script, "abc")
+    for by_host in zip(*parts, strict=True):
+        assert sorted(row for own in by_host for rows in own for row in rows) == list(range(len(DATA)))
+    assert [[len(own[epoch][0]) for own in parts if own[epoch]] for epoch in (2, 13)] == [[18, 6], [12, 4, 8]]
+
+
+@pytest.mark.slow
+def test_the_parts_of_a_global_batch_follow_the_hosts_that_are_present(on_hosts, tmp_path):
+    options = (
+        "--dataset synthetic --image-size 8 --num-synthetic-samples 800 --model mlp --global-batch-size 24 --epochs 4 "
+        "--algorithm localsgd --outer whitened --local-steps 4 --num-fragments 4 --staleness 1 --pace own --join a,b"
+    )
+
+    def script(communicator, network):
+        network.sleep(25.0 * (network.label == "c"))
+        seconds, piece = {"a": (2 / 3, 5), "b": (2, 24), "c": (1, 8)}[network.label]
+        settings = parse(f"{options} --emulated-step-seconds {seconds} --batch-size-per-rank {piece}".split())
+        loop = build(settings, communicator, tmp_path / network.label)
+        loop.run()
+        loop._worker.close()
+        steps = [each for each in read_records(loop.run_directory.metrics(0)) if each["kind"] == "step"]
+        return (
+            [each["num_samples"] for each in steps],
+            loop.algorithm.progress.samples,
+            loop.learning_rate.peak,
+        )
+
+    parts, totals, rates = zip(*on_hosts(script, "abc"), strict=True)
+    assert [each[20] for each in parts[:2]] == [18, 6]
+    assert [each[-10] for each in parts] == [12, 4, 8]
+    assert len(set(totals)) == len(set(rates)) == 1
+    assert 3200 <= totals[0] < 3200 + 24

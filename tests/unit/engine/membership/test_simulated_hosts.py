@@ -23,6 +23,7 @@ INITIAL = np.random.default_rng(0).normal(size=SIZE)
 WHITENED = LocalSGDSettings(
     outer="whitened",
     outer_lr=0.8,
+    outer_floor=1.5,
     local_steps=3,
     num_fragments=3,
     delay_steps=1,
@@ -150,7 +151,12 @@ def three(*speeds, **keywords):
 @pytest.mark.slow_except("whitened")
 @pytest.mark.parametrize("outer", ["whitened", "nesterov"])
 def test_undisturbed_hosts_share_the_work_by_their_speeds(outer):
-    job = three(1, 1 / 2, 1 / 4, settings=replace(WHITENED, outer=outer, low_memory=True)).run()
+    job = three(
+        1,
+        1 / 2,
+        1 / 4,
+        settings=replace(WHITENED, outer=outer, low_memory=True, outer_floor=1.5 * (outer == "whitened")),
+    ).run()
     job.assert_one_model()
     steps = [len(job.step_times[each.name]) for each in job.hosts]
     assert steps == pytest.approx([300 * each / 7 for each in (4, 2, 1)], abs=6)
@@ -158,7 +164,7 @@ def test_undisturbed_hosts_share_the_work_by_their_speeds(outer):
 
 
 def test_compressed_rounds_stay_near_the_oracle_and_reach_a_joiner_exactly():
-    settings = replace(WHITENED, outer="nesterov", low_memory=True, compression="8bit")
+    settings = replace(WHITENED, outer="nesterov", low_memory=True, outer_floor=0.0, compression="8bit")
     job = Job([Start("a"), Start("b"), Start("c", at=20)], settings=settings).run(tolerance=0.01)
     job.assert_one_model()
     weights, _ = job.results[job.hosts[2].name]
