@@ -34,7 +34,7 @@ _OPTIONS = (
     "--learning-rate 5e-4"
 )
 _TRL, _ALONE = "TRL on the faster host", "pushreduce on one fast host"
-_ON_BOTH = {"Both hosts, own pace": [], "Both hosts, `--global-batch-size 4`": ["--global-batch-size", "4"]}
+_ON_BOTH = "pushreduce on both hosts"
 
 
 def measure(seed: int) -> list[dict[str, Any]]:
@@ -91,21 +91,13 @@ def measure(seed: int) -> list[dict[str, Any]]:
                 row(_TRL, trl_seconds, of_trl),
                 row(_ALONE, own_seconds, read_summary(cluster.disk(1) / "alone")),
             ]
-            for number, (system, more) in enumerate(_ON_BOTH.items()):
-                for host in (0, 1):
-                    shutil.rmtree(cluster.disk(host) / "cache", ignore_errors=True)
-                words, before = (
-                    [*train, *more, "--run-dir", f"run{number}"],
-                    sent_by(cluster.name, 0).num_bytes,
-                )
-                seconds, _ = max(on_each_host(*([*launch, str(host), *words] for host in (0, 1))))
-                folder, num_bytes = (
-                    cluster.disk(0) / f"run{number}",
-                    sent_by(cluster.name, 0).num_bytes - before,
-                )
-                print("The result generates:", repr(_generated(folder / "model")))
-                results.append(row(system, seconds, read_summary(folder), num_bytes))
-            return results
+            for host in (0, 1):
+                shutil.rmtree(cluster.disk(host) / "cache", ignore_errors=True)
+            words, before = [*train, "--run-dir", "both"], sent_by(cluster.name, 0).num_bytes
+            seconds, _ = max(on_each_host(*([*launch, str(host), *words] for host in (0, 1))))
+            folder, num_bytes = cluster.disk(0) / "both", sent_by(cluster.name, 0).num_bytes - before
+            print("The result generates:", repr(_generated(folder / "model")))
+            return [*results, row(_ON_BOTH, seconds, read_summary(folder), num_bytes)]
         finally:
             cluster.remove()
 
@@ -120,7 +112,7 @@ def _generated(folder: Path) -> str:
 def table_of(rows: list[dict[str, Any]]) -> str:
     columns = ("seconds", 1, 0), ("validation_loss", 1, 3), ("link_bytes", 1e6, 0)
     lines = []
-    for system in (_TRL, _ALONE, *_ON_BOTH):
+    for system in (_TRL, _ALONE, _ON_BOTH):
         own = [row for row in rows if row["system"] == system]
         cells = (
             timing.median_and_range([float(row[name]) / unit for row in own], num_decimals)

@@ -1,4 +1,4 @@
-"""Times a job of ten minutes from its start to its exit, on a fast emulated host and with a slow one. It needs root.
+"""Times a job of ten minutes from its start to its exit, on one emulated host and on several. It needs root.
 
     python -m experiments.unequal_hosts.divided
 
@@ -26,20 +26,26 @@ _PROGRAMS = {
     "`train`": "-m pushreduce train --algorithm auto --optimizer adamw --learning-rate 0.004 --run-dir run".split(),
     "`Trainer`": [str(RESULTS.with_name("with_trainer.py"))],
 }
-_SLOWNESS = (1, 3)
-_SECONDS_BETWEEN_STARTS, _TIMEOUT_SECONDS = 20, 1800
+_FLEETS = {
+    "One host": (1,),
+    "With a host that is three times as slow": (1, 3),
+    "Two equal hosts": (1, 1),
+    "Four equal hosts": (1, 1, 1, 1),
+}
+"""Each host's time for a batch, over that of the first."""
+_ALONE = next(iter(_FLEETS))
+_SECONDS_BETWEEN_STARTS, _TIMEOUT_SECONDS = 10, 1800
+"""The first is per host. Imports would otherwise compete for the cores."""
 
 
 def measure(seed: int) -> list[dict[str, Any]]:
     cluster = Emulated("divided")
 
-    def run(program: str, hosts: range) -> dict[str, Any]:
+    def run(program: str, fleet: str, hosts: range) -> dict[str, Any]:
         start, processes = timing.now(), []
         for rank, host in enumerate(hosts):
             place = f"--nnodes {len(hosts)} --node-rank {rank} --master-addr node{hosts[0]}"
-            job = (
-                f"{_JOB} --seed {seed} --emulated-rank-slowness {' '.join(map(str, _SLOWNESS[: len(hosts)]))}"
-            )
+            job = f"{_JOB} --seed {seed} --emulated-rank-slowness {' '.join(map(str, _FLEETS[fleet]))}"
             command = ["torchrun", *place.split(), *_PROGRAMS[program], *job.split()]
             processes.append(cluster.start("run", "--host", str(host), "--", *command, cwd=cluster.disks))
         ended = [cluster.finish(each, _TIMEOUT_SECONDS) for each in processes]
@@ -50,52 +56,49 @@ def measure(seed: int) -> list[dict[str, Any]]:
         loss = re.findall(r"validation loss +([\d.]+)", output)[-1]
         return {
             "program": program,
-            "hosts": len(hosts),
+            "hosts": fleet,
             "seed": seed,
             "seconds": seconds,
             "validation_loss": loss,
+            "choice": re.findall(r"auto chose `(.*?)`|$", output)[0],
         }
 
-    with tempfile.TemporaryDirectory() as disks, ThreadPoolExecutor(2 * len(_PROGRAMS)) as pool:
+    wanted = [(program, fleet) for fleet in _FLEETS for program in _PROGRAMS]
+    with tempfile.TemporaryDirectory() as disks, ThreadPoolExecutor(len(wanted)) as pool:
         try:
-            options = f"--hosts {3 * len(_PROGRAMS)} --rate 20mbit --delay 50 --private-disks {disks}/disks"
-            cluster.up(*options.split())
+            num_hosts = sum(len(_FLEETS[fleet]) for _, fleet in wanted)
+            cluster.up(*f"--hosts {num_hosts} --rate 20mbit --delay 50 --private-disks {disks}/disks".split())
             jobs, first = [], 0
-            for num_hosts in (1, 2):
-                for program in _PROGRAMS:
-                    jobs.append(pool.submit(run, program, range(first, first := first + num_hosts)))
-                    time.sleep(_SECONDS_BETWEEN_STARTS)  # Imports would compete for the cores.
+            for program, fleet in wanted:
+                jobs.append(
+                    pool.submit(run, program, fleet, range(first, first := first + len(_FLEETS[fleet])))
+                )
+                time.sleep(_SECONDS_BETWEEN_STARTS * (1 + len(_FLEETS[fleet])))
             return [each.result() for each in jobs]
         finally:
             cluster.remove()
 
 
-def table_of(rows: list[dict[str, Any]]) -> str:
-    total_speed, lines = sum(1 / each for each in _SLOWNESS), []
-    for program in _PROGRAMS:
-        alone, both = (
-            sorted(
-                (row for row in rows if (row["program"], int(row["hosts"])) == (program, count)),
-                key=lambda row: row["seed"],
-            )
-            for count in (1, 2)
-        )
-        speed_ups = [float(a["seconds"]) / float(b["seconds"]) for a, b in zip(alone, both, strict=True)]
-        columns = [
-            *(([float(row["seconds"]) for row in own], 0) for own in (alone, both)),
-            ([each / total_speed for each in speed_ups], 2),
-            *(([float(row["validation_loss"]) for row in own], 3) for own in (alone, both)),
-        ]
+def table_of(rows: list[dict[str, Any]], program: str) -> str:
+    def column(fleet: str, name: str) -> list[float]:
+        own = (row for row in rows if (row["program"], row["hosts"]) == (program, fleet))
+        return [float(row[name]) for row in sorted(own, key=lambda row: row["seed"])]
+
+    lines = []
+    for fleet, slowness in _FLEETS.items():
+        seconds = column(fleet, "seconds")
+        speed_ups = [alone / own for alone, own in zip(column(_ALONE, "seconds"), seconds, strict=True)]
+        shares = [each / sum(1 / its for its in slowness) for each in speed_ups]
+        columns = (seconds, 0), (speed_ups, 2), (shares, 2), (column(fleet, "validation_loss"), 3)
         cells = [timing.median_and_range(*each) for each in columns]
-        lines.append([program, len(both), *(each if len(both) > 1 else each.split()[0] for each in cells)])
+        lines.append([fleet, *(each if len(seconds) > 1 else each.split()[0] for each in cells)])
     headings = [
-        "Fast host alone, s",
-        "Both hosts, s",
-        "Speed-up over their total speed",
-        "Loss alone",
-        "Loss of both",
+        "From start to exit, s",
+        "Speed-up",
+        "The same, over the hosts' total speed",
+        "Validation loss",
     ]
-    return markdown_table(["", "n", *headings], lines)
+    return markdown_table(["", *headings], lines)
 
 
 def main() -> None:
@@ -105,8 +108,10 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     for seed in parser.parse_args().seeds:
         replace_rows(RESULTS, measure(seed), ["seed"])
-    write_table(RESULTS.with_suffix(".md"), table := table_of(read_rows(RESULTS)))
-    print(table)
+    for program in _PROGRAMS:
+        table = table_of(read_rows(RESULTS), program)
+        write_table(RESULTS.with_name(f"divided_{program.strip('`').lower()}.md"), table)
+        print(program, table, sep="\n")
 
 
 if __name__ == "__main__":

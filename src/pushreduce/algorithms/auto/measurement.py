@@ -22,6 +22,7 @@ _ENOUGH_SECONDS, _ENOUGH_LATENCIES = 0.25, 5.0
 """A message is large enough if its average takes this long. Smaller ones show the latency instead of the bandwidth."""
 _MARGIN = 1.2
 _NUM_TRIALS = 2
+_FIRST_WINDOW_BYTES = 14_600
 _USABLE_SHARE = 0.85
 _SAMPLE_COLUMNS, _MAX_ELEMENTS_ON_CPU = 2048, 1 << 21
 _ELEMENTWISE_OPERATIONS = 16
@@ -39,6 +40,11 @@ class Link:
 
     def average_seconds(self, num_elements: float, compression: str = "none") -> float:
         return self.latency_seconds + num_elements * self.seconds_per_element[compression]
+
+    def restart_seconds(self, num_bytes: float) -> float:
+        """Returns what TCP adds to a message after a pause, when its window has to double again in every round trip."""
+        in_flight = 4 * self.latency_seconds / max(self.seconds_per_element["none"], 1e-15)
+        return self.latency_seconds * math.log2(max(min(num_bytes / 2, in_flight) / _FIRST_WINDOW_BYTES, 1.0))
 
 
 def measure_link(
