@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from pushreduce.algorithms.localsgd.oracle import _whitened
+from pushreduce.algorithms.localsgd.oracle import _agreement, _whitened
 
 
 @dataclass
@@ -100,9 +100,8 @@ class Oracle:
         """Compares a change with the last one of the same membership. The fragments are too short to be sampled."""
         before, version.changes[own.start] = version.changes.get(own.start), change
         if before is None:
-            return self.settings.outer_floor * version.began_untrained
-        cosine = max(before @ change / (np.linalg.norm(before) * np.linalg.norm(change)), 0)
-        return self.settings.outer_floor * cosine ** (32 / max(num_steps, 4))
+            return 0.75 * self.settings.outer_floor * version.began_untrained
+        return self.settings.outer_floor * _agreement(change, before, num_steps)
 
     def outer_step(self, before, offers, membership):
         after = Version(

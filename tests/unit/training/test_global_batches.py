@@ -199,7 +199,7 @@ def test_auto_sends_as_many_bits_as_the_link_allows_and_predicts_the_speed_up(
     assert train_simulated(settings_of(options, tmp_path, "1 3"), cluster) == 0
     log, summary = ((tmp_path / "run" / name).read_text() for name in ("log.txt", "summary.json"))
     assert f"auto chose `{choice}" in log
-    predicted = float(log.partition("It expects to train ")[2].split()[0])
+    predicted = float(log.partition("It expects to get through the samples ")[2].split()[0])
     assert 60 / json.loads(summary)["wall_seconds"] == pytest.approx(predicted, rel=0.06)
     first = next(
         each for each in read_records(tmp_path / "run" / "metrics.rank0.jsonl") if each["kind"] == "step"

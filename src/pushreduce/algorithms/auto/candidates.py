@@ -23,8 +23,8 @@ _MIN_FRAGMENTS = 3
 _WHITENED = {4: ("4bit:hadamard", 0.8, 0.5), 2: ("2bit:hadamard", 0.9, 0.6)}
 """The format, the outer rate and the outer momentum for each number of bits. Rounding to 2 bits shortens an update."""
 _NOT_WHITENED = {4: ("4bit", 1.0, 0.5), 2: ("2bit:hadamard", 1.1, 0.6)}
-"""Release 0.3.0 chose these for Adam at low rates. Such a run with --join still changes between them."""
-_FLOOR = 1.5
+"""A stored run with --join may have these, and still changes between them."""
+_FLOOR = 2.0
 _FRAGMENTS_OF_ONLY_WORKER = 8
 SUITE_WORKERS = 8
 """The largest number of workers in the suite."""
@@ -96,7 +96,9 @@ def _streaming(period: int, staleness: int, bits: int, offload: bool, whitens: b
 def only_worker(worker: int, staleness: int, *, offload: bool) -> Candidate:
     """Returns Local SGD in which one worker takes the steps of one machine, and streams its weights to the others."""
     usual = streaming(_FRAGMENTS_OF_ONLY_WORKER * staleness, staleness, 4, offload, whitens=False)
-    return usual.with_settings(compression=_WHITENED[4][0], outer_momentum=0.0, only_worker=worker)
+    return usual.with_settings(
+        compression=_WHITENED[4][0], outer_lr=1.0, outer_momentum=0.0, only_worker=worker
+    )
 
 
 def all_streaming(

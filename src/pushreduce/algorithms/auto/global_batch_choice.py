@@ -29,6 +29,8 @@ from pushreduce.algorithms.base.shares import Speed, divide, seconds_of_step
 _FORMATS = {32: "none", 16: "bfloat16", 8: "8bit", 4: "4bit:hadamard"}
 _TOLERANCE = 1.03
 """An option that is closer to one machine's result is preferred while it takes at most this many times as long."""
+_MARGIN_OF_LOCAL_STEPS = 1.1
+"""They mostly reach one machine's loss in as many steps, so their whole price would rule them out too often."""
 _MIN_OWN_STEPS = 200
 """Whole batches give the weights fewer updates, which a shorter run cannot make up for."""
 _MIN_USEFUL_SHARE = 0.8
@@ -62,6 +64,8 @@ class _Option(NamedTuple):
     result: str
     price: float = 1.0
     """See `relative_steps`."""
+    margin: float = 1 / _TOLERANCE
+    """The fastest host alone is preferred if it takes less than this multiple of the time."""
 
 
 class GlobalBatchChooser(Chooser):
@@ -89,7 +93,13 @@ class GlobalBatchChooser(Chooser):
             seconds = divided + local.lost_seconds + self._last_drain(link, num_elements, local.candidate)
             result = "it takes local steps, whose loss may differ from one machine's"
             options.append(
-                _Option(local.candidate, seconds, result, relative_steps(local.candidate, self._num_workers))
+                _Option(
+                    local.candidate,
+                    seconds,
+                    result,
+                    relative_steps(local.candidate, self._num_workers),
+                    _MARGIN_OF_LOCAL_STEPS,
+                )
             )
         is_compared = self.is_timed and self._ranks_on_host[0] < len(speeds) and min(seconds_by_rank) > 0
         if is_compared and job.may_take_own_pace:
@@ -101,9 +111,7 @@ class GlobalBatchChooser(Chooser):
         if is_compared:
             alone, fastest = min((self._seconds_alone(rank, each), rank) for rank, each in enumerate(speeds))
             for each in self._on_one_host(link, num_elements, alone, fastest):
-                # One machine's steps are preferred to local ones, and a busy fleet to an idle one.
-                bias = 1 / _TOLERANCE if best.candidate.algorithm == ALL_REDUCE.algorithm else _TOLERANCE
-                best = each if each.seconds < bias * best.seconds else best
+                best = each if each.seconds < best.margin * best.seconds else best
             expectation, warning = self._compare(alone, divided, together.seconds, best.seconds)
         reason = (
             f"auto chose `{best.candidate.options}`, because a divided batch takes {duration(divided)} and averaging "
@@ -170,7 +178,13 @@ class GlobalBatchChooser(Chooser):
             "then get fewer updates than on one machine"
         )
         return [
-            _Option(candidate, min(seconds) * (1 + choice.lost_seconds / max(seconds)) / total, result, price)
+            _Option(
+                candidate,
+                min(seconds) * (1 + choice.lost_seconds / max(seconds)) / total,
+                result,
+                price,
+                price,
+            )
         ]
 
     def _seconds_alone(self, rank: int, speed: Speed) -> float:
@@ -198,7 +212,7 @@ class GlobalBatchChooser(Chooser):
         if chosen < alone:
             condition = ", if a step's time is in proportion to its samples" * (not self.job.whole_seconds)
             return (
-                f". It expects to train {percent / 100:.2f} times as fast as the fastest host alone{condition}",
+                f". It expects to get through the samples {percent / 100:.2f} times as fast as the fastest host alone{condition}",
                 "",
             )
         remedy = (

@@ -280,10 +280,14 @@ class _Outer:
         """Compares every k-th entry of a fragment's last two changes, where k is odd and leaves about 1,024."""
         now = change[:: len(change) // 2048 * 2 + 1].copy()
         before, self._directions[first] = self._directions.get(first), now
-        cosine = (
-            1.0 if before is None else now @ before / (np.linalg.norm(now) * np.linalg.norm(before) or 1.0)
-        )
-        return float(self._settings.outer_floor * max(cosine, 0.0) ** (32 / max(num_steps, 4)))
+        if before is None:
+            return 0.75 * self._settings.outer_floor
+        return self._settings.outer_floor * _agreement(now, before, num_steps)
+
+
+def _agreement(now: Vector, before: Vector, num_steps: int) -> float:
+    cosine = max(now @ before / (np.linalg.norm(now) * np.linalg.norm(before) or 1.0), 0.0)
+    return float(np.interp(cosine ** (2 / max(num_steps, 4) ** 0.5), [0.88, 0.96], [0, 1]))
 
 
 def _whitened(matrix: Vector) -> Vector:

@@ -6,13 +6,16 @@ in those directions, and the shorter step is what helps. The angle between succe
 
 from __future__ import annotations
 
+import math
+
 import torch
 
 _NUM_SAMPLED = 1024
-_HORIZON_STEPS, _MIN_STEPS = 32, 4
-"""The floor follows the correlation that would remain after the first number of steps. Changes of fewer steps than the
-second are hardly more alike than those of that many.
+_COSINES, _STEPS_OF_COSINES = (0.88, 0.96), 4
+"""The floor rises from 0 to its limit between these cosines, for changes of that many steps. Momentum alone gives 0.7.
+Longer changes are less alike, so their cosine is first raised to the square root of that number over their steps.
 """
+_FIRST_SHARE = 0.75
 
 
 class Floor:
@@ -21,14 +24,15 @@ class Floor:
     def __init__(self, limit: float) -> None:
         self.limit = limit
         self.previous: torch.Tensor | None = None
-        """A sample of the last mean change. If it is None, the next step has the whole floor. If it is empty, none."""
+        """A sample of the last mean change. If it is None, the next step has most of the floor, and if empty none."""
 
     def after(self, change: torch.Tensor, num_steps: int) -> torch.Tensor:
         """Returns the multiple of this mean change [length] to add, as a number on the change's device."""
         sample = change[:: len(change) // _NUM_SAMPLED | 1].clone()
         sample /= sample.norm().clamp_(min=torch.finfo(sample.dtype).tiny)
         previous, self.previous = self.previous, sample
-        cosine = sample.new_ones(()) if previous is None else sample.new_zeros(())
-        if previous is not None and previous.shape == sample.shape:
-            cosine = (previous.to(sample) * sample).sum()
-        return cosine.clamp_(0.0, 1.0).pow_(_HORIZON_STEPS / max(num_steps, _MIN_STEPS)).mul_(self.limit)
+        if previous is None or previous.shape != sample.shape:
+            return sample.new_full((), self.limit * _FIRST_SHARE * (previous is None))
+        (low, high), power = _COSINES, math.sqrt(_STEPS_OF_COSINES / max(num_steps, _STEPS_OF_COSINES))
+        cosine = (previous.to(sample) * sample).sum().clamp_(min=0.0).pow_(power)
+        return cosine.clamp_(low, high).sub_(low).mul_(self.limit / (high - low))
