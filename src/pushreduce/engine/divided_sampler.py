@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Iterator, Sized
 from statistics import median_low
 
+import numpy as np
 from torch import nn
 from torch.utils.data import Sampler
 
@@ -95,6 +96,9 @@ class DividedBatchSampler(Sampler[list[int]]):
         self._shares = optimizer.division.begin(batch_size, batch_size if is_coupled else least)
         optimizer.division.take_step = self._take_step
         self._epoch: int | None = None
+        self._next_batches: dict[object, int] = {}
+        self._ended_at = 0
+        """The numbers of the batches after those of the open iterators, and of the last one that was completed."""
         self._num_passes, self._passes_per_step, self._samples_per_row = 0, 1, 0.0
         trainable = [each for each in worker.parameters if each.requires_grad]
         self._hook = BackwardHook(trainable, -1, lambda: False, lambda _: None, self._count_pass)
@@ -120,20 +124,31 @@ class DividedBatchSampler(Sampler[list[int]]):
         num_steps, self._step_began_at = self._shares.num_steps, self._now()
         epoch = num_steps if self._epoch is None else self._epoch
         return self._parts(
-            order_of_epoch(self._num_samples, epoch, self._seed, self._shuffle).tolist(), num_steps
+            order_of_epoch(self._num_samples, epoch, self._seed, self._shuffle), num_steps * self._length
         )
 
-    def _parts(self, order: list[int], num_steps: int) -> Iterator[list[int]]:
-        for index in range(self._length):
-            part = order[index * self._batch_size : (index + 1) * self._batch_size]
-            if (
-                len(part) >= self._min_samples
-            ):  # Otherwise all ranks compute all of it, which has the same mean.
-                self._shares.continue_with(self._worker.algorithm)
-                counts = self._shares.draw(len(part), num_steps * self._length + index)
-                part = part[sum(counts[: self._ranks.rank]) :][: counts[self._ranks.rank]]
-            self.sizes.add(len(part))
-            yield part
+    def _parts(self, order: np.ndarray, first: int) -> Iterator[list[int]]:
+        key, ended_at = object(), self._ended_at
+        if ended_at == first + self._length:  # No step has followed that pass.
+            self._ended_at = first
+        try:
+            for index in range(self._length):
+                part, self._next_batches[key] = (
+                    order[index * self._batch_size :][: self._batch_size].tolist(),
+                    first + index + 1,
+                )
+                if (
+                    len(part) >= self._min_samples
+                ):  # Otherwise all ranks compute all of it, which has the same mean.
+                    self._shares.continue_with(self._worker.algorithm)
+                    counts = self._shares.draw(len(part), first + index)
+                    part = part[sum(counts[: self._ranks.rank]) :][: counts[self._ranks.rank]]
+                self.sizes.add(len(part))
+                yield part
+            ended_at = first + self._length
+        finally:
+            self._ended_at = max(self._ended_at, ended_at)
+            self._next_batches.pop(key, None)
 
     def _count_pass(self) -> None:
         self._num_passes += 1
@@ -150,7 +165,7 @@ class DividedBatchSampler(Sampler[list[int]]):
         if algorithm.follows_shares:
             algorithm.weigh_by(shares.recent_shares)
         self._worker.step(
-            num_samples if is_usable else None, loss_divisor=self._batch_size if is_weighed else None
+            num_samples or None if is_usable else None, loss_divisor=self._batch_size if is_weighed else None
         )
         self._passes_per_step, self._num_passes = self._num_passes or 1, 0
         if shares.follow_speeds:
@@ -163,10 +178,12 @@ class DividedBatchSampler(Sampler[list[int]]):
             self._samples_per_row = (
                 sum(self._worker.coordinator.meet("step()", num_samples)) / self._batch_size
             )
-        rows, self._step_began_at = num_samples / self._samples_per_row, self._now()
-        self._seconds_per_row.append(seconds / rows)
-        self._shares.add_times(rows, rows * median_low(self._seconds_per_row), 0.0)
+        self._step_began_at = self._now()
+        if num_samples:
+            self._seconds_per_row.append(seconds / (rows := num_samples / self._samples_per_row))
+            self._shares.add_times(rows, rows * median_low(self._seconds_per_row), 0.0)
 
-    def _first_batch_after(self, number: int, num_steps: int) -> int:
+    def _first_batch_after(self, _: int, num_steps: int) -> int:
         """The batches that a step accumulates must be divided alike, because they get one weight."""
+        number = max([self._ended_at, *self._next_batches.values()])
         return number + -(number % self._length) % self._passes_per_step + num_steps * self._passes_per_step

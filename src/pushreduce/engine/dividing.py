@@ -58,7 +58,8 @@ class DividingOptimizer(DistributedOptimizer):
         """
         algorithm, ranks = self.algorithm, self.communicator
         self._shares.continue_with(algorithm)
-        self._shares.least = num_pieces if self.communicates else self._min_pieces
+        assert self.division is not None
+        self.division.give_each(num_pieces if self.communicates else self._min_pieces)
         counts = self._shares.draw(num_pieces)
         own = deal(range(num_pieces), dict(enumerate(map(range, counts))))[ranks.rank]
         with self.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), self._timed(len(own)):

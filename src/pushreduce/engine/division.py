@@ -24,20 +24,26 @@ class Division:
 
     def begin(self, batch_size: int, least: int = 0) -> Shares:
         """Starts dividing batches of this size, of which every rank computes at least `least` rows."""
-        self.shares = shares = Shares(
-            self.worker.algorithm, batch_size, least=least, wait=self._wait_for_speeds
-        )
+        self.shares = shares = Shares(self.worker.algorithm, batch_size, wait=self._wait_for_speeds)
+        self._batch_size = batch_size
+        self.give_each(least)
         if self._automatic is not None:
-            self._automatic.describe(Job(batch_size, least_rows=least))
             self._automatic.seconds_of_batch = lambda: shares.own_speed.seconds_for(batch_size)
         return shares
+
+    def give_each(self, least: int) -> None:
+        """Changes the rows that every rank computes at least. All ranks call it before the same batch."""
+        assert self.shares is not None
+        self.shares.least = least
+        if self._automatic is not None:
+            self._automatic.describe(Job(self._batch_size, least_rows=least))
 
     def _step_without_shares(self, num_samples: int | None, is_usable: bool) -> None:
         """Hosts that join take their parts from a `SharedBatchSampler`."""
         if self.worker.live is None or not self.worker.has_sampler:
             kind = "DividedBatchSampler" if self.worker.live is None else "SharedBatchSampler"
             raise UsageError(f"with divide_batches=True, draw the batches from a {kind} of this optimizer")
-        self.worker.step(required(num_samples) if is_usable else None)
+        self.worker.step(required(num_samples) or None if is_usable else None)
 
     def _wait_for_speeds(self, handle: Handle) -> None:
         coordinator = self.worker.coordinator
@@ -69,4 +75,4 @@ def required(num_samples: int | None) -> int:
             "the ranks' parts of a batch differ in size, so a step must know this one's: call "
             "optimizer.step(num_samples=len(inputs)), with the number of tokens instead if the loss is their mean"
         )
-    return num_samples
+    return int(num_samples)

@@ -75,9 +75,9 @@ class EqualStepsNotice:
         self._timer, gain = None, speeds_of(seconds).gain
         is_costly = gain >= _MIN_GAIN and max(seconds) - min(seconds) >= _MIN_SECONDS
         if is_costly and len(set(counts)) == 1 and ranks.rank == 0:
+            remedy = 'pace="own", with a SharedBatchSampler' if worker.sharded else "divide_batches=True"
             say(
                 f"pushreduce: rank {seconds.index(max(seconds))} takes {max(seconds):.3g} s per step and rank "
                 f"{seconds.index(min(seconds))} takes {min(seconds):.3g} s, so equal steps waste "
-                f'{100 * (1 - 1 / gain):.0f} % of the ranks\' capacity: pass algorithm="auto" and '
-                "divide_batches=True, and draw the batches from a DividedBatchSampler"
+                f'{100 * (1 - 1 / gain):.0f} % of the ranks\' capacity: pass algorithm="auto" and {remedy}'
             )

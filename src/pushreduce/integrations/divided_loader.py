@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from copy import copy
 from typing import Any
@@ -36,7 +37,9 @@ def _plain_samplers_of(loader: Any) -> tuple[BatchSampler, Any]:
 
 
 def _with_batches(loader: DataLoader[Any], batches: object) -> DataLoader[Any]:
-    vars(loader := copy(loader))["batch_sampler"] = batches  # A loader refuses an assignment.
+    vars(loader := copy(loader)).update(
+        batch_sampler=batches, _iterator=None
+    )  # A loader refuses an assignment.
     return loader
 
 
@@ -53,7 +56,7 @@ class DividedLoader:
         self._batch: Any = None
         self._num_samples = 0
 
-    def divide(self, loader: Any) -> DataLoader[Any]:
+    def divide(self, loader: Any, epoch: int) -> DataLoader[Any]:
         """Returns a copy of the loader that yields this rank's parts. It is collective."""
         batches, order = _plain_samplers_of(loader)
         if self._sampler is not None:
@@ -65,17 +68,18 @@ class DividedLoader:
             batches.batch_size,
             self._optimizer,
             shuffle=getattr(order, "shuffle", isinstance(order, RandomSampler)),
-            seed=getattr(order, "seed", 0),
+            seed=getattr(order, "seed", int(os.environ.get("PL_GLOBAL_SEED", 0))),
             drop_last=batches.drop_last,
         )
+        self._sampler.set_epoch(epoch)  # Lightning does that only after it has begun to load the first one.
         division = self._optimizer.division
         assert division is not None
         take_step = division.take_step
 
         def take_counted_step(given: int | None, is_usable: bool) -> None:
-            self._count(None)  # A module that optimises manually calls `step` before it returns.
+            self._count(given)  # A module that optimises manually calls `step` before it returns.
             counted, self._num_samples = self._num_samples, 0
-            take_step(given or counted or None, is_usable)
+            take_step(counted if given is None else given, is_usable)
 
         division.take_step = take_counted_step
         return _with_batches(loader, self._sampler)
@@ -95,6 +99,6 @@ class DividedLoader:
         if given is None and size not in self._sampler.sizes:
             raise UsageError(
                 "divide_batches=True cannot see the size of this batch, because its first tensor does not begin with "
-                'the samples: return {"loss": loss, "num_samples": n} from training_step'
+                'the samples: return {"loss": loss, "num_samples": n} from training_step, or pass it to step()'
             )
         self._num_samples += size

@@ -172,7 +172,14 @@ class PushReduceStrategy(ParallelStrategy):
 
     @property
     def is_distributed(self) -> bool:
-        return True
+        """If it is False, Lightning leaves a loader's sampler as it is."""
+        return not self._divides_next_loader
+
+    @property
+    def _divides_next_loader(self) -> bool:
+        if self.lightning_module is None or not (self._divided or self._arguments.get("divide_batches")):
+            return False
+        return bool(self.lightning_module.trainer.training)
 
     @property
     def root_device(self) -> torch.device:
@@ -196,7 +203,6 @@ class PushReduceStrategy(ParallelStrategy):
         self._is_fitting = trainer.state.fn == TrainerFn.FITTING
         if self._is_fitting and self._layer_sync is not None:  # sync_batchnorm=True
             self.model = self._layer_sync.apply(self.model)
-        self._divided = None
         super().setup(trainer)
         if not self._is_fitting:  # The optimizers of an earlier fit are closed.
             return
@@ -207,6 +213,10 @@ class PushReduceStrategy(ParallelStrategy):
                 raise UsageError(
                     "the training data was loaded before the strategy knew of divide_batches=True: pass that to "
                     "PushReduceStrategy, and return the plain optimizer from configure_optimizers"
+                )
+            if trainer.gradient_clip_algorithm == "value":
+                raise UsageError(
+                    'divide_batches=True can clip the mean gradient only by its norm: use "norm"'
                 )
             # Lightning loads the data again if `configure_optimizers` has had it loaded in order to count the steps.
             self._divided, trainer.fit_loop._combined_loader = DividedLoader(self._running), None
@@ -219,11 +229,10 @@ class PushReduceStrategy(ParallelStrategy):
         self.follow_optimizers(self.lightning_module.trainer)  # The module's own hook has just run.
 
     def process_dataloader(self, dataloader: object) -> object:
-        if not (self._is_fitting and self.lightning_module.trainer.training):
+        if not self._divides_next_loader:
             return dataloader
-        if self._divided is not None:
-            return self._divided.divide(dataloader)
-        return undivided(dataloader) if self._arguments.get("divide_batches") else dataloader
+        epoch = self.lightning_module.trainer.fit_loop.epoch_progress.current.processed
+        return undivided(dataloader) if self._divided is None else self._divided.divide(dataloader, epoch)
 
     def training_step(self, *arguments: Any, **keywords: Any) -> Any:
         if self._divided is None:
@@ -409,6 +418,6 @@ class PushReduceStrategy(ParallelStrategy):
                 optimizer.close()
             if self._layer_sync is not None:
                 self.model = self._layer_sync.revert(self.model)
-        self._is_fitting = False
+        self._is_fitting, self._divided = False, None
         self._rendezvous = Rendezvous(process.own_communicator())  # No messages are in flight at this point.
         super().teardown()

@@ -69,6 +69,10 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
         raise UsageError(
             'a trainer divides its batches only with algorithm="auto": pass that, or remove divide_batches'
         )
+    if is_told_to_divide and trainer.accelerator in with_own_data:
+        raise UsageError(
+            "ranks with their own data cannot divide batches: use transformers.TrainingArguments"
+        )
     callback = _callback_of(trainer.callback_handler)
     if distributed_optimizer_in(trainer.optimizer) or (callback is not None and callback.closes_optimizer):
         raise UsageError(

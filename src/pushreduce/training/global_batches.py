@@ -109,7 +109,9 @@ class DealtOrder(PartsOrder):
     @property
     def description(self) -> str:
         return (
-            ", which the hosts that are present divide by their speeds" if self._divides else " of each rank"
+            " or one per rank if that is more, which the present hosts divide by their speeds"
+            if self._divides
+            else " of each rank"
         )
 
     def begin_step(self) -> Part:

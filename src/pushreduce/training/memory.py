@@ -18,12 +18,11 @@ _STATES_PER_WEIGHT = {"sgd": 1, "muon": 1, "adam": 2, "adamw": 2}
 def out_of_memory(settings: Settings, workload: Workload) -> str:
     """Returns the message for a device that is too small, with the options that would help and are not in use."""
     remedies = list(workload.ways_to_save_memory)
-    is_divided = settings.optimizer.global_batch_size is not None
+    batch_size = settings.optimizer.global_batch_size
     if workload.batch_size_per_rank > 1:
-        remedies.insert(
-            0, "a lower --batch-size-per-rank" + " with more --accumulation-steps" * (not is_divided)
-        )
-    if workload.can_shard and not (settings.training.fsdp or is_divided):
+        keeping = "more --accumulation-steps" if batch_size is None else f"--global-batch-size {batch_size}"
+        remedies.insert(0, f"a lower --batch-size-per-rank with {keeping}")
+    if workload.can_shard and not settings.training.fsdp:
         remedies.append("--fsdp if the host has several GPUs")
     return (
         f"the job does not fit into the GPU's memory: use {', or '.join(remedies or ['a smaller --model'])}"

@@ -34,7 +34,7 @@ class SharedOrder:
 
     def request(self, position: int) -> Request:
         # The ranks of a sharded host draw together, also if one has lost its loaders and no longer reads ahead.
-        self._num_ahead = max(self._num_ahead, position - self._num_used)
+        self._num_ahead = max(self._num_ahead if self._worker.sharded else 0, position - self._num_used)
         while len(self._drawn) <= self._num_ahead:
             # A host that must stop while it waits for the others gets none. Its last step is not saved.
             self._drawn.append(self._worker.batch_queue.draw() if self._worker.await_batch() else 0)

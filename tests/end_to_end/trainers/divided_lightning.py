@@ -42,6 +42,9 @@ class Module(lightning.LightningModule):
             return {"loss": (losses * num_tokens).sum() / num_tokens.sum(), "num_samples": num_tokens.sum()}
         return losses.mean()
 
+    def setup(self, stage):
+        assert self.trainer.estimated_stepping_batches == 24 // self.trainer.accumulate_grad_batches
+
     def validation_step(self, batch, _):
         self.num_validated += len(batch[0])
 
@@ -75,7 +78,7 @@ if __name__ == "__main__":
     pushreduce.init()
     seconds = (0.001, 0.02)[pushreduce.rank()]
     for by_tokens, options in cases:
-        loader = DataLoader(DATA, 16, shuffle=True, drop_last=True, num_workers=int(by_tokens))
+        loader = DataLoader(DATA, 16, shuffle=by_tokens, drop_last=True, num_workers=int(by_tokens))
         module = fit(
             Module(seconds, by_tokens=by_tokens), loader, divided(), num_sanity_val_steps=0, **options
         )
@@ -88,7 +91,7 @@ if __name__ == "__main__":
             192,
             192,
         ]
-        assert batches[:12] != batches[12:]
+        assert (batches[:12] != batches[12:]) == (batches[0] != [*range(16)]) == by_tokens
         expected, passes = Module(by_tokens=by_tokens), options.get("accumulate_grad_batches", 1)
         optimizer = torch.optim.AdamW(expected.parameters(), 0.01)
         schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 24 // passes)

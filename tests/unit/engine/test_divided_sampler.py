@@ -225,3 +225,24 @@ def test_mistakes_get_a_remedy(action, keywords, remedy):
             action(wrap(communicator, **keywords)[1])
 
     SimulatedCluster(2).run(body)
+
+
+@pytest.mark.slow
+def test_a_pass_without_steps_and_a_part_without_tokens_do_not_disturb_the_division():
+    def body(communicator):
+        model, optimizer = wrap(communicator)
+        sampler, sizes = DividedBatchSampler(DATA, 16, optimizer, drop_last=True), []
+        assert len(list(sampler)) == 12
+        for number, rows in enumerate(sampler):
+            next(iter(sampler))
+            optimizer.zero_grad()
+            count = torch.tensor(0 if (number, communicator.rank) == (5, 1) else len(rows))
+            (model(DATA[rows]).square().sum() / count).backward()
+            communicator.clock.sleep((1, 3)[communicator.rank] * len(rows))
+            optimizer.step(num_samples=count)
+            sizes.append(len(rows))
+        optimizer.finish()
+        assert all(each.isfinite().all() for each in model.parameters())
+        return sizes[3:]
+
+    assert SimulatedCluster(2).run(body) == [[12] * 9, [4] * 9]

@@ -424,3 +424,23 @@ def test_the_rate_and_the_steps_of_a_recipe_do_not_depend_on_the_ranks(tmp_path)
     assert rates == expected
     assert "so that 1 of the ranks get none" in log
     assert "each rank takes its own batches, because 5 ranks cannot divide one of 4" in rates_on(5)[1]
+
+
+@pytest.mark.slow
+def test_the_buffers_of_an_idle_first_rank_are_not_those_of_the_model(tmp_path, monkeypatch):
+    class Counting(nn.Flatten):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("seen", torch.zeros(()))
+
+        def forward(self, images):
+            self.seen += self.training * len(images)
+            return super().forward(images)
+
+    monkeypatch.setattr(
+        ImageClassification, "build_model", lambda _: nn.Sequential(Counting(), nn.Linear(192, 10))
+    )
+    weights, _ = run(
+        f"{IMAGES} {STREAMING} --only-worker 1 --global-batch-size 4 --epochs 1", tmp_path, "1 1"
+    )
+    assert weights["0.seen"] == 400

@@ -211,10 +211,8 @@ class GlobalBatchChooser(Chooser):
         percent = math.floor(100 * alone / chosen)
         if chosen < alone:
             condition = ", if a step's time is in proportion to its samples" * (not self.job.whole_seconds)
-            return (
-                f". It expects to get through the samples {percent / 100:.2f} times as fast as the fastest host alone{condition}",
-                "",
-            )
+            speed_up = f"{percent / 100:.2f} times as fast as the fastest host alone"
+            return f". It expects to get through the samples {speed_up}{condition}", ""
         remedy = (
             f"communication would have to take less than {duration(max(alone - divided, 0.0))} per step instead of "
             f"{duration(together - divided)}: use a faster link or larger batches"

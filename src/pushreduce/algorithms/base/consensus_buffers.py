@@ -16,6 +16,8 @@ from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
 
+_IDLE_WEIGHT = 0.01
+
 
 @torch.no_grad()
 def average_buffers(model: nn.Module, communicator: Communicator, weight: float = 1.0) -> None:
@@ -33,9 +35,7 @@ def average_buffers(model: nn.Module, communicator: Communicator, weight: float 
         if name in saved and buffer not in local and not name.endswith("num_batches_tracked")
     }
     if others := {name: each for name, each in shared.items() if not is_statistic(name, each)}:
-        broadcast_tensors(
-            communicator, list(differing(communicator, others, saved).values()), "consensus.others"
-        )
+        _copy_from_busy_rank(communicator, list(differing(communicator, others, saved).values()), weight)
     buffers = {name: each for name, each in shared.items() if name not in others}
     if not buffers:
         return
@@ -70,3 +70,15 @@ def _running_mean_names(model: nn.Module) -> list[str]:
         for name, module in model.named_modules()
         if isinstance(module, torch_private.BatchNorm) and module.running_mean is not None
     ]
+
+
+def _copy_from_busy_rank(communicator: Communicator, buffers: list[torch.Tensor], weight: float) -> None:
+    """That is rank 0, unless it has had no part of the recent batches, so that its buffers are outdated."""
+    weights = communicator.allgather(weight) if buffers else [1.0]
+    if weights[0] >= _IDLE_WEIGHT:
+        broadcast_tensors(communicator, buffers, "consensus.others")
+        return
+    source = weights.index(max(weights))
+    own = [each.cpu() for each in buffers] if communicator.rank == source else None
+    for buffer, values in zip(buffers, communicator.allgather(own)[source] or (), strict=True):
+        buffer.copy_(values)

@@ -87,7 +87,7 @@ class Shares:
 
     Args:
         typical_rows: the size of the batch by which two divisions are compared.
-        min_rows, least: see `divide`.
+        min_rows: see `divide`.
         wait: waits for an exchange, and may raise if it knows that a rank will not take part.
     """
 
@@ -97,11 +97,12 @@ class Shares:
         typical_rows: int,
         min_rows: int = 1,
         *,
-        least: int = 0,
         wait: Callable[[Handle], object] = lambda _: None,
     ) -> None:
         self._ranks, self._wait = algorithm.communicator, wait
-        self._typical_rows, self.min_rows, self.least = typical_rows, min_rows, least
+        self._typical_rows, self.min_rows = typical_rows, min_rows
+        self.least = 0
+        """See `divide`."""
         self.continue_with(algorithm)
         self._divisions = deque([_Division(0, (Speed(),) * self._ranks.size)], _NUM_KEPT_DIVISIONS)
         self._agreed = self._divisions[0].speeds
@@ -189,8 +190,8 @@ class Shares:
         """Counts a step.
 
         Args:
-            after: takes the number of a batch and a number of steps, and returns the first batch of a step that is so
-                much later. It is needed if a step has several batches.
+            after: takes the number of the next batch and a number of steps, and returns the first batch of a step that
+                is so much later. It is needed if a step has several batches, or if `draw` is given their numbers.
         """
         self.num_steps += 1
         if not self.follow_speeds or self.num_steps < self._next_exchange:

@@ -374,10 +374,9 @@ class ChangingRounds(Algorithm):
         )
         progress.own_samples = max(own_samples - reported, 0)
         own, others = self._handover.own, (row for name, row in rows.items() if name != self._network.name)
-        speed_of_others = sum(row.samples_per_second for row in others if not row.is_absent)
-        progress.share = (
-            own.samples_per_second / (own.samples_per_second + speed_of_others) if own.step_seconds else 1.0
-        )
+        speeds = [row.samples_per_second for row in others if row.samples_per_second and not row.is_absent]
+        speed = own.samples_per_second if own.step_seconds else min(speeds, default=1.0)
+        progress.share = speed / (speed + sum(speeds))
 
     # -- finishing -------------------------------------------------------------------------------------------------
 
@@ -463,7 +462,7 @@ class ChangingRounds(Algorithm):
     def begin_from(self, state: dict[str, Any]) -> None:
         super().begin_from(state)
         momentum = self._handover.model.momentum
-        if state["outer"] == self.settings.outer and len(state["outer_momentum"]) == len(momentum):
+        if state["outer"] in ("whitened", "nesterov") and len(state["outer_momentum"]) == len(momentum):
             momentum.copy_(state["outer_momentum"])
 
 
