@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from pushreduce.algorithms.localsgd.oracle import _agreement, _whitened
+from pushreduce.algorithms.localsgd.oracle import _share_of_floor, _whitened
 
 
 @dataclass
@@ -99,9 +99,9 @@ class Oracle:
     def floor(self, version, own, change, num_steps):
         """Compares a change with the last one of the same membership. The fragments are too short to be sampled."""
         before, version.changes[own.start] = version.changes.get(own.start), change
-        if before is None:
-            return 0.75 * self.settings.outer_floor * version.began_untrained
-        return self.settings.outer_floor * _agreement(change, before, num_steps)
+        if before is None and not version.began_untrained:
+            before = np.zeros_like(change)
+        return self.settings.outer_floor * _share_of_floor(change, before, num_steps)
 
     def outer_step(self, before, offers, membership):
         after = Version(

@@ -251,7 +251,7 @@ class _Outer:
             gain = steps.max() / np.mean(weights * steps) if has_own_pace else 1.0
             if self._settings.outer_floor:  # The decay is then that of the new y.
                 rates = np.divide(decay, y, out=np.zeros_like(y), where=y != 0)
-                y -= gain * self._floor(a, d, steps.max() if has_own_pace else block) * d
+                y -= gain * self._floor(a, gain * d, steps.max() if has_own_pace else block) * d
                 decay = rates * y
             for first, rows, columns in matrices:
                 matrix = d[first : first + rows * columns].reshape(rows, columns)
@@ -280,14 +280,17 @@ class _Outer:
         """Compares every k-th entry of a fragment's last two changes, where k is odd and leaves about 1,024."""
         now = change[:: len(change) // 2048 * 2 + 1].copy()
         before, self._directions[first] = self._directions.get(first), now
-        if before is None:
-            return 0.75 * self._settings.outer_floor
-        return self._settings.outer_floor * _agreement(now, before, num_steps)
+        return self._settings.outer_floor * _share_of_floor(now, before, num_steps)
 
 
-def _agreement(now: Vector, before: Vector, num_steps: int) -> float:
+def _share_of_floor(now: Vector, before: Vector | None, num_steps: int) -> float:
+    """Returns the larger of the shares for a small change and for a steady one."""
+    mean_square = np.sum(now**4) / (np.sum(now**2) or 1.0) / num_steps**2
+    if_small = 3.5e-5**2 / (3.5e-5**2 + mean_square)
+    if before is None:
+        return float(max(if_small, 0.75))
     cosine = max(now @ before / (np.linalg.norm(now) * np.linalg.norm(before) or 1.0), 0.0)
-    return float(np.interp(cosine ** (2 / max(num_steps, 4) ** 0.5), [0.88, 0.96], [0, 1]))
+    return float(max(if_small, np.interp(cosine ** (2 / max(num_steps, 4) ** 0.5), [0.88, 0.96], [0, 1])))
 
 
 def _whitened(matrix: Vector) -> Vector:

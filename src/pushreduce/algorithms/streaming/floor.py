@@ -1,7 +1,8 @@
-"""The part of the plain mean change that an outer step takes besides its whitened step (`--outer-floor`).
+"""The multiple of the plain mean change that an outer step takes besides its whitened step (`--outer-floor`).
 
 While the loss falls fast, the weights keep moving in a few directions, which whitening shortens. Later they oscillate
-in those directions, and the shorter step is what helps. The angle between successive changes tells the two cases apart.
+in those directions, and the shorter step is what helps. Either of two signs shows that they do not oscillate yet:
+successive changes point the same way, or they are too small to overshoot. Noise can hide the first sign.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ _COSINES, _STEPS_OF_COSINES = (0.88, 0.96), 4
 Longer changes are less alike, so their cosine is first raised to the square root of that number over their steps.
 """
 _FIRST_SHARE = 0.75
+_SMALL_STEP = 3.5e-5
+"""Weights that move this far in a step get half of the floor. That is about what Adam does at a rate of 1e-4."""
 
 
 class Floor:
@@ -24,15 +27,20 @@ class Floor:
     def __init__(self, limit: float) -> None:
         self.limit = limit
         self.previous: torch.Tensor | None = None
-        """A sample of the last mean change. If it is None, the next step has most of the floor, and if empty none."""
+        """A sample of the last mean change. It is None at the start of training, and empty if it is unknown."""
 
-    def after(self, change: torch.Tensor, num_steps: int) -> torch.Tensor:
-        """Returns the multiple of this mean change [length] to add, as a number on the change's device."""
+    def after(self, change: torch.Tensor, gain: float, num_steps: int) -> torch.Tensor:
+        """Returns the multiple of this mean change [length] to add, with its `Gain`, on the change's device."""
         sample = change[:: len(change) // _NUM_SAMPLED | 1].clone()
-        sample /= sample.norm().clamp_(min=torch.finfo(sample.dtype).tiny)
-        previous, self.previous = self.previous, sample
-        if previous is None or previous.shape != sample.shape:
-            return sample.new_full((), self.limit * _FIRST_SHARE * (previous is None))
-        (low, high), power = _COSINES, math.sqrt(_STEPS_OF_COSINES / max(num_steps, _STEPS_OF_COSINES))
-        cosine = (previous.to(sample) * sample).sum().clamp_(min=0.0).pow_(power)
-        return cosine.clamp_(low, high).sub_(low).mul_(self.limit / (high - low))
+        norm = sample.norm().clamp_(min=torch.finfo(sample.dtype).tiny)
+        previous, self.previous = self.previous, sample.div_(norm)
+        # Each entry counts by its square, so that rows which have hardly changed do not make the others look small.
+        size = sample.square().norm() * norm * (gain / (num_steps * _SMALL_STEP))
+        share = size.square_().add_(1.0).reciprocal_()
+        if previous is None:
+            share.clamp_(min=_FIRST_SHARE)
+        elif previous.shape == sample.shape:
+            (low, high), power = _COSINES, math.sqrt(_STEPS_OF_COSINES / max(num_steps, _STEPS_OF_COSINES))
+            cosine = (previous.to(sample) * sample).sum().clamp_(min=0.0).pow_(power)
+            share = torch.maximum(share, cosine.clamp_(max=high).sub_(low).div_(high - low))
+        return share.mul_(gain * self.limit)

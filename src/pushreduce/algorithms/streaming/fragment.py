@@ -221,7 +221,7 @@ class Fragment:
         staging, factors, distances = self._staging, dict(zip(self.decaying, decay, strict=True)), []
         floor = None
         if gain.factor and self.floor.limit:
-            floor = self.floor.after(mean, gain.num_steps).mul_(gain.factor)
+            floor = self.floor.after(mean, *gain)
 
         def step_group(group: _Group) -> None:
             vectors = [
