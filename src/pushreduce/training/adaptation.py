@@ -28,16 +28,15 @@ def without_too_small_batch(settings: Settings, num_ranks: int) -> tuple[Setting
         The settings, and a line that tells the user about a change, or "".
     """
     batch_size, adaptable = settings.optimizer.global_batch_size, settings.training.adaptable or ()
-    may_idle = settings.algorithm in (algorithms.AUTO, "allreduce") or getattr(
-        settings.of_algorithm, "is_lean", False
-    )
     if (
         batch_size is None
         or batch_size >= num_ranks
-        or may_idle
         or settings.resume
         or "global_batch_size" not in adaptable
     ):
+        return settings, ""
+    is_baseline = settings.algorithm == algorithms.AUTO or algorithms.spec(settings.algorithm).is_baseline
+    if is_baseline or getattr(settings.of_algorithm, "is_lean", False):  # These can leave ranks idle.
         return settings, ""
     return with_values(settings, {"global_batch_size": None}), (
         f"each rank takes its own batches, because {num_ranks} ranks cannot divide one of {batch_size} equally. To "

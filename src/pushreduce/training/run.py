@@ -211,7 +211,7 @@ class Run:
             if replica.disks.are_several:
                 mode = self.settings.training.copy_rank_states
                 self.copy_policy = CopyPolicy(mode, self.communicator, replica.disks, self.device)
-                self.copy_policy.are_states_alike = self.settings.algorithm == "allreduce"
+                self.copy_policy.are_states_alike = algorithms.spec(self.settings.algorithm).is_baseline
                 checkpoints.copies_rank_states = self.copy_policy.copies
             if (exchange := replica.exchange) is not None:
                 self.account.bytes_copied = lambda: exchange.bytes_sent

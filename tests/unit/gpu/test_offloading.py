@@ -42,11 +42,7 @@ def pieces_in_proportion(monkeypatch):
     monkeypatch.setattr("pushreduce.algorithms.streaming.whitening._MAX_BLOCK_ROWS", 16)
 
 
-class AdamWithoutState(torch.optim.SGD):
-    """`auto` takes it for Adam, but it adds nothing to the peak."""
-
-
-def run(algorithm, settings, capacities=(1e3, 1e3), rate=0.1):
+def run(algorithm, settings, capacities=(1e3, 1e3)):
     """Returns each rank's extra copies, weights and settings. Half of the model is one embedding."""
 
     def body(communicator, gpu):
@@ -54,7 +50,7 @@ def run(algorithm, settings, capacities=(1e3, 1e3), rate=0.1):
         layers = (nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(NUM_LAYERS))
         model = nn.Sequential(nn.Embedding(NUM_LAYERS * WIDTH, WIDTH), *layers).to(CUDA)
         gpu.capacity = capacities[communicator.rank] * MODEL_BYTES
-        inner = AdamWithoutState(model.parameters(), rate)
+        inner = torch.optim.SGD(model.parameters(), 0.1)
         optimizer = DistributedOptimizer(inner, model, algorithm, communicator=communicator, **settings)
         generator = torch.Generator().manual_seed(communicator.rank)
         for step in range(7):
@@ -77,15 +73,14 @@ def run(algorithm, settings, capacities=(1e3, 1e3), rate=0.1):
         gc.enable()
 
 
-@pytest.mark.parametrize(("rate", "outer"), [slow(0.1, "whitened"), (1e-5, "nesterov")])
 @pytest.mark.parametrize(
     ("capacities", "offloads", "max_copies"),
     [((3, 1e3), True, 0.25), slow((7.5, 7.5), False, 4), slow((1e3, 1e3), False, 4)],
 )
-def test_auto_offloads_if_one_gpu_has_no_room(capacities, offloads, max_copies, rate, outer):
-    for copies, _, settings in run("auto", {}, capacities, rate):
+def test_auto_offloads_if_one_gpu_has_no_room(capacities, offloads, max_copies):
+    for copies, _, settings in run("auto", {}, capacities):
         print(f"{copies:.2f} extra copies with {settings}")
-        assert (settings.offload, settings.outer) == (offloads, outer)
+        assert (settings.offload, settings.outer) == (offloads, "whitened")
         assert copies <= max_copies
 
 

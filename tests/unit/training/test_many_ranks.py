@@ -15,7 +15,7 @@ from pushreduce.communication.runtime.health import stop_signals
 from pushreduce.settings.file import to_yaml
 from pushreduce.settings.section import SettingsError, leaves
 from pushreduce.training import console
-from pushreduce.training.adaptation import adapt_to_ranks
+from pushreduce.training.adaptation import adapt_to_ranks, without_too_small_batch
 from pushreduce.training.reporting.summary import read_summary, summarise
 from pushreduce.training.schedule import LearningRate
 from pushreduce.training.settings.command_line import parse
@@ -33,7 +33,7 @@ def plan(options, num_ranks, num_samples=NUM_DIGITS, min_batch_size=8):
         batch_size_per_rank=settings.data.batch_size_per_rank or min(32, num_samples // num_ranks),
         min_batch_size_per_rank=min_batch_size,
     )
-    settings, line = adapt_to_ranks(settings, workload, num_ranks)
+    settings, line = adapt_to_ranks(without_too_small_batch(settings, num_ranks)[0], workload, num_ranks)
     values = dict(leaves(settings)) | {"batch_size_per_rank": workload.batch_size_per_rank}
     steps = values["epochs"] * num_samples / (workload.batch_size_per_rank * num_ranks)
     rate = LearningRate.of_run(settings, workload, num_ranks)
@@ -207,7 +207,11 @@ def test_a_run_resumes_and_repeats_as_it_was_adapted(options, num_ranks, tmp_pat
 
 @pytest.mark.parametrize("options", ["--resume", "--recipe lora --auto-resume"])
 def test_a_run_of_an_earlier_release_resumes_without_the_limits(options, tmp_path):
-    text = re.sub(r"  (max_lr_scaling|min_steps|adaptable):.*\n", "", recipes.path_of("lora").read_text())
+    text = re.sub(
+        r"  (max_lr_scaling|min_steps|adaptable|global_batch_size):.*\n",
+        "",
+        recipes.path_of("lora").read_text(),
+    )
     (tmp_path / "settings.yaml").write_text(text)
     run = plan(f"{options} --run-dir {tmp_path}", 16, min_batch_size=1)
     assert (run.batch_size_per_rank, run.rate.peak, run.line) == (4, 2e-3, "")

@@ -163,7 +163,9 @@ class ChangingRounds(Algorithm):
                 )
             first = data.first_after(samples) if data else 0
             tag = f"{digest_of(model.weights).hex()} {digest_of(model.momentum).hex()} {samples} {first}"
-            model.ledger = Ledger(Version(tag, samples), next_batch=first)
+            model.ledger = Ledger(
+                Version(tag, samples), next_batch=first, outer_floor=self.settings.outer_floor
+            )
         handover.buffers, handover.visited_at = self._read_buffers(), self._clock.now()
         self.announce(f"this host is {self._network.label}")
         self._network.start(
@@ -172,7 +174,7 @@ class ChangingRounds(Algorithm):
 
     def _describe(self) -> dict[str, str]:
         decaying = [[index, *each.decaying] for index, each in enumerate(self._parts)]
-        of_host = ("offload", "measure_link")
+        of_host = ("offload", "measure_link", *["outer_floor"] * self.settings.measure_link)
         chosen = {name: str(each) for name, each in asdict(self.settings).items() if name not in of_host}
         return {
             **describe_worker(self, self._sharded),

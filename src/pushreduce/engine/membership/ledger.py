@@ -79,6 +79,8 @@ class Ledger(NamedTuple):
     labels: Sequence[str] = ()
     """The labels of all hosts that have been members. Results call a host by its index here."""
     samples_by_host: Sequence[int] = ()
+    outer_floor: float = 0.0
+    """Under `auto`, a run keeps the floor with which it began, also on hosts that join later."""
 
     @classmethod
     def from_list(cls, values: Sequence[object]) -> Ledger:
@@ -100,7 +102,7 @@ class Ledger(NamedTuple):
         for index, row in rows_by_index(labels, holders).items():
             by_host[index] += row.settled_samples
         present = {name: row for name, row in holders.items() if not (row.is_absent or row.is_done)}
-        return Ledger(version, self.round + 1, *self._deal(present), labels, by_host)
+        return Ledger(version, self.round + 1, *self._deal(present), labels, by_host, self.outer_floor)
 
     def _deal(self, rows: Mapping[str, Row]) -> tuple[int, dict[str, list[int]]]:
         held = {name: list(self.held.get(name, ())) for name in rows}

@@ -252,9 +252,11 @@ class Rounds:
     def _serve(self, members: Members) -> None:
         """Takes rounds until all members are connected to the next membership."""
         self._link.begin_membership()
+        ledger = self._followed.ledger
         for each in self._parts:  # A new member has not seen the last means.
-            each.floor.previous = (
-                torch.empty(0, device="cpu") if self._followed.ledger.version.samples else None
+            each.floor.previous = torch.empty(0, device="cpu") if ledger.version.samples else None
+            each.floor.limit = (
+                ledger.outer_floor if self._settings.measure_link else self._settings.outer_floor
             )
         while True:
             start, number = self._clock.now(), self._followed.ledger.round
