@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import runpy
 import tarfile
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -89,7 +90,14 @@ def test_a_run_resumes(name: str, stored: Stored) -> None:
 
 
 @pytest.mark.parametrize("name", slow_except(SIMULATED_STATES, *SHORT_STATES.split()))
-def test_a_script_resumes(name: str, stored: Stored) -> None:
+def test_a_script_resumes(name: str, stored: Stored, monkeypatch) -> None:
+    if name in (
+        "join/consensus",
+        "join/distributed",
+    ):  # Without a ledger, they continue with today's outer step.
+        choice = first_choice()
+        earlier = replace(choice, candidate=choice.candidate.with_settings(outer_floor=0.0))
+        monkeypatch.setattr("pushreduce.engine.automatic_choice.first_choice", lambda: earlier)
     stored.assert_reached(f"states/{name}", resume_state(stored.program, name))
 
 

@@ -113,12 +113,15 @@ def count_work(model_name, mode, monkeypatch, mesh):
         for each in model:
             each.grad = like(each, torch.randn(each.shape, generator=generator))
         gpus.append(gpu)
+        meet = (lambda: None) if network else communicator.barrier
         for _ in range(PERIOD + 4):
             with gpu.step():
                 gpu.compute(1.0)
                 algorithm.step(8)
+            meet()  # The counts are those of both ranks, so neither may be a step ahead.
             if gpu is gpus[0]:
                 marks.append({"all": gpu.work.copy()} | {name: each.copy() for name, each in work.items()})
+            meet()
         algorithm.finish()
         algorithm.close()
 

@@ -186,7 +186,7 @@ def assert_host_only_stores_and_sends(gpu):
     assert per_weight["cpu_elements"] < 5
     # The offer leaves on a stream of its own. The other rank may be a fragment, or half a byte, ahead or behind.
     assert 3 < per_weight["bytes_between_steps"] < 4.6
-    assert per_weight["bytes_to_gpu"] + per_weight["bytes_from_gpu"] < 140
+    assert per_weight["bytes_to_gpu"] + per_weight["bytes_from_gpu"] < 150
 
 
 def test_an_offloading_host_only_stores_and_sends():

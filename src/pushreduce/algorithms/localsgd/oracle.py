@@ -288,7 +288,7 @@ def _share_of_floor(now: Vector, before: Vector | None, num_steps: int) -> float
     mean_square = np.sum(now**4) / (np.sum(now**2) or 1.0) / num_steps**2
     if_small = 3.5e-5**2 / (3.5e-5**2 + mean_square)
     if before is None:
-        return float(max(if_small, 0.75))
+        return float(max(if_small, np.interp(num_steps, [24, 48], [0.75, 0])))
     cosine = max(now @ before / (np.linalg.norm(now) * np.linalg.norm(before) or 1.0), 0.0)
     return float(max(if_small, np.interp(cosine ** (2 / max(num_steps, 4) ** 0.5), [0.88, 0.96], [0, 1])))
 

@@ -16,7 +16,8 @@ _COSINES, _STEPS_OF_COSINES = (0.88, 0.96), 4
 """The floor rises from 0 to its limit between these cosines, for changes of that many steps. Momentum alone gives 0.7.
 Longer changes are less alike, so their cosine is first raised to the square root of that number over their steps.
 """
-_FIRST_SHARE = 0.75
+_FIRST_SHARE, _FIRST_STEPS = 0.75, 24
+"""The first change gets this share. It fades out over as many further steps, which may have reached the minimum."""
 _SMALL_STEP = 3.5e-5
 """Weights that move this far in a step get half of the floor. That is about what Adam does at a rate of 1e-4."""
 
@@ -38,7 +39,7 @@ class Floor:
         size = sample.square().norm() * norm * (gain / (num_steps * _SMALL_STEP))
         share = size.square_().add_(1.0).reciprocal_()
         if previous is None:
-            share.clamp_(min=_FIRST_SHARE)
+            share.clamp_(min=_FIRST_SHARE * min(2 - num_steps / _FIRST_STEPS, 1.0))
         elif previous.shape == sample.shape:
             (low, high), power = _COSINES, math.sqrt(_STEPS_OF_COSINES / max(num_steps, _STEPS_OF_COSINES))
             cosine = (previous.to(sample) * sample).sum().clamp_(min=0.0).pow_(power)
