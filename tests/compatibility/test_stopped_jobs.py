@@ -31,6 +31,8 @@ from stopped_jobs import (
 )
 from stored import RELEASES
 
+from pushreduce.algorithms.auto.joining_choice import first_choice
+
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 TIMING_HAS_CHANGED: set[str] = set()

@@ -17,8 +17,10 @@ from torch.utils.data import Sampler
 
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.division import required
 from pushreduce.engine.guards.backward_hook import BackwardHook
+from pushreduce.engine.membership.description import describe_samples
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.sampler import claim_optimizer, order_of_epoch
 from pushreduce.engine.step_timer import working_seconds
@@ -47,7 +49,7 @@ class DividedBatchSampler(Sampler[list[int]]):
         ```
 
     Args:
-        dataset: The training data. Only its length is used.
+        dataset: The training data. It must be the same on all ranks, which compare a few samples.
         batch_size: The batch size that the job has on one machine.
         optimizer: An optimizer with `divide_batches=True`.
         shuffle: Whether each epoch has its own random order.
@@ -69,7 +71,7 @@ class DividedBatchSampler(Sampler[list[int]]):
         drop_last: bool = False,
     ) -> None:
         self._worker = worker = claim_optimizer(
-            self, optimizer, dataset, batch_size, seed, shuffle, drop_last
+            self, optimizer, dataset, batch_size, seed, shuffle, drop_last, describe_samples(dataset)
         )
         if worker.live is not None:
             raise UsageError("hosts that join cannot know their number of batches: use a SharedBatchSampler")
@@ -95,7 +97,12 @@ class DividedBatchSampler(Sampler[list[int]]):
         is_coupled = any(isinstance(each, nn.SyncBatchNorm) for each in worker.model.modules())
         self._shares = optimizer.division.begin(batch_size, batch_size if is_coupled else least)
         optimizer.division.take_step = self._take_step
-        self._epoch: int | None = None
+        if not worker.algorithm.follows_shares and self._ranks.rank == 0 < self._ranks.size - 1:
+            say(
+                f"pushreduce: {optimizer.name} divides each batch equally, and its result is not that of one machine: "
+                'pass algorithm="auto" for that'
+            )
+        self._epoch = self._steps_at_epoch = 0
         self._next_batches: dict[object, int] = {}
         self._ended_at = 0
         """The numbers of the batches after those of the open iterators, and of the last one that was completed."""
@@ -113,8 +120,8 @@ class DividedBatchSampler(Sampler[list[int]]):
         return self
 
     def set_epoch(self, epoch: int) -> None:
-        """Selects the order of the next iteration, which a resumed run needs. Otherwise it follows the steps so far."""
-        self._epoch = epoch
+        """Selects the order of the next iteration. A run that may be resumed calls it before every epoch."""
+        self._epoch, self._steps_at_epoch = epoch, self._shares.num_steps
 
     def __len__(self) -> int:
         return self._length
@@ -122,7 +129,7 @@ class DividedBatchSampler(Sampler[list[int]]):
     def __iter__(self) -> Iterator[list[int]]:
         # All ranks begin an epoch after the same step, whatever other iterations some of them have made.
         num_steps, self._step_began_at = self._shares.num_steps, self._now()
-        epoch = num_steps if self._epoch is None else self._epoch
+        epoch = self._epoch + ((num_steps - self._steps_at_epoch) << 32)
         return self._parts(
             order_of_epoch(self._num_samples, epoch, self._seed, self._shuffle), num_steps * self._length
         )

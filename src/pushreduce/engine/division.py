@@ -75,4 +75,9 @@ def required(num_samples: int | None) -> int:
             "the ranks' parts of a batch differ in size, so a step must know this one's: call "
             "optimizer.step(num_samples=len(inputs)), with the number of tokens instead if the loss is their mean"
         )
+    if num_samples != int(num_samples):
+        raise UsageError(
+            f"num_samples is {float(num_samples):g}, but must be a whole number: if the loss has class weights, "
+            'compute it with reduction="none", and take the mean over the samples'
+        )
     return int(num_samples)

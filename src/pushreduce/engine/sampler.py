@@ -159,7 +159,8 @@ def claim_optimizer(
     worker, own = optimizer.part_keeper.worker, (len(dataset), batch_size, seed, *others)
     if any(each != own for each in worker.coordinator.meet(f"{name}()", own)):
         raise UsageError(
-            f"{name}'s arguments differ between ranks: give all ranks the whole data set and the same arguments"
+            f"{name}'s arguments differ between ranks: give all ranks the whole data set, split with the same seed, "
+            "and the same arguments"
         )
     if min(len(dataset), batch_size) < 1 or seed < 0:
         raise UsageError(

@@ -22,6 +22,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.engine.guards.restart import broadcast_optimizer_state
 from pushreduce.engine.restoring import LoadedState, restore
 from pushreduce.engine.worker import Worker, build_algorithm
 from pushreduce.settings.atomic_file import atomic_directory, atomic_file
@@ -387,7 +388,7 @@ class Run:
         elif loaded.surviving_state is not None and not (self._sharded or facts.get("fsdp")):
             self._restore_after_loss(loaded, loaded.surviving_state)
         else:
-            if self.communicator.rank == 0:
+            if not self._restore_common_optimizer(loaded) and self.communicator.rank == 0:
                 logger.warning(
                     "%s was saved by %s, so the run resumes with %s from its consensus model and resets the "
                     "optimizer state%s%s",
@@ -402,6 +403,25 @@ class Run:
             if self.moving_average is not None:
                 self.moving_average.begin()
         return int(facts["samples"])
+
+    def _restore_common_optimizer(self, loaded: LoadedCheckpoint) -> bool:
+        """Keeps one machine's job on other ranks, if all had the same optimizer state. Returns whether that worked."""
+        if (
+            self.divided_order is None
+            or not algorithms.spec(self.settings.algorithm).is_baseline
+            or self.moving_average
+        ):
+            return False
+
+        def load() -> bool:
+            state = self.checkpoints.any_rank_state(loaded.path) if self.communicator.rank == 0 else None
+            if state is not None:
+                self._restore_optimizer(state | {"scaler": None})
+            return state is not None
+
+        if is_loaded := agree(self.communicator, load)[0]:
+            broadcast_optimizer_state(self.communicator, self.optimizer, always=True)
+        return is_loaded
 
     def _load_consensus(self, loaded: LoadedCheckpoint) -> None:
         assert loaded.consensus_state is not None

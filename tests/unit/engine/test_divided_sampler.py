@@ -208,6 +208,12 @@ def test_a_loader_has_a_length_and_an_epoch():
     [
         (lambda each: each.step(num_samples=1), {}, "draw the batches from a DividedBatchSampler"),
         (lambda each: (DividedBatchSampler(DATA, 8, each), each.step()), {}, r"num_samples=len\(inputs\)"),
+        (lambda each: (DividedBatchSampler(DATA, 8, each), each.step(num_samples=2.5)), {}, "class weights"),
+        (
+            lambda each: DividedBatchSampler(DATA.roll(each.communicator.rank, 0), 8, each),
+            {},
+            "with the same seed",
+        ),
         (lambda each: DividedBatchSampler(DATA, 1, each), {}, "raise batch_size from 1 to 2"),
         (
             lambda each: DividedBatchSampler(DATA, 8, each),

@@ -444,3 +444,15 @@ def test_the_buffers_of_an_idle_first_rank_are_not_those_of_the_model(tmp_path, 
         f"{IMAGES} {STREAMING} --only-worker 1 --global-batch-size 4 --epochs 1", tmp_path, "1 1"
     )
     assert weights["0.seen"] == 400
+
+
+@pytest.mark.slow
+def test_a_job_that_gains_and_loses_ranks_keeps_the_weights_of_one_machine(tmp_path):
+    job = (
+        f"{IMAGES} --algorithm allreduce --global-batch-size 10 --epochs 1 --optimizer adamw --dtype float64"
+    )
+    expected, _ = run(job, tmp_path / "alone", "1")
+    for number, (size, stop_after) in enumerate([(1, 11), (3, 23), (2, None)]):
+        settings = replace(settings_of(job, tmp_path, " ".join("124"[:size])), resume=number > 0)
+        (_, loop), *_ = train(SimulatedCluster(size), settings, stop_after=stop_after)
+    torch.testing.assert_close(torch.load(loop.run_directory.model_pt), expected, rtol=0, atol=1e-12)

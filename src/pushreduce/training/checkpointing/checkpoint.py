@@ -291,6 +291,14 @@ class Checkpoints:
             consensus_state=None if same_layout else load_state(path / CONSENSUS),
         )
 
+    def any_rank_state(self, path: Path) -> dict[str, Any] | None:
+        """Returns the first intact state of a rank that this disk has in a checkpoint. It does not communicate."""
+        manifest, _ = read_sealed_json(path / MANIFEST)
+        states = sorted(path.glob("rank*.pt")) if manifest else []
+        return next(
+            (load_state(each) for each in states if not find_state_damage(each, manifest or {})), None
+        )
+
     def _remove_leftovers(self) -> list[str]:
         """Removes the leftovers of interrupted saves and returns the names of complete checkpoints, oldest first."""
         if not self._directory.is_dir():
