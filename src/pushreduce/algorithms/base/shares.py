@@ -28,7 +28,7 @@ _MEMORY = 0.5
 _SECONDS_BETWEEN_EXCHANGES, _MAX_STEPS_BETWEEN_EXCHANGES = 1.0, 50
 _MIN_GAIN, _MIN_SAVED_SECONDS = 1.03, 0.005
 """A new division must shorten the step by this much, so that noise leaves the parts of equal ranks equal."""
-_NUM_KEPT_DIVISIONS = 256
+_NUM_HURRIED_STEPS, _NUM_KEPT_DIVISIONS = 3, 256
 _RETRY_SHARE = 0.02
 """A rank that was too slow for any part is timed again when that costs the others this share of their time."""
 
@@ -198,14 +198,14 @@ class Shares:
             return
         self.settle()
         self._agreed, self._sent_at = self._divisions[-1].speeds, self.num_steps
-        # The first division is a guess, so waiting for a better one costs less than another step with it.
-        self._first_open_step = after(self._num_drawn, self._lag * (self.num_steps > 1))
+        # The first divisions are guesses, so waiting for a better one costs less than another step with them.
+        self._first_open_step = after(self._num_drawn, self._lag * (self.num_steps > _NUM_HURRIED_STEPS))
         rows = torch.zeros(self._ranks.size, 4, dtype=torch.float64, device="cpu")
         rows[self._ranks.rank] = rows.new_tensor(
             [*self.own_speed, self._asks_for_retry(), self._first_open_step]
         )
         self._pending = self._ranks.average_async(rows.flatten(), f"shares.{self._algorithm.number}")
-        self._next_exchange = self.num_steps + self._interval
+        self._next_exchange = self.num_steps + (self._interval if self.num_steps >= _NUM_HURRIED_STEPS else 1)
         self._forget(_MEMORY if self._steps > 1e-9 else 1.0)  # The times of an idle rank must not underflow.
 
     def _asks_for_retry(self) -> bool:
