@@ -456,3 +456,12 @@ def test_a_job_that_gains_and_loses_ranks_keeps_the_weights_of_one_machine(tmp_p
         settings = replace(settings_of(job, tmp_path, " ".join("124"[:size])), resume=number > 0)
         (_, loop), *_ = train(SimulatedCluster(size), settings, stop_after=stop_after)
     torch.testing.assert_close(torch.load(loop.run_directory.model_pt), expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("latency_seconds", "algorithm"), [(0.02, "allreduce"), (0.1, "localsgd")])
+def test_auto_weighs_local_steps_against_the_whole_wait_for_the_gradients(
+    latency_seconds, algorithm, tmp_path
+):
+    log, _ = log_of_auto("--global-batch-size 16 --max-steps 60", tmp_path, 1e9, "1 3", latency_seconds)
+    assert f"auto chose `--algorithm {algorithm}" in log

@@ -69,7 +69,7 @@ class _Option(NamedTuple):
 
 
 class GlobalBatchChooser(Chooser):
-    job = Job()
+    job, _can_all_reduce = Job(), False  # The base class only proposes the local steps.
 
     def choose(
         self,
@@ -87,9 +87,9 @@ class GlobalBatchChooser(Chooser):
         bits, wait = self._choose_bits(link, num_elements, divided)
         result = "it takes the steps of one machine" + ", with rounded gradients" * (bits < 32)
         options = [_Option(_with_gradients_in(bits), divided + wait, result)]
-        local = super().choose(divided, parameters)
         # Local steps change the result, so they must not rest on a guess, unless only float32 could replace them.
-        if local.candidate is not ALL_REDUCE and (self.is_timed or self._offloads):
+        if wait > NEGLIGIBLE_SECONDS and not self._unknown_optimizers and (self.is_timed or self._offloads):
+            local = super().choose(divided, parameters)
             seconds = divided + local.lost_seconds + self._last_drain(link, num_elements, local.candidate)
             result = "it takes local steps, whose loss may differ from one machine's"
             options.append(
