@@ -465,3 +465,13 @@ def test_auto_weighs_local_steps_against_the_whole_wait_for_the_gradients(
 ):
     log, _ = log_of_auto("--global-batch-size 16 --max-steps 60", tmp_path, 1e9, "1 3", latency_seconds)
     assert f"auto chose `--algorithm {algorithm}" in log
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("num_steps", "warns"), [(24, True), (300, False)])
+def test_auto_warns_if_a_job_is_too_short_for_its_local_steps(num_steps, warns, tmp_path):
+    log, _ = log_of_auto(
+        f"--global-batch-size 16 --max-steps {num_steps} --learning-rate 0.002", tmp_path, 3500, "1 1"
+    )
+    assert "so it takes local steps" in log
+    assert ("the fastest alone probably reaches the same loss sooner" in log) == warns

@@ -113,6 +113,13 @@ class GlobalBatchChooser(Chooser):
             for each in self._on_one_host(link, num_elements, alone, fastest):
                 best = each if each.seconds < best.margin * best.seconds else best
             expectation, warning = self._compare(alone, divided, together.seconds, best.seconds)
+            # The steps of about one block are lost, because the other hosts see them late.
+            if expectation and best.seconds * (1 + (best.candidate.period - 1) / job.num_steps) >= alone:
+                warning = (
+                    f"warning: the hosts average only every {best.candidate.period} of the job's {job.num_steps:.0f} "
+                    "steps, so the fastest alone probably reaches the same loss sooner: train on that host, or use a "
+                    "faster link"
+                )
         reason = (
             f"auto chose `{best.candidate.options}`, because a divided batch takes {duration(divided)} and averaging "
             f"its gradients in {bits} bits {duration(wait)}, so {best.result}{expectation}"
