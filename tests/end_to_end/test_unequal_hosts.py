@@ -16,16 +16,17 @@ TRAIN = str(ROOT / "src" / "train.py")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])
-def test_the_manuals_script_uses_every_sample_once_per_epoch(launcher, tmp_path):
+@pytest.mark.parametrize(("number", "choice"), [(0, "because a divided batch takes"), (1, "--pace own")])
+def test_the_manuals_script_uses_every_sample_once_per_epoch(number, choice, launcher, tmp_path):
     page = (ROOT / "docs" / "unequal_hosts.md").read_text()
-    (script,) = re.findall(r"<!-- tested: pace -->\n```python\n(.*?)```", page, flags=re.DOTALL)
+    script = re.findall(r"<!-- tested: pace -->\n```python\n(.*?)```", page, flags=re.DOTALL)[number]
     (tmp_path / "script.py").write_text(script)
     command = launched(2, python("script.py"), launcher)
     finished = run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
     assert finished.exit_code == 0, finished.output
     (accuracy,) = re.findall(rf"After {5 * 1797} samples, the accuracy is (\d+)%", finished.output)
     assert int(accuracy) >= 85
-    assert "--pace own" in finished.output
+    assert choice in finished.output
 
 
 BARRIER = """

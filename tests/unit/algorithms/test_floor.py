@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from pushreduce.algorithms.streaming.floor import Floor
+from pushreduce.algorithms.streaming.whitening import Floor
 
 FIRST, OTHER = torch.randn(2, 1000, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 

@@ -28,7 +28,7 @@ _FLOOR = 2.0
 _FRAGMENTS_OF_ONLY_WORKER = 8
 SUITE_WORKERS = 8
 """The largest number of workers in the suite."""
-SUITE_SHARES = {4: (1.26, 0.57), 9: (0.95, 0.32)}
+SUITE_SHARES = {4: (1.20, 0.40), 9: (0.92, 0.46)}
 """Our speed-up in steps over DDP's, by period: its geometric mean on the tasks, and its minimum with the variants."""
 
 

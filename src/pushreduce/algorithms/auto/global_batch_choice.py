@@ -30,7 +30,7 @@ _FORMATS = {32: "none", 16: "bfloat16", 8: "8bit", 4: "4bit:hadamard"}
 _TOLERANCE = 1.03
 """An option that is closer to one machine's result is preferred while it takes at most this many times as long."""
 _MARGIN_OF_LOCAL_STEPS = 1.1
-"""They mostly reach one machine's loss in as many steps, so their whole price would rule them out too often."""
+"""They need about as many steps as one machine, so their whole price would rule them out too often."""
 _MIN_OWN_STEPS = 200
 """Whole batches give the weights fewer updates, which a shorter run cannot make up for."""
 _MIN_USEFUL_SHARE = 0.8

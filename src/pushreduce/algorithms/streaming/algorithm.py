@@ -9,8 +9,8 @@ elements of one fragment, a round is:
     u <- beta u + d,  y <- y - alpha (d + beta u)       (4)
     x_i <- x_i + y - s_i                                (5)  `follow`
 
-This is Streaming DiLoCo (Douillard et al. 2025) with a whitened outer gradient (`whitening.py`) and a floor f
-(`floor.py`). Q is the compression. Line 5 keeps the steps that the worker has taken since line 1. A worker
+This is Streaming DiLoCo (Douillard et al. 2025) with a whitened outer gradient and a floor f
+(`whitening.py`). Q is the compression. Line 5 keeps the steps that the worker has taken since line 1. A worker
 without an offer takes part with s_i = y.
 
 The weight w_i is in proportion to the samples in the change. With n_i its steps, the gain is

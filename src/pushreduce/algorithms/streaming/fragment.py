@@ -18,8 +18,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.families.fragments import decaying_in, layout_of
 from pushreduce.algorithms.localsgd.outer_step import OuterStep
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
-from pushreduce.algorithms.streaming.floor import Floor
-from pushreduce.algorithms.streaming.whitening import whiten
+from pushreduce.algorithms.streaming.whitening import Floor, whiten
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import HostCopy, LateReads
 from pushreduce.communication.interface.staging import Staging

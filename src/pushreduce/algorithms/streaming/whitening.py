@@ -10,9 +10,15 @@ A block B is scaled to norm 1, and multiplied by a rational approximation of (B 
 
 That is nearly constant between the two values of t, and proportional to s below them. A third, smaller t would inflate
 the noise of quantisation. Because blocks have a limited height, the work per weight does not grow with a model's width.
+
+While the loss still falls fast, the weights do not oscillate yet, and whitening would only shorten their way. The step
+then adds a multiple of the plain mean, its `Floor`. Either of two signs shows that case: successive changes point the
+same way, or they are too small to overshoot. Noise can hide the first sign.
 """
 
 from __future__ import annotations
+
+import math
 
 import torch
 
@@ -23,6 +29,15 @@ _MAX_BLOCK_ROWS = 128
 _SHIFTS = (1 / 2, 1 / 14)
 _BATCH_ELEMENTS = 1 << 22
 """Blocks are whitened together up to this size, which bounds the memory of the intermediate results."""
+_NUM_SAMPLED = 1024
+_COSINES, _STEPS_OF_COSINES = (0.88, 0.96), 4
+"""The floor rises from 0 to its limit between these cosines, for changes of that many steps. Momentum alone gives 0.7.
+Longer changes are less alike, so their cosine is first raised to the square root of that number over their steps.
+"""
+_FIRST_SHARE, _FIRST_STEPS = 0.75, 24
+"""The first change gets this share. It fades out over as many further steps, which may have reached the minimum."""
+_SMALL_STEP = 3.5e-5
+"""Weights that move this far in a step get half of the floor. That is about what Adam does at a rate of 1e-4."""
 
 
 def whiten(matrix: torch.Tensor, momentum: torch.Tensor, staging: Staging) -> None:
@@ -81,3 +96,28 @@ def _root_of_trace(grams: torch.Tensor) -> torch.Tensor:
 def _at_least_tiny(norms: torch.Tensor) -> torch.Tensor:
     """Raises norms to the size below which their squares would underflow."""
     return norms.clamp_(min=torch.finfo(norms.dtype).tiny ** 0.4)
+
+
+class Floor:
+    """The floor of one fragment. It depends only on the last two means, so a host that joins needs no state for it."""
+
+    def __init__(self, limit: float) -> None:
+        self.limit = limit
+        self.previous: torch.Tensor | None = None
+        """A sample of the last mean change. It is None at the start of training, and empty if it is unknown."""
+
+    def after(self, change: torch.Tensor, gain: float, num_steps: int) -> torch.Tensor:
+        """Returns the multiple of this mean change [length] to add, with its `Gain`, on the change's device."""
+        sample = change[:: len(change) // _NUM_SAMPLED | 1].clone()
+        norm = sample.norm().clamp_(min=torch.finfo(sample.dtype).tiny)
+        previous, self.previous = self.previous, sample.div_(norm)
+        # Each entry counts by its square, so that rows which have hardly changed do not make the others look small.
+        size = sample.square().norm() * norm * (gain / (num_steps * _SMALL_STEP))
+        share = size.square_().add_(1.0).reciprocal_()
+        if previous is None:
+            share.clamp_(min=_FIRST_SHARE * min(2 - num_steps / _FIRST_STEPS, 1.0))
+        elif previous.shape == sample.shape:
+            (low, high), power = _COSINES, math.sqrt(_STEPS_OF_COSINES / max(num_steps, _STEPS_OF_COSINES))
+            cosine = (previous.to(sample) * sample).sum().clamp_(min=0.0).pow_(power)
+            share = torch.maximum(share, cosine.clamp_(max=high).sub_(low).div_(high - low))
+        return share.mul_(gain * self.limit)
