@@ -184,9 +184,8 @@ def assert_host_only_stores_and_sends(gpu):
     per_weight = {name: (count - first[name]) / (2 * NUM_WEIGHTS) for name, count in last.items()}
     # These are the checksums of the messages, which here are far shorter than the rows to which they are padded.
     assert per_weight["cpu_elements"] < 5
-    # The offer leaves on a stream of its own. The other rank may be a fragment, or half a byte, ahead or behind.
-    assert 3 < per_weight["bytes_between_steps"] < 4.6
-    assert per_weight["bytes_to_gpu"] + per_weight["bytes_from_gpu"] < 150
+    assert 3 < per_weight["bytes_between_steps"] < 4.1  # The offer leaves on a stream of its own.
+    assert per_weight["bytes_to_gpu"] + per_weight["bytes_from_gpu"] < 140
 
 
 def test_an_offloading_host_only_stores_and_sends():

@@ -29,16 +29,15 @@ def _digest_of_all(tensors: Sequence[torch.Tensor]) -> bytes:
 
 
 def broadcast_differing(communicator: Communicator, tensors: Sequence[torch.Tensor], name: str) -> None:
-    """Works like `broadcast_tensors`, but leaves out parameters and large tensors that all ranks have already."""
+    """Works like `broadcast_tensors`, but leaves out large or frozen tensors that all ranks have already."""
     plain = {index: each for index, each in enumerate(tensors) if type(each.data) is torch.Tensor}
     large = [[index] for index, each in plain.items() if each.nbytes > _SMALL_BYTES]
-    small = {
-        index: each.requires_grad
+    frozen = [
+        index
         for index, each in plain.items()
-        if each.nbytes <= _SMALL_BYTES and isinstance(each, torch.nn.Parameter)
-    }
-    frozen, trained = ([index for index, each in small.items() if each == kind] for kind in (False, True))
-    groups = large + [each for each in (frozen, trained) if each]
+        if each.nbytes <= _SMALL_BYTES and isinstance(each, torch.nn.Parameter) and not each.requires_grad
+    ]
+    groups = large + ([frozen] if frozen else [])
     equal: set[int] = set()
     if communicator.size > 1:
         by_rank = agree(
