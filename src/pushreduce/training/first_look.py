@@ -68,4 +68,6 @@ def show_forecast(loop: TrainingLoop) -> None:
         )
     elif ranks.size > 1:
         logger.info("  traffic: unknown, because the workers exchange less often than that")
-    logger.info("  time:    %s, without evaluations and checkpoints", tqdm.format_interval(total_seconds))
+    logger.info(
+        "  time:    %s, without evaluations and checkpoints", tqdm.format_interval(round(total_seconds))
+    )
