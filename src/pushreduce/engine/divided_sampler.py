@@ -79,12 +79,8 @@ class DividedBatchSampler(Sampler[list[int]]):
             raise UsageError(
                 "a DividedBatchSampler needs a DistributedOptimizer with divide_batches=True: add that"
             )
-        self._num_samples, self._batch_size, self._shuffle, self._seed = (
-            len(dataset),
-            batch_size,
-            shuffle,
-            seed,
-        )
+        self._num_samples, self._batch_size = len(dataset), batch_size
+        self._shuffle, self._seed = shuffle, seed
         self._length = len(dataset) // batch_size if drop_last else math.ceil(len(dataset) / batch_size)
         self._ranks, least = optimizer.communicator, 1 + has_batch_statistics(worker.model)
         self._min_samples = least * self._ranks.size
@@ -140,13 +136,10 @@ class DividedBatchSampler(Sampler[list[int]]):
             self._ended_at = first
         try:
             for index in range(self._length):
-                part, self._next_batches[key] = (
-                    order[index * self._batch_size :][: self._batch_size].tolist(),
-                    first + index + 1,
-                )
-                if (
-                    len(part) >= self._min_samples
-                ):  # Otherwise all ranks compute all of it, which has the same mean.
+                part = order[index * self._batch_size :][: self._batch_size].tolist()
+                self._next_batches[key] = first + index + 1
+                # All ranks compute the whole of a batch that is too small to divide, which gives the same mean.
+                if len(part) >= self._min_samples:
                     self._shares.continue_with(self._worker.algorithm)
                     counts = self._shares.draw(len(part), first + index)
                     part = part[sum(counts[: self._ranks.rank]) :][: counts[self._ranks.rank]]

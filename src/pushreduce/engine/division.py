@@ -16,6 +16,8 @@ from pushreduce.engine.guards.worker import GuardedWorker
 
 
 class Division:
+    """Holds the ranks' shares of each batch, and ends their exchange of speeds when training pauses or stops."""
+
     def __init__(self, worker: GuardedWorker, automatic: AutomaticChoice | None) -> None:
         self.worker, self._automatic = worker, automatic
         self.shares: Shares | None = None

@@ -101,8 +101,8 @@ class DealtOrder(PartsOrder):
         whole, self._worker = whole_stream_in(workload, batch_size), worker
         # Rows from different batches of sentences would differ too much in length.
         self._divides = worker.live is not None and whole.batches.order.stride == batch_size
-        self.unit = rows_per_unit(batch_size) if self._divides else batch_size
-        self.units = SharedOrder(whole_stream_in(workload, self.unit), worker, self.unit)
+        unit = rows_per_unit(batch_size) if self._divides else batch_size
+        self.units = SharedOrder(whole_stream_in(workload, unit), worker, unit)
         self.batches = whole.batches.in_order(self)
         self._num_units, self._num_drawn = deque[int](), 0
 

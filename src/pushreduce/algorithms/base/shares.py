@@ -115,11 +115,8 @@ class Shares:
 
     def continue_with(self, algorithm: Algorithm) -> None:
         """Takes an algorithm that may have replaced the earlier one. All ranks call it before the same draw."""
-        self._algorithm, settings, workers = (
-            algorithm,
-            getattr(algorithm, "settings", None),
-            algorithm.worker_of_rank,
-        )
+        self._algorithm = algorithm
+        settings, workers = getattr(algorithm, "settings", None), algorithm.worker_of_rank
         self._of_only_worker: tuple[Speed, ...] = ()
         if (only := getattr(settings, "only_worker", None)) is not None:
             only = min(only, max(workers))  # The run may have been resumed with fewer workers.
