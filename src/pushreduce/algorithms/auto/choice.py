@@ -40,7 +40,7 @@ from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.communication.interface.communicator import Communicator, HostSplit
 from pushreduce.communication.interface.errors import UsageError
 
-_OVERLAPPED_SHARE = 0.2
+OVERLAPPED_SHARE = 0.2
 """The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
 NEGLIGIBLE_SECONDS = 0.02
 """An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
@@ -91,7 +91,7 @@ def decide(
         host_seconds: the time that the exchange within a host adds to each step of the `candidates`.
     """
     seconds = link.average_seconds(num_elements) * max(num_passes, 1)
-    blocked = max(seconds - _OVERLAPPED_SHARE * step_seconds, 0.0)
+    blocked = max(seconds - OVERLAPPED_SHARE * step_seconds, 0.0)
     decisions = [Decision(ALL_REDUCE, _share(blocked, step_seconds), blocked)]
     is_needless = seconds < NEGLIGIBLE_SECONDS and speeds == EQUAL and may_all_reduce
     for each in () if is_needless else candidates:

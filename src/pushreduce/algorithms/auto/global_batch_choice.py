@@ -22,7 +22,7 @@ from pushreduce.algorithms.auto.candidates import (
     only_worker,
     relative_steps,
 )
-from pushreduce.algorithms.auto.choice import NEGLIGIBLE_SECONDS, Choice, Chooser, duration
+from pushreduce.algorithms.auto.choice import NEGLIGIBLE_SECONDS, OVERLAPPED_SHARE, Choice, Chooser, duration
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.algorithms.base.shares import Speed, divide, seconds_of_step
 
@@ -37,6 +37,8 @@ _MIN_USEFUL_SHARE = 0.8
 """Parts are too small if the ranks compute less than this share of the samples that they would in whole batches."""
 _MIN_SHARE_OF_ROWS = 0.01
 _IDLE_SECONDS = 0.5
+_LAST_BUCKET_SHARE = 0.25
+"""About this share of the gradients is ready only at the end of the backward pass."""
 _MARGIN, _MAX_ARITHMETIC_SHARE = 1.25, 0.01
 """An only worker's messages get this multiple of their time to arrive, and may cost it this share of its own."""
 
@@ -49,8 +51,8 @@ class Job(NamedTuple):
     least_rows: int = 0
     """The rows of each batch that every rank must compute."""
     may_take_own_pace: bool = False
-    sends_in_backward: bool = False
-    """Whether the gradients leave during the backward pass, which hides the restart of an idle connection."""
+    sending_share: float = 0.0
+    """The share of a step in its last pass, if the gradients leave during that. It hides some of their transfer."""
     timed_rows: int | None = None
     """The step times that the chooser gets are for this many rows. By default, they are for a whole batch."""
     whole_seconds: Sequence[float] = ()
@@ -155,10 +157,13 @@ class GlobalBatchChooser(Chooser):
         exact, narrow = (link.seconds_per_element[each] for each in ("none", all_streaming()[0].compression))
         # Encoding takes about as long for any number of bits, and the rest of the time follows the bytes.
         coding = max(narrow - exact * 4 / 32, 0.0)
-        waits = {}
+        overlap = OVERLAPPED_SHARE * self.job.sending_share * self._communicator.can_wait_in_backward
+        waits, hidden = {}, overlap * step_seconds
         for bits in [32] if self._offloads else _FORMATS:  # Such a GPU has no room for the residuals.
-            waits[bits] = link.latency_seconds + num_elements * (exact * bits / 32 + coding * (bits < 32))
-            if not self.job.sends_in_backward and step_seconds > _IDLE_SECONDS:
+            transfer = num_elements * exact * bits / 32
+            waits[bits] = link.latency_seconds + max(transfer - hidden, _LAST_BUCKET_SHARE * transfer)
+            waits[bits] += num_elements * coding * (bits < 32)
+            if not self.job.sending_share and step_seconds > _IDLE_SECONDS:
                 waits[bits] += link.restart_seconds(num_elements * bits / 8)
         longest = max(_TOLERANCE * (step_seconds + min(waits.values())) - step_seconds, NEGLIGIBLE_SECONDS)
         return max(each for each in waits.items() if each[1] <= longest)

@@ -64,11 +64,12 @@ def measure_link(
     latency_seconds = _average_seconds(communicator, Staging(device), "none", 1)
     enough = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
     largest, seconds_per_element = min(num_elements, _MAX_ELEMENTS), {}
+    first = min(_FIRST_ELEMENTS, largest)
     for compression in dict.fromkeys([*["none"] * with_uncompressed, *compressions]):
         place = Staging(
             device, None if compression == "none" or compressed_on in (None, device) else num_elements
         )
-        size, seconds_of = min(_FIRST_ELEMENTS, largest), partial(_average_seconds, communicator, place)
+        size, seconds_of = first, partial(_average_seconds, communicator, place)
         while (
             seconds := seconds_of(compression, size, enough * (size < largest))
         ) < enough and size < largest:
@@ -76,6 +77,8 @@ def measure_link(
             needed = _MARGIN * (enough - latency_seconds) / max(seconds - latency_seconds, 1e-9)
             size = min(_FIRST_ELEMENTS * math.ceil(size * min(needed, _GROWTH) / _FIRST_ELEMENTS), largest)
         seconds_per_element[compression] = max(seconds - latency_seconds, 0.0) / size
+        if compression == "none":  # As many compressed values are no more than the link can carry.
+            first = min(size, _MAX_ELEMENTS_ON_CPU)
     return Link(latency_seconds, seconds_per_element)
 
 
