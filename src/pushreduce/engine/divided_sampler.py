@@ -7,6 +7,7 @@ batch a step belongs to. The script tells the step how large its part was.
 from __future__ import annotations
 
 import math
+import warnings
 from collections import deque
 from collections.abc import Iterator, Sized
 from statistics import median_low
@@ -15,6 +16,7 @@ import numpy as np
 from torch import nn
 from torch.utils.data import Sampler
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
@@ -103,8 +105,10 @@ class DividedBatchSampler(Sampler[list[int]]):
         self._ended_at = 0
         """The numbers of the batches after those of the open iterators, and of the last one that was completed."""
         self._num_passes, self._passes_per_step, self._samples_per_row = 0, 1, 0.0
-        trainable = [each for each in worker.parameters if each.requires_grad]
-        self._hook = BackwardHook(trainable, -1, lambda: False, lambda _: None, self._count_pass)
+        self._trainable = [each for each in worker.parameters if each.requires_grad]
+        self._versions: list[int] = []
+        """Those of the gradients after the last backward pass, during the first steps."""
+        self._hook = BackwardHook(self._trainable, -1, lambda: False, lambda _: None, self._count_pass)
         self._step_began_at: float | None = None
         self._seconds_per_row: deque[float] = deque(maxlen=_NUM_TIMED_STEPS)
         self.sizes: set[int] = set()
@@ -152,8 +156,21 @@ class DividedBatchSampler(Sampler[list[int]]):
 
     def _count_pass(self) -> None:
         self._num_passes += 1
+        self._versions = self._gradient_versions() if self._shares.num_steps < _NUM_TIMED_STEPS else []
         if self._worker.is_closed:
             self._hook.remove()
+
+    def _gradient_versions(self) -> list[int]:
+        return [torch_private.version_of(each.grad) for each in self._trainable]
+
+    def _warn_if_edited(self) -> None:
+        if self._versions and self._ranks.size > 1 and self._versions != self._gradient_versions():
+            warnings.warn(
+                "the gradients were changed before step(), when they still belong to this rank's part of the batch. "
+                "Scaling and masking are fine, but clipping then differs from one machine's: clip only with "
+                "clip_grad_norm_ over all parameters",
+                stacklevel=1,
+            )
 
     def _now(self) -> float:
         return working_seconds(self._worker, waits_for_gpu=False) - self._worker.coordinator.waited_seconds
@@ -162,6 +179,8 @@ class DividedBatchSampler(Sampler[list[int]]):
         num_samples, algorithm, shares = required(num_samples), self._worker.algorithm, self._shares
         shares.continue_with(algorithm)
         is_weighed = algorithm.follows_shares and algorithm.replicas_are_identical
+        if is_weighed:
+            self._warn_if_edited()
         if algorithm.follows_shares:
             algorithm.weigh_by(shares.recent_shares)
         self._worker.step(

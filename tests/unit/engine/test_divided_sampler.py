@@ -252,3 +252,18 @@ def test_a_pass_without_steps_and_a_part_without_tokens_do_not_disturb_the_divis
         return sizes[3:]
 
     assert SimulatedCluster(2).run(body) == [[12] * 9, [4] * 9]
+
+
+@pytest.mark.parametrize("edits", [True, False])
+def test_clipping_a_part_by_value_gets_a_warning(edits, recwarn):
+    def body(communicator):
+        model, optimizer = wrap(communicator)
+        rows = next(iter(DividedBatchSampler(DATA, 16, optimizer)))
+        model(DATA[rows]).square().mean().backward()
+        (nn.utils.clip_grad_value_ if edits else nn.utils.clip_grad_norm_)(model.parameters(), 1e-3)
+        optimizer.step(num_samples=len(rows))
+        optimizer.finish()
+        optimizer.close()
+
+    SimulatedCluster(2).run(body)
+    assert any("clip only with clip_grad_norm_" in str(each.message) for each in recwarn) == edits
