@@ -27,8 +27,7 @@ from pushreduce.training.reporting.summary import read_summary
 RESULTS = HERE / "whole_job.csv"
 MODEL, _TEXT_BYTES = "distilbert/distilgpt2", 76_000
 _OPTIONS = (
-    "--recipe fine-tune --data-dir my_text.txt --algorithm auto --sequence-length 64 --run-dir run "
-    "--global-batch-size None".split()
+    "--recipe fine-tune --data-dir my_text.txt --algorithm auto --sequence-length 64 --run-dir run".split()
 )
 _PHASES = ("start_up", "measurement", "training", "drains", "evaluation", "checkpoints", "exit")
 _TIMEOUT_SECONDS = 3600

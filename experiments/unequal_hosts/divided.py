@@ -2,14 +2,16 @@
 
     python -m experiments.unequal_hosts.divided
 
-Computation is a sleep and the messages are real, so all jobs of a seed run side by side. Each seed replaces its rows in
-divided.csv.
+Computation is a sleep and the messages are real, so all jobs of a seed run side by side. Real hosts would import their
+libraries on their own cores. These start one after another instead, with torchrun's variables but without its
+rendezvous, and a job is timed from its last host's start. Each seed replaces its rows in divided.csv.
 """
 
 from __future__ import annotations
 
 import argparse
 import re
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -34,19 +36,20 @@ _FLEETS = {
 }
 """Each host's time for a batch, over that of the first."""
 _ALONE = next(iter(_FLEETS))
-_SECONDS_BETWEEN_STARTS, _TIMEOUT_SECONDS = 10, 1800
-"""The first is per host. Imports would otherwise compete for the cores."""
+_SECONDS_BETWEEN_STARTS, _TIMEOUT_SECONDS = 15, 1800
 
 
 def measure(seed: int) -> list[dict[str, Any]]:
     cluster = Emulated("divided")
 
     def run(program: str, fleet: str, hosts: range) -> dict[str, Any]:
-        start, processes = timing.now(), []
+        processes, variables = [], f"WORLD_SIZE={len(hosts)} MASTER_ADDR=node{hosts[0]} MASTER_PORT=29500"
+        job = f"{_JOB} --seed {seed} --emulated-rank-slowness {' '.join(map(str, _FLEETS[fleet]))}"
         for rank, host in enumerate(hosts):
-            place = f"--nnodes {len(hosts)} --node-rank {rank} --master-addr node{hosts[0]}"
-            job = f"{_JOB} --seed {seed} --emulated-rank-slowness {' '.join(map(str, _FLEETS[fleet]))}"
-            command = ["torchrun", *place.split(), *_PROGRAMS[program], *job.split()]
+            time.sleep(_SECONDS_BETWEEN_STARTS * (rank > 0))
+            place = f"RANK={rank} LOCAL_RANK=0 LOCAL_WORLD_SIZE=1 {variables}"
+            command = ["env", *place.split(), sys.executable, *_PROGRAMS[program], *job.split()]
+            start = timing.now()
             processes.append(cluster.start("run", "--host", str(host), "--", *command, cwd=cluster.disks))
         ended = [cluster.finish(each, _TIMEOUT_SECONDS) for each in processes]
         seconds, output = timing.now() - start, ended[0].stderr + ended[0].stdout
@@ -73,7 +76,7 @@ def measure(seed: int) -> list[dict[str, Any]]:
                 jobs.append(
                     pool.submit(run, program, fleet, range(first, first := first + len(_FLEETS[fleet])))
                 )
-                time.sleep(_SECONDS_BETWEEN_STARTS * (1 + len(_FLEETS[fleet])))
+                time.sleep(_SECONDS_BETWEEN_STARTS * len(_FLEETS[fleet]))
             return [each.result() for each in jobs]
         finally:
             cluster.remove()
