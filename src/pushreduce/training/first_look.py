@@ -27,6 +27,8 @@ def show_pretrained(loop: TrainingLoop) -> None:
     for line in workload.preview() if is_first else ():
         logger.info("%s", line)
     held = loop.rank_model
+    if loop.divided_order is not None:
+        loop.divided_order.divide_validation()
     with suppress(EvaluationStoppedError), loop.account.during("evaluation"):  # The loop sees the signal too.
         measured, _ = score_together(
             held.module, workload, loop.communicator, lambda: loop.stop_signal() is not None, held.own_passes

@@ -22,6 +22,8 @@ from pushreduce.training.shared_data import SharedOrder
 from pushreduce.workloads.batches import Request
 from pushreduce.workloads.interface import WholeStream, Workload
 
+_PARTS_PER_RANK = 32
+
 
 class Part(NamedTuple):
     """This rank's part of one batch."""
@@ -145,7 +147,7 @@ class DividedOrder(PartsOrder):
     def __init__(self, workload: Workload, algorithm: Algorithm, batch_size: int) -> None:
         super().__init__(workload, batch_size)
         whole, self._ranks = whole_stream_in(workload, batch_size), algorithm.communicator
-        self._algorithm = algorithm
+        self._algorithm, self._workload = algorithm, workload
         self._order, self._samples_per_batch = whole.batches.order, whole.samples_per_batch
         self.batches = whole.batches.in_order(self)
         min_rows = 2 if has_batch_statistics(algorithm.model) and self._piece_size > 1 else 1
@@ -181,6 +183,15 @@ class DividedOrder(PartsOrder):
     def end_step(self) -> None:
         super().end_step()
         self.shares.end_step()
+
+    def divide_validation(self) -> None:
+        """Makes the coming evaluation follow the ranks' speeds too. It is collective."""
+        if self._algorithm.follows_shares and self._ranks.size > 1:
+            num_parts = min(self._workload.num_validation_samples, _PARTS_PER_RANK * self._ranks.size)
+            # After a stop, a rank may know of a later division than the others.
+            self._workload.validation_shares = self._ranks.allgather(self.shares.by_latest_speeds(num_parts))[
+                0
+            ]
 
     def _draw(self) -> Part:
         request = self._order.request(self._position_after(len(self._parts)))

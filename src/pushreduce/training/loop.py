@@ -445,6 +445,8 @@ class TrainingLoop(Run):
 
     def _evaluate(self, own: torch.Tensor) -> None:
         update_norm = self._update_size.mean_norm()
+        if self.divided_order is not None:
+            self.divided_order.divide_validation()
         result = evaluate(
             self.algorithm,
             self.workload,

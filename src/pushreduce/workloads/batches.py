@@ -146,10 +146,10 @@ class SampleStream:
         return self._order[1]
 
 
-def requests_in_order(num_samples: int, batch_size: int) -> Iterator[Request]:
-    """Returns requests that cover every sample of a source once, in order and without augmentation."""
-    rows = np.arange(num_samples)
-    return (Request(rows[start : start + batch_size], None) for start in range(0, num_samples, batch_size))
+def requests_in_order(num_samples: int | np.ndarray, batch_size: int) -> Iterator[Request]:
+    """Returns requests for a source's first samples, or for the given rows, in order and without augmentation."""
+    rows = num_samples if isinstance(num_samples, np.ndarray) else np.arange(num_samples)
+    return (Request(rows[start : start + batch_size], None) for start in range(0, len(rows), batch_size))
 
 
 def load_batches(

@@ -7,12 +7,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from pushreduce.workloads.batches import Batch, TrainBatches
 from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.workload_spec import Metric
+
+_GOLDEN_RATIO = (1 + 5**0.5) / 2
+"""The fractions of its multiples are spread evenly. Unlike a random order, they are the same in every NumPy."""
 
 
 class ImageSamples(NamedTuple):
@@ -75,6 +79,8 @@ class Workload(ABC):
     """Whether it trains all weights of a pretrained model."""
     is_pretrained: bool = False
     """Whether a new run shows `preview` and the validation loss before it trains."""
+    validation_shares: Sequence[int] = ()
+    """If it is set, the ranks' parts of the validation set should have these proportions. See `validation_rows`."""
     ways_to_save_memory: Sequence[str] = ()
     """The workload's own options that would let a job fit into a smaller GPU."""
 
@@ -143,9 +149,16 @@ class Workload(ABC):
     def validation_batches(self) -> Iterator[Batch]:
         """Yields this rank's part of the validation set once, in a fixed order.
 
-        The parts of all ranks are disjoint and cover the set. Their sizes differ by at most one sample, or one group of
-        samples such as a sentence. No sample is repeated, so with more ranks than samples some ranks get no batch.
+        The parts of all ranks are disjoint and cover the set. Without `validation_shares`, their sizes differ by at
+        most one sample, or one group of samples such as a sentence. No sample is repeated, so some ranks may get none.
         """
+
+    def validation_rows(self, num_rows: int, rank: int) -> np.ndarray:
+        """Returns a rank's part of so many validation rows. It is spread over the set, which may be sorted by class."""
+        if len(set(shares := self.validation_shares)) < 2:
+            return np.arange(rank, num_rows, len(self.shard_sizes))
+        first, end = (num_rows * sum(shares[:each]) // sum(shares) for each in (rank, rank + 1))
+        return np.sort(np.argsort(np.arange(num_rows) * _GOLDEN_RATIO % 1.0)[first:end])
 
     @abstractmethod
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:

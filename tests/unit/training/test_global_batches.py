@@ -159,6 +159,25 @@ def test_stops_and_other_numbers_of_ranks_neither_repeat_nor_skip_a_sample(algor
     assert loop.algorithm.progress.samples == 400
 
 
+@pytest.mark.parametrize(("slowness", "shares"), [("1 3", [0.75, 0.25]), slow("1000 1 1", [0, 0.5, 0.5])])
+def test_an_evaluation_is_divided_by_the_speeds_too(slowness, shares, tmp_path, monkeypatch):
+    counts, score = Counter(), ImageClassification.score
+
+    def counting(self, model, batch):
+        counts[self._rank] += batch.num_samples / self.num_validation_samples
+        return score(self, model, batch)
+
+    def loss_in(folder):
+        return list(read_records(folder / "run" / "metrics.rank0.jsonl"))[-1]["validation_loss"]
+
+    job = f"{IMAGES} --algorithm allreduce --global-batch-size 16 --dtype float64 --epochs 0.2"
+    run(job, tmp_path / "alone", "1")
+    monkeypatch.setattr(ImageClassification, "score", counting)
+    run(job, tmp_path, slowness)
+    assert [counts[rank] for rank in range(len(shares))] == pytest.approx(shares, abs=0.02)
+    assert loss_in(tmp_path) == pytest.approx(loss_in(tmp_path / "alone"), rel=1e-9)
+
+
 @pytest.mark.slow
 def test_a_rank_without_a_part_does_not_spoil_the_batch_statistics(tmp_path, monkeypatch):
     def build_model(self):

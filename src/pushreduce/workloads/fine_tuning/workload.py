@@ -100,7 +100,7 @@ class FineTuning(Workload):
         self.is_full_fine_tuning = not pretrained.has_adapters
         self._pretrained, self._are_chats = pretrained, examples.are_chats
         self._train, self._whole = examples.train.select(shards[rank]), examples.train
-        self._validation = examples.validation.select(np.arange(rank, len(examples.validation), len(shards)))
+        self._validation = examples.validation
         totals = _totals_of(examples)
         self._targets_per_sequence, self._checksums = (
             totals.num_targets / len(examples.train),
@@ -166,9 +166,8 @@ class FineTuning(Workload):
         return WholeStream(TrainBatches(self._whole, order), self.batch_size_per_rank)
 
     def validation_batches(self) -> Iterator[Batch]:
-        requests = requests_in_order(
-            len(self._validation), min(self.batch_size_per_rank, _MAX_VALIDATION_BATCH)
-        )
+        rows = self.validation_rows(len(self._validation), self._rank)
+        requests = requests_in_order(rows, min(self.batch_size_per_rank, _MAX_VALIDATION_BATCH))
         return load_batches(self._validation, requests, 0, set())
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:

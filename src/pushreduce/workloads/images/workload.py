@@ -101,7 +101,7 @@ class ImageClassification(Workload):
         self.data_warnings = dataset.warnings
         self._fingerprints = dataset.fingerprints
         self._train, self._whole = dataset.train.select(shards[rank]), dataset.train
-        self._validation = dataset.validation.select(np.arange(rank, len(dataset.validation), len(shards)))
+        self._validation = dataset.validation
         self._model = settings.model or SPEC.default_model
         self._label_smoothing = settings.label_smoothing
         self._mixing = {"mixup_alpha": own.mixup_alpha, "cutmix_alpha": own.cutmix_alpha}
@@ -161,7 +161,8 @@ class ImageClassification(Workload):
         )
 
     def validation_batches(self) -> Iterator[Batch]:
-        requests = requests_in_order(len(self._validation), self.batch_size_per_rank)
+        rows = self.validation_rows(len(self._validation), self._rank)
+        requests = requests_in_order(rows, self.batch_size_per_rank)
         return load_batches(self._validation, requests, self._num_loader_workers, self._skipped_files)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:

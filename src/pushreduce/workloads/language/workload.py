@@ -123,7 +123,7 @@ class LanguageModelling(Workload):
         self.batch_size_per_rank = batch_size
         self.data_warnings = text.warnings
         self._train, self._whole = text.train.select(shards[rank]), text.train
-        self._validation = text.validation.select(np.arange(rank, len(text.validation), len(shards)))
+        self._validation = text.validation
         self._vocabulary, self._vocabulary_size = text.vocabulary, text.vocabulary_size
         self._model = settings.model or SPEC.default_model
         self._dropout = settings.dropout or 0.0
@@ -154,7 +154,8 @@ class LanguageModelling(Workload):
         return WholeStream(TrainBatches(self._whole, order), self.batch_size_per_rank)
 
     def validation_batches(self) -> Iterator[Batch]:
-        requests = requests_in_order(len(self._validation), self.batch_size_per_rank)
+        rows = self.validation_rows(len(self._validation), self._rank)
+        requests = requests_in_order(rows, self.batch_size_per_rank)
         return load_batches(self._validation, requests, 0, set())
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:

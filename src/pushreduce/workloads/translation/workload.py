@@ -143,7 +143,7 @@ class Translation(Workload):
 
     def validation_batches(self) -> Iterator[Batch]:
         source = PairSource(*self._corpus.validation)
-        rows = np.arange(self._rank, len(source), len(self.shard_sizes))
+        rows = self.validation_rows(len(source), self._rank)
         lengths = np.maximum(*(half.lengths[rows] + 1 for half in self._corpus.validation))
         # Large batches are translated fastest.
         max_tokens = max(self.batch_size_per_rank, _DEFAULT_BATCH_SIZE)
