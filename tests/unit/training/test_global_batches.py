@@ -168,7 +168,8 @@ def test_an_evaluation_is_divided_by_the_speeds_too(slowness, shares, tmp_path, 
         return score(self, model, batch)
 
     def loss_in(folder):
-        return list(read_records(folder / "run" / "metrics.rank0.jsonl"))[-1]["validation_loss"]
+        records = read_records(folder / "run" / "metrics.rank0.jsonl")
+        return [each["validation_loss"] for each in records if each["kind"] == "evaluation"]
 
     job = f"{IMAGES} --algorithm allreduce --global-batch-size 16 --dtype float64 --epochs 0.2"
     run(job, tmp_path / "alone", "1")
