@@ -13,10 +13,10 @@ from collections.abc import Iterator, Sized
 from statistics import median_low
 
 import numpy as np
+import torch
 from torch import nn
 from torch.utils.data import Sampler
 
-from pushreduce import torch_private
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
@@ -29,6 +29,8 @@ from pushreduce.engine.step_timer import working_seconds
 
 _NUM_TIMED_STEPS = 3
 """The median of this many ignores a step that an evaluation or a new loader has delayed."""
+_SAME_FACTOR = 0.98
+"""Rounding in bfloat16 may change the ratio of two norms this much."""
 
 
 class DividedBatchSampler(Sampler[list[int]]):
@@ -106,8 +108,8 @@ class DividedBatchSampler(Sampler[list[int]]):
         """The numbers of the batches after those of the open iterators, and of the last one that was completed."""
         self._num_passes, self._passes_per_step, self._samples_per_row = 0, 1, 0.0
         self._trainable = [each for each in worker.parameters if each.requires_grad]
-        self._versions: list[int] = []
-        """Those of the gradients after the last backward pass, during the first steps."""
+        self._norms: dict[nn.Parameter, torch.Tensor] = {}
+        """Those of the gradients after the last backward pass, in the steps that are checked for edits."""
         self._hook = BackwardHook(self._trainable, -1, lambda: False, lambda _: None, self._count_pass)
         self._step_began_at: float | None = None
         self._seconds_per_row: deque[float] = deque(maxlen=_NUM_TIMED_STEPS)
@@ -156,15 +158,27 @@ class DividedBatchSampler(Sampler[list[int]]):
 
     def _count_pass(self) -> None:
         self._num_passes += 1
-        self._versions = self._gradient_versions() if self._shares.num_steps < _NUM_TIMED_STEPS else []
+        # The check waits for a GPU, so it gets rarer.
+        is_exact = self._ranks.size > 1 and self._worker.algorithm.replicas_are_identical
+        if is_exact and (self._shares.num_steps + 1).bit_count() == 1:
+            self._norms = self._gradient_norms()
         if self._worker.is_closed:
             self._hook.remove()
 
-    def _gradient_versions(self) -> list[int]:
-        return [torch_private.version_of(each.grad) for each in self._trainable]
+    def _gradient_norms(self) -> dict[nn.Parameter, torch.Tensor]:
+        gradients = ((each, each.grad) for each in self._trainable)
+        return {
+            each: torch.linalg.vector_norm(its.detach(), dtype=torch.promote_types(its.dtype, torch.float32))
+            for each, its in gradients
+            if its is not None and not its.is_sparse
+        }
 
     def _warn_if_edited(self) -> None:
-        if self._versions and self._ranks.size > 1 and self._versions != self._gradient_versions():
+        """A common factor, as from a `GradScaler`, is the same for a part as for the whole batch."""
+        before, self._norms = self._norms, {}
+        now = self._gradient_norms() if before else {}
+        factors = [float(now[each] / norm) for each, norm in before.items() if each in now]
+        if (finite := list(filter(math.isfinite, factors))) and min(finite) < _SAME_FACTOR * max(finite):
             warnings.warn(
                 "the gradients were changed before step(), when they still belong to this rank's part of the batch. "
                 "Scaling and masking are fine, but clipping then differs from one machine's: clip only with "
@@ -179,8 +193,7 @@ class DividedBatchSampler(Sampler[list[int]]):
         num_samples, algorithm, shares = required(num_samples), self._worker.algorithm, self._shares
         shares.continue_with(algorithm)
         is_weighed = algorithm.follows_shares and algorithm.replicas_are_identical
-        if is_weighed:
-            self._warn_if_edited()
+        self._warn_if_edited()
         if algorithm.follows_shares:
             algorithm.weigh_by(shares.recent_shares)
         self._worker.step(

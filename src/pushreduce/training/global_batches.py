@@ -189,9 +189,8 @@ class DividedOrder(PartsOrder):
         if self._algorithm.follows_shares and self._ranks.size > 1:
             num_parts = min(self._workload.num_validation_samples, _PARTS_PER_RANK * self._ranks.size)
             # After a stop, a rank may know of a later division than the others.
-            self._workload.validation_shares = self._ranks.allgather(self.shares.by_latest_speeds(num_parts))[
-                0
-            ]
+            first, *others = self._ranks.allgather(self.shares.by_latest_speeds(num_parts))[0]
+            self._workload.validation_shares = [max(first, 1), *others]  # Rank 0 shows some of its samples.
 
     def _draw(self) -> Part:
         request = self._order.request(self._position_after(len(self._parts)))

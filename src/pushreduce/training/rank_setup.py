@@ -337,8 +337,9 @@ def choose_algorithm(
         max(batch_size // communicator.size, workload.min_batch_size_per_rank or piece_size), batch_size
     )
     num_steps = settings.training.epochs * workload.num_train_samples / batch_size
-    job = Job(batch_size, max(num_steps, 1.0), may_take_own_pace=True, timed_rows=part)
-    automatic.describe(job._replace(sending_share=min(piece_size / batch_size, 1.0)))
+    automatic.describe(
+        Job(batch_size, max(num_steps, 1.0), may_take_own_pace=True, sending_rows=piece_size, timed_rows=part)
+    )
     return automatic.by_trial(trial_on(part), trial_on(batch_size) if part < batch_size else None)
 
 

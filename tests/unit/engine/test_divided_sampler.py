@@ -254,16 +254,25 @@ def test_a_pass_without_steps_and_a_part_without_tokens_do_not_disturb_the_divis
     assert SimulatedCluster(2).run(body) == [[12] * 9, [4] * 9]
 
 
-@pytest.mark.parametrize("edits", [True, False])
-def test_clipping_a_part_by_value_gets_a_warning(edits, recwarn):
+@pytest.mark.parametrize(
+    ("edit", "warns"),
+    [
+        (lambda weights: nn.utils.clip_grad_value_(weights, 1e-3), True),
+        (lambda weights: nn.utils.clip_grad_norm_(weights, 1e-3), False),
+        slow(lambda weights: [each.grad.data.clamp_(-1e-3, 1e-3) for each in weights], True),
+        slow(lambda weights: nn.utils.clip_grad_norm_(weights[:2], 1e-3), True),
+        slow(lambda weights: nn.utils.clip_grad_norm_(weights, float("inf")), False),
+    ],
+)
+def test_clipping_a_part_gets_a_warning_and_a_loss_scale_does_not(edit, warns, recwarn):
     def body(communicator):
-        model, optimizer = wrap(communicator)
+        (model, optimizer), scaler = wrap(communicator), torch.amp.GradScaler("cpu")
         rows = next(iter(DividedBatchSampler(DATA, 16, optimizer)))
-        model(DATA[rows]).square().mean().backward()
-        (nn.utils.clip_grad_value_ if edits else nn.utils.clip_grad_norm_)(model.parameters(), 1e-3)
-        optimizer.step(num_samples=len(rows))
+        scaler.scale(model(DATA[rows]).square().mean()).backward()
+        edit(list(model.parameters()))
+        scaler.step(optimizer, num_samples=len(rows))
         optimizer.finish()
         optimizer.close()
 
     SimulatedCluster(2).run(body)
-    assert any("clip only with clip_grad_norm_" in str(each.message) for each in recwarn) == edits
+    assert any("clip only with clip_grad_norm_" in str(each.message) for each in recwarn) == warns

@@ -24,6 +24,8 @@ from torch import nn
 
 from pushreduce import algorithms
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser, Job
+from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.algorithms.base.shares import Shares, Speed, divide, seconds_of_step
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.simulated.cluster.model import ClusterModel
@@ -176,6 +178,7 @@ def test_an_evaluation_is_divided_by_the_speeds_too(slowness, shares, tmp_path, 
     monkeypatch.setattr(ImageClassification, "score", counting)
     run(job, tmp_path, slowness)
     assert [counts[rank] for rank in range(len(shares))] == pytest.approx(shares, abs=0.02)
+    assert counts[0] > 0
     assert loss_in(tmp_path) == pytest.approx(loss_in(tmp_path / "alone"), rel=1e-9)
 
 
@@ -495,3 +498,29 @@ def test_auto_warns_if_a_job_is_too_short_for_its_local_steps(num_steps, warns, 
     )
     assert "so it takes local steps" in log
     assert ("the fastest alone probably reaches the same loss sooner" in log) == warns
+
+
+def test_the_fixed_costs_of_a_step_do_not_divide_an_evaluation():
+    def body(communicator):
+        model = nn.Linear(1, 1)
+        shares = Shares(AllReduceSGD(model, torch.optim.SGD(model.parameters()), communicator), 1024)
+        shares._add_division(0, (Speed(1e-3, 0.05), Speed(1e-3, 0.5)))
+        return shares.by_latest_speeds(64)
+
+    assert SimulatedCluster(2).run(body) == [(32, 32)] * 2
+
+
+@pytest.mark.parametrize(
+    ("sending_rows", "compression"), [(0, "4bit:hadamard"), (2, "8bit"), (8, "bfloat16")]
+)
+def test_auto_sends_more_bits_if_the_backward_pass_hides_them(sending_rows, compression, monkeypatch):
+    def body(communicator):
+        model = nn.Linear(100, 100, bias=False)
+        chooser = GlobalBatchChooser(communicator, model, torch.optim.SGD(model.parameters()))
+        seconds_per_element = {"none": 3e-5, "4bit:hadamard": 3e-5 / 8, "2bit:hadamard": 3e-5 / 16}
+        chooser._link, chooser.job = Link(0.0, seconds_per_element), Job(16, sending_rows=sending_rows)
+        with monkeypatch.context() as patch:
+            patch.setattr(communicator, "can_wait_in_backward", True)
+            return chooser.choose(2.0, seconds_by_rank=[2.0, 2.0]).candidate.compression
+
+    assert SimulatedCluster(2).run(body) == [compression] * 2

@@ -51,8 +51,8 @@ class Job(NamedTuple):
     least_rows: int = 0
     """The rows of each batch that every rank must compute."""
     may_take_own_pace: bool = False
-    sending_share: float = 0.0
-    """The share of a step in its last pass, if the gradients leave during that. It hides some of their transfer."""
+    sending_rows: int = 0
+    """The most rows of a step's last pass, if the gradients leave during it. That hides some of their transfer."""
     timed_rows: int | None = None
     """The step times that the chooser gets are for this many rows. By default, they are for a whole batch."""
     whole_seconds: Sequence[float] = ()
@@ -85,8 +85,11 @@ class GlobalBatchChooser(Chooser):
             return super().choose(step_seconds)
         job, speeds = self.job, self._fit(seconds_by_rank)
         num_elements = sum(each.numel() for each in parameters or self._parameters)
-        divided = seconds_of_step(divide(job.batch_size, speeds, 1, job.least_rows), speeds)
-        bits, wait = self._choose_bits(link, num_elements, divided)
+        divided = seconds_of_step(counts := divide(job.batch_size, speeds, 1, job.least_rows), speeds)
+        last_pass = (
+            divided * min(job.sending_rows / max(counts), 1.0) * self._communicator.can_wait_in_backward
+        )
+        bits, wait = self._choose_bits(link, num_elements, divided, OVERLAPPED_SHARE * last_pass)
         result = "it takes the steps of one machine" + ", with rounded gradients" * (bits < 32)
         options = [_Option(_with_gradients_in(bits), divided + wait, result)]
         # Local steps change the result, so they must not rest on a guess, unless only float32 could replace them.
@@ -152,18 +155,19 @@ class GlobalBatchChooser(Chooser):
             speeds.append(Speed(per_row, seconds - rows * per_row))
         return tuple(speeds)
 
-    def _choose_bits(self, link: Link, num_elements: int, step_seconds: float) -> tuple[int, float]:
+    def _choose_bits(
+        self, link: Link, num_elements: int, step_seconds: float, hidden_seconds: float
+    ) -> tuple[int, float]:
         """Returns the bits of a gradient and the wait for it. Only float32 and 4 bits have been timed."""
         exact, narrow = (link.seconds_per_element[each] for each in ("none", all_streaming()[0].compression))
         # Encoding takes about as long for any number of bits, and the rest of the time follows the bytes.
         coding = max(narrow - exact * 4 / 32, 0.0)
-        overlap = OVERLAPPED_SHARE * self.job.sending_share * self._communicator.can_wait_in_backward
-        waits, hidden = {}, overlap * step_seconds
+        waits = {}
         for bits in [32] if self._offloads else _FORMATS:  # Such a GPU has no room for the residuals.
             transfer = num_elements * exact * bits / 32
-            waits[bits] = link.latency_seconds + max(transfer - hidden, _LAST_BUCKET_SHARE * transfer)
+            waits[bits] = link.latency_seconds + max(transfer - hidden_seconds, _LAST_BUCKET_SHARE * transfer)
             waits[bits] += num_elements * coding * (bits < 32)
-            if not self.job.sending_share and step_seconds > _IDLE_SECONDS:
+            if not self.job.sending_rows and step_seconds > _IDLE_SECONDS:
                 waits[bits] += link.restart_seconds(num_elements * bits / 8)
         longest = max(_TOLERANCE * (step_seconds + min(waits.values())) - step_seconds, NEGLIGIBLE_SECONDS)
         return max(each for each in waits.items() if each[1] <= longest)

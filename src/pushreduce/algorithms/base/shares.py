@@ -131,8 +131,10 @@ class Shares:
         return [each / self._typical_rows for each in self._divide(self._typical_rows, self._agreed)]
 
     def by_latest_speeds(self, num_rows: int) -> tuple[int, ...]:
-        """Returns each rank's rows of other work than a batch, such as an evaluation."""
-        return self._divide(num_rows, self._divisions[-1].speeds)
+        """Returns each rank's rows of an evaluation, which has none of a step's fixed costs."""
+        return self._divide(
+            num_rows, tuple(Speed(each.seconds_per_row) for each in self._divisions[-1].speeds)
+        )
 
     def _divide(self, num_rows: int, speeds: tuple[Speed, ...]) -> tuple[int, ...]:
         return divide(num_rows, self._of_only_worker or speeds, self.min_rows, self.least)
