@@ -29,8 +29,8 @@ from pushreduce.engine.step_timer import working_seconds
 
 _NUM_TIMED_STEPS = 3
 """The median of this many ignores a step that an evaluation or a new loader has delayed."""
-_SAME_FACTOR = 0.98
-"""Rounding in bfloat16 may change the ratio of two norms this much."""
+_ROUNDING = 0.02
+"""Rounding in bfloat16 may change the binary logarithm of a norm this much."""
 
 
 class DividedBatchSampler(Sampler[list[int]]):
@@ -110,6 +110,7 @@ class DividedBatchSampler(Sampler[list[int]]):
         self._trainable = [each for each in worker.parameters if each.requires_grad]
         self._norms: dict[nn.Parameter, torch.Tensor] = {}
         """Those of the gradients after the last backward pass, in the steps that are checked for edits."""
+        self._first_exponent: float | None = None
         self._hook = BackwardHook(self._trainable, -1, lambda: False, lambda _: None, self._count_pass)
         self._step_began_at: float | None = None
         self._seconds_per_row: deque[float] = deque(maxlen=_NUM_TIMED_STEPS)
@@ -174,15 +175,19 @@ class DividedBatchSampler(Sampler[list[int]]):
         }
 
     def _warn_if_edited(self) -> None:
-        """A common factor, as from a `GradScaler`, is the same for a part as for the whole batch."""
+        """A constant factor is the same for a part as for the whole batch. A loss scale is a power of two."""
         before, self._norms = self._norms, {}
         now = self._gradient_norms() if before else {}
-        factors = [float(now[each] / norm) for each, norm in before.items() if each in now]
-        if (finite := list(filter(math.isfinite, factors))) and min(finite) < _SAME_FACTOR * max(finite):
+        factors = (float(now[each] / norm) for each, norm in before.items() if each in now)
+        if not (exponents := [math.log2(each) for each in factors if 0 < each < math.inf]):
+            return
+        if self._first_exponent is None:
+            self._first_exponent = exponents[0]
+        if any(abs(math.remainder(each - self._first_exponent, 1.0)) > _ROUNDING for each in exponents):
             warnings.warn(
                 "the gradients were changed before step(), when they still belong to this rank's part of the batch. "
-                "Scaling and masking are fine, but clipping then differs from one machine's: clip only with "
-                "clip_grad_norm_ over all parameters",
+                "Masks and constant factors are fine, but clipping then differs from one machine's: clip only with "
+                "clip_grad_norm_ over all parameters, in its default norm",
                 stacklevel=1,
             )
 

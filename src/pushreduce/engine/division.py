@@ -75,7 +75,8 @@ def required(num_samples: int | None) -> int:
     if num_samples is None:
         raise UsageError(
             "the ranks' parts of a batch differ in size, so a step must know this one's: call "
-            "optimizer.step(num_samples=len(inputs)), with the number of tokens instead if the loss is their mean"
+            "optimizer.step(num_samples=len(inputs)) or scaler.step(optimizer, num_samples=len(inputs)), with the "
+            "number of tokens instead if the loss is their mean"
         )
     if num_samples != int(num_samples):
         raise UsageError(

@@ -93,6 +93,10 @@ def evaluate(
     has_own_statistics = batch_norm == "reestimate" or (communicator.size > 1 and has_batch_statistics(model))
     if any(squares.values()) or moving_average is not None or has_own_statistics:
         sums = _own_sums(held, communicator, workload, own, stop_wanted)
+    elif (
+        len(set(workload.validation_shares)) > 1
+    ):  # A small part would make an identical model look different.
+        sums = [_total_of(sums)] * len(sums)
     headline = workload.metrics[0].name
     return Evaluation(
         measured=measured,
@@ -155,10 +159,14 @@ def _sums_by_rank(
     return agree(communicator, score_own_part), first[0]
 
 
-def _measure_together(workload: Workload, gathered: list[dict[str, float]]) -> dict[str, float]:
+def _total_of(gathered: list[dict[str, float]]) -> dict[str, float]:
     # A rank without samples reports no names.
     names = dict.fromkeys(name for sums in gathered for name in sums)
-    measured = workload.measure({name: sum(sums.get(name, 0.0) for sums in gathered) for name in names})
+    return {name: sum(sums.get(name, 0.0) for sums in gathered) for name in names}
+
+
+def _measure_together(workload: Workload, gathered: list[dict[str, float]]) -> dict[str, float]:
+    measured = workload.measure(_total_of(gathered))
     if not measured:
         raise AgreedError("no validation sample can be read: replace the corrupt files")
     return measured

@@ -327,7 +327,11 @@ class TrainingLoop(Run):
 
     def _show_step(self, loss: float, facts: StepFacts) -> None:
         self._times.read()  # The loss has arrived, so the device has finished this step.
-        record = self.record.step(loss if facts["num_samples"] else math.nan, facts)
+        if (order := self.divided_order) is not None:
+            order.shares.add_loss(loss, facts["num_samples"])
+        if not facts["num_samples"]:  # Rank 0 should still show how the job is doing.
+            loss = math.nan if order is None else order.shares.recent_loss
+        record = self.record.step(loss, facts)
         if self.view:
             self.view.step(record)
             if self._live_hosts is not None:

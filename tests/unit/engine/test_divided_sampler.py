@@ -1,7 +1,7 @@
 """With a `DividedBatchSampler`, the ranks of a script take the steps of one machine."""
 
 from collections import deque
-from itertools import chain
+from itertools import chain, islice
 
 import pytest
 import torch
@@ -261,16 +261,20 @@ def test_a_pass_without_steps_and_a_part_without_tokens_do_not_disturb_the_divis
         (lambda weights: nn.utils.clip_grad_norm_(weights, 1e-3), False),
         slow(lambda weights: [each.grad.data.clamp_(-1e-3, 1e-3) for each in weights], True),
         slow(lambda weights: nn.utils.clip_grad_norm_(weights[:2], 1e-3), True),
+        slow(lambda weights: nn.utils.clip_grad_norm_(weights, 1e-3, norm_type=1), True),
         slow(lambda weights: nn.utils.clip_grad_norm_(weights, float("inf")), False),
+        slow(lambda weights: [each.grad.div_(3) for each in weights], False),
     ],
 )
 def test_clipping_a_part_gets_a_warning_and_a_loss_scale_does_not(edit, warns, recwarn):
     def body(communicator):
         (model, optimizer), scaler = wrap(communicator), torch.amp.GradScaler("cpu")
-        rows = next(iter(DividedBatchSampler(DATA, 16, optimizer)))
-        scaler.scale(model(DATA[rows]).square().mean()).backward()
-        edit(list(model.parameters()))
-        scaler.step(optimizer, num_samples=len(rows))
+        for rows in islice(DividedBatchSampler(DATA, 16, optimizer), 4):
+            optimizer.zero_grad()
+            scaler.scale(model(DATA[rows]).square().mean()).backward()
+            edit(list(model.parameters()))
+            scaler.step(optimizer, num_samples=len(rows))
+            scaler.update(2 * scaler.get_scale())
         optimizer.finish()
         optimizer.close()
 

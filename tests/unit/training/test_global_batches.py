@@ -9,6 +9,7 @@ from collections import Counter
 from dataclasses import replace
 from itertools import product
 from operator import mul
+from statistics import fmean
 
 import pytest
 import torch
@@ -143,7 +144,8 @@ def test_the_parts_follow_speeds_that_change_and_a_very_slow_rank_holds_up_nobod
     parts = parts_of(steps)
     assert (set(parts[:50]), set(parts[70:100]), set(parts[-10:])) == ({(8, 8)}, {(12, 4)}, {(8, 8)})
     assert Counter(parts[120:200]) <= Counter({(16, 0): 80, (15, 1): 2})
-    assert all(each["loss"] is None for each in steps[1] if not each["num_samples"])
+    shown = [each["loss"] for each in steps[1][150:200] if not each["num_samples"]]
+    assert fmean(shown) == pytest.approx(fmean(each["loss"] for each in steps[0][140:200]), rel=0.2)
 
 
 @pytest.mark.slow

@@ -112,6 +112,9 @@ class Shares:
         self._num_timed, self._timed_at = 0, self._ranks.clock.now()
         self._rows = self._seconds = self._steps = self._fixed_seconds = self._step_seconds = 0.0
         self._has_retried = False
+        self._loss_sum = self._loss_samples = 0.0
+        self.recent_loss = math.nan
+        """The mean of what all ranks gave to `add_loss` before the last exchange."""
 
     def continue_with(self, algorithm: Algorithm) -> None:
         """Takes an algorithm that may have replaced the earlier one. All ranks call it before the same draw."""
@@ -185,6 +188,12 @@ class Shares:
         self._rows, self._seconds = self._rows + num_rows, self._seconds + seconds
         self._steps, self._fixed_seconds = self._steps + 1, self._fixed_seconds + fixed_seconds
 
+    def add_loss(self, loss: float, num_samples: int) -> None:
+        self._loss_sum, self._loss_samples = (
+            self._loss_sum + loss * num_samples,
+            self._loss_samples + num_samples,
+        )
+
     def _forget(self, kept: float) -> None:
         self._rows, self._seconds = kept * self._rows, kept * self._seconds
         self._steps, self._fixed_seconds = kept * self._steps, kept * self._fixed_seconds
@@ -203,10 +212,17 @@ class Shares:
         self._agreed, self._sent_at = self._divisions[-1].speeds, self.num_steps
         # The first divisions are guesses, so waiting for a better one costs less than another step with them.
         self._first_open_step = after(self._num_drawn, self._lag * (self.num_steps > _NUM_HURRIED_STEPS))
-        rows = torch.zeros(self._ranks.size, 4, dtype=torch.float64, device="cpu")
+        rows = torch.zeros(self._ranks.size, 6, dtype=torch.float64, device="cpu")
         rows[self._ranks.rank] = rows.new_tensor(
-            [*self.own_speed, self._asks_for_retry(), self._first_open_step]
+            [
+                *self.own_speed,
+                self._asks_for_retry(),
+                self._first_open_step,
+                self._loss_sum,
+                self._loss_samples,
+            ]
         )
+        self._loss_sum = self._loss_samples = 0.0
         self._pending = self._ranks.average_async(rows.flatten(), f"shares.{self._algorithm.number}")
         self._next_exchange = self.num_steps + (self._interval if self.num_steps >= _NUM_HURRIED_STEPS else 1)
         self._forget(_MEMORY if self._steps > 1e-9 else 1.0)  # The times of an idle rank must not underflow.
@@ -229,6 +245,8 @@ class Shares:
             self._wait(pending)
             rows = (size * pending.wait()).view(size, -1).tolist()
         self._interval = self._lag + 1
+        if num_samples := sum(each[5] for each in rows):
+            self.recent_loss = sum(each[4] for each in rows) / num_samples
         if not (known := [Speed(*each[:2]) for each in rows if each[0] > 0]):
             return
         # A rank that has had no part yet is taken for as slow as the slowest, until it has been timed.

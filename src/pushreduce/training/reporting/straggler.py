@@ -88,5 +88,6 @@ def describe_straggler(paces: Sequence[Pace]) -> str:
     share = blocked / (blocked + sum(pace.own_seconds for pace in others) or 1.0)
     return (
         f"warning: rank {rank} on {slow.host} takes {1e3 * seconds[rank]:.1f} ms per step, while the other ranks take "
-        f"{1e3 * usual:.1f} ms and spend {100 * share:.0f} % of their time waiting: check what else runs on that host"
+        f"{1e3 * usual:.1f} ms and spend {100 * share:.0f} % of their time waiting: check what else runs on that host, "
+        "or divide the batches by speed with --algorithm auto and a --global-batch-size"
     )
