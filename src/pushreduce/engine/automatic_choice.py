@@ -123,14 +123,16 @@ class AutomaticChoice:
 
         Args:
             whole: Steps on a whole global batch, if those of `trial` have a part of one. They show how much time a
-                smaller part saves, and are left out if a pass is so long that it surely keeps its device busy.
+                smaller part saves. They are left out if passes are long and the gradients cost little to average,
+                because dividing the batch can then do little harm.
         """
         if self.is_final or self._communicator.size == 1:
             return self._choose()
         chooser, job = self._chooser, (self._communicator, self._model, self._optimizer)
         chooser.is_timed = True
         seconds = trial.seconds_by_rank(*job, chooser.is_robust)
-        if whole is not None and max(seconds) <= LONG_PASS_SECONDS * trial.passes_per_step:
+        is_long = max(seconds) > LONG_PASS_SECONDS * trial.passes_per_step
+        if whole is not None and not (is_long and chooser.is_robust(seconds)):
             assert isinstance(chooser, GlobalBatchChooser)
             self.describe(chooser.job._replace(whole_seconds=whole.seconds_by_rank(*job, lambda _: True)))
         return self._choose_finally(seconds)

@@ -413,6 +413,20 @@ def test_ranks_take_whole_batches_if_a_part_takes_as_long_and_the_run_is_long(
 
 
 @pytest.mark.slow
+def test_auto_promises_no_gain_from_local_steps_if_a_long_pass_does_not_shrink_with_its_part(
+    tmp_path, monkeypatch
+):
+    spending = EmulatedCompute.spending
+    monkeypatch.setattr(EmulatedCompute, "pass_seconds", lambda *_: 1.5)
+    monkeypatch.setattr(EmulatedCompute, "spending", lambda self, step, share=1.0: spending(self, step))
+    log, _ = log_of_auto(
+        "--global-batch-size 16 --batch-size-per-rank 16 --max-steps 20", tmp_path, 3e4, "1 1"
+    )
+    assert "--only-worker 0`" in log
+    assert "so train on that host" in log
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", ["fine-tune", "lora", "qlora"])
 def test_a_recipe_has_a_global_batch_unless_an_option_is_about_each_ranks_own(recipe):
     def batch_with(options):
