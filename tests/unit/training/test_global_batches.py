@@ -311,7 +311,7 @@ def test_a_rank_that_the_trial_has_found_too_slow_holds_up_no_step(tmp_path):
     cluster = ClusterModel(2, 1e9, latency_seconds=1e-3, step_seconds=1.0, ranks_per_host=1)
     assert train_simulated(settings_of(options, tmp_path, "1000 1"), cluster) == 0
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["wall_seconds"] < 31  # It is virtual.
-    assert "a batch would need more than its 16 parts" in (tmp_path / "run" / "log.txt").read_text()
+    assert "dividing one of 16 saves no time" in (tmp_path / "run" / "log.txt").read_text()
 
 
 @pytest.mark.slow
@@ -377,6 +377,7 @@ def test_the_fastest_host_computes_alone_if_the_link_is_too_slow_for_anything_el
     options = "--global-batch-size 4 --epochs 6 --evaluate-every-epochs 6 --learning-rate 0.002"
     log, summary = log_of_auto(options, tmp_path, 1e3, slowness)
     assert f"--only-worker {worker}`" in log
+    assert "updates away" not in log
     assert (
         "train on that host. For the others to be useful, communication would have to take less than 250 ms"
         in log

@@ -234,7 +234,7 @@ class GlobalBatchChooser(Chooser):
             f"{duration(together - divided)}: use a faster link or larger batches"
         )
         if _TOLERANCE * divided >= alone:
-            remedy = f"a batch would need more than its {self.job.batch_size} parts"
+            remedy = f"a batch would have to be larger, because dividing one of {self.job.batch_size} saves no time"
         return "", (
             f"warning: this job is predicted to reach only {percent} % of the throughput of its fastest host alone, "
             f"so train on that host. For the others to be useful, {remedy}"

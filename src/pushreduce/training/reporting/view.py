@@ -58,7 +58,9 @@ class RunView:
         """The hosts' names, if they come and go. The records have only their numbers."""
         self._recent_rates: deque[float] = deque(maxlen=_NUM_RECENT_STEPS)
         self._has_outer_step = algorithms.spec(settings.algorithm).has_outer_step(settings.of_algorithm)
-        self._may_warn = not self._has_outer_step
+        # The workers that follow an only worker are always behind it.
+        has_only_worker = getattr(settings.of_algorithm, "only_worker", None) is not None
+        self._may_warn = not (self._has_outer_step or has_only_worker)
         self._bar = ProgressBar(num_samples, run_metadata, initial_samples=resumed_from_samples)
         self._tensorboard = TensorBoardView(
             run_directory.tensorboard,
