@@ -227,9 +227,9 @@ def test_the_exported_model_is_that_of_an_unsharded_run(kind, options, tolerance
 
     save_model(tmp_path / "base", kind)
     save_chats(tmp_path / "chats.jsonl", 60)
-    compare_runs(
-        "2,1", f"{options} --model base --data-dir chats.jsonl --warmup-steps 0", tmp_path, tolerance
-    )
+    # Sharded ranks cannot divide a recipe's batch, so the unsharded ones must not either.
+    options += " --model base --data-dir chats.jsonl --warmup-steps 0 --global-batch-size None"
+    compare_runs("2,1", options, tmp_path, tolerance)
     plain, sharded = (tmp_path / name / "model" for name in ("plain", "sharded"))
     assert run_files.all_files(plain).keys() == run_files.all_files(sharded).keys()
     (weights,) = (each.name for each in plain.glob("*.safetensors"))
