@@ -29,3 +29,13 @@ def test_rows_that_have_not_changed_do_not_make_a_change_small():
     floor.previous = torch.empty(0)
     assert floor.after(1e-2 * rare, 1.0, 4) < 0.01
     assert floor.after(0 * rare, 1.0, 4).isfinite()
+
+
+@pytest.mark.parametrize("previous", [None, torch.empty(0), FIRST / FIRST.norm()])
+def test_a_saved_floor_has_one_shape_and_continues_exactly(previous):
+    floor, loaded = Floor(2.0), Floor(2.0)
+    floor.previous = previous
+    state = floor.saved(len(FIRST), FIRST.dtype)
+    assert state.shape == loaded.saved(len(FIRST), FIRST.dtype).shape
+    loaded.load(state)
+    assert loaded.after(1e-2 * FIRST, 1.0, 4) == floor.after(1e-2 * FIRST, 1.0, 4)

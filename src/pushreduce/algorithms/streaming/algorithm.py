@@ -320,7 +320,9 @@ class StreamingLocalSGD:
         """Returns the entries of a state for the floor, and for what compression has left out as in `LocalSGD`."""
         state: dict[str, Any] = {}
         if self.fragments[0].floor.limit:
-            state["directions"] = [each.floor.previous for each in self.fragments]
+            state["directions"] = [
+                each.floor.saved(each.length, self._flat.payload_dtype) for each in self.fragments
+            ]
         if self.format is None:
             return state
         blocks = [[each.mixed_places, each.mixed_errors] for each in self.fragments]
@@ -331,7 +333,7 @@ class StreamingLocalSGD:
         self.staging.wait()
         directions = state.get("directions", ())
         for index, fragment in enumerate(self.fragments):
-            fragment.floor.previous = directions[index] if len(directions) == len(self.fragments) else None
+            fragment.floor.load(directions[index] if len(directions) == len(self.fragments) else None)
         saved = state.get("mixed_blocks", ())
         for index, fragment in enumerate(self.fragments):
             if index < len(saved) and torch.equal(saved[index][0].cpu(), fragment.mixed_places.cpu()):

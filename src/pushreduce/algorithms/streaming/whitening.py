@@ -108,7 +108,7 @@ class Floor:
 
     def after(self, change: torch.Tensor, gain: float, num_steps: int) -> torch.Tensor:
         """Returns the multiple of this mean change [length] to add, with its `Gain`, on the change's device."""
-        sample = change[:: len(change) // _NUM_SAMPLED | 1].clone()
+        sample = _sample_of(change).clone()
         norm = sample.norm().clamp_(min=torch.finfo(sample.dtype).tiny)
         previous, self.previous = self.previous, sample.div_(norm)
         # Each entry counts by its square, so that rows which have hardly changed do not make the others look small.
@@ -121,3 +121,22 @@ class Floor:
             cosine = (previous.to(sample) * sample).sum().clamp_(min=0.0).pow_(power)
             share = torch.maximum(share, cosine.clamp_(max=high).sub_(low).div_(high - low))
         return share.mul_(gain * self.limit)
+
+    def saved(self, length: int, dtype: torch.dtype) -> torch.Tensor:
+        """Returns the state for changes of that length and type: whether there has been one, and then its sample.
+
+        The shape is always the same, because `torch.distributed.checkpoint` loads into a new optimizer's tensors.
+        """
+        state = torch.zeros(
+            1 + len(_sample_of(torch.empty(length, device="meta"))), dtype=dtype, device="cpu"
+        )
+        if self.previous is not None:
+            state[0], state[1 : 1 + len(self.previous)] = 1.0, self.previous
+        return state
+
+    def load(self, state: torch.Tensor | None) -> None:
+        self.previous = state[1:].clone() if state is not None and state[0] else None
+
+
+def _sample_of(change: torch.Tensor) -> torch.Tensor:
+    return change[:: len(change) // _NUM_SAMPLED | 1]
