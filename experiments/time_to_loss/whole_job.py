@@ -106,8 +106,9 @@ def table_of(rows: list[dict[str, Any]]) -> str:
         line("Validation loss", "validation_loss", num_decimals=3),
     ]
     one, two = (statistics.median(float(row["seconds"]) for row in own) for own in by_hosts)
-    return f"Two hosts finish {one / two:.2f} times as soon (n = {len(by_hosts[0])}).\n\n" + markdown_table(
-        ["", "One host", "Two hosts"], lines
+    return (
+        f"Two hosts take {two / one:.2f} times as long as one (n = {len(by_hosts[0])}).\n\n"
+        + markdown_table(["", "One host", "Two hosts"], lines)
     )
 
 

@@ -93,9 +93,8 @@ def evaluate(
     has_own_statistics = batch_norm == "reestimate" or (communicator.size > 1 and has_batch_statistics(model))
     if any(squares.values()) or moving_average is not None or has_own_statistics:
         sums = _own_sums(held, communicator, workload, own, stop_wanted)
-    elif (
-        len(set(workload.validation_shares)) > 1
-    ):  # A small part would make an identical model look different.
+    elif len(set(workload.validation_shares)) > 1:
+        # A small part would make an identical model look different.
         sums = [_total_of(sums)] * len(sums)
     headline = workload.metrics[0].name
     return Evaluation(

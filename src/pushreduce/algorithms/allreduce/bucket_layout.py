@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 _LARGEST_BYTES = 25 << 20  # This is the default of PyTorch DDP.
 _SMALLEST_BYTES = 64 << 10
-_MIN_BUCKETS = 4
+MIN_BUCKETS = 4
 """A smaller model is still split into about this many buckets, because a single one would overlap with nothing."""
 _FIRST_SHARE = 1 / 8
 """The first bucket is smaller than the others, so that the link starts early."""
@@ -21,7 +21,7 @@ def split_into_buckets(
         parameter_bytes: the size of each parameter of the model, in forward order.
         chosen: the indices of the parameters to group. By default, these are all of them.
     """
-    full = min(max(sum(parameter_bytes) / _MIN_BUCKETS, _SMALLEST_BYTES), _LARGEST_BYTES)
+    full = min(max(sum(parameter_bytes) / MIN_BUCKETS, _SMALLEST_BYTES), _LARGEST_BYTES)
     buckets: list[list[int]] = []
     filled = 0
     for index in sorted(range(len(parameter_bytes)) if chosen is None else chosen, reverse=True):

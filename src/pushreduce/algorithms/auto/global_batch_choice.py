@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from torch import nn
 
+from pushreduce.algorithms.allreduce.bucket_layout import MIN_BUCKETS
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
     Candidate,
@@ -37,8 +38,6 @@ _MIN_USEFUL_SHARE = 0.8
 """Parts are too small if the ranks compute less than this share of the samples that they would in whole batches."""
 _MIN_SHARE_OF_ROWS = 0.01
 _IDLE_SECONDS = 0.5
-_LAST_BUCKET_SHARE = 0.25
-"""About this share of the gradients is ready only at the end of the backward pass."""
 _MARGIN, _MAX_ARITHMETIC_SHARE = 1.25, 0.01
 """An only worker's messages get this multiple of their time to arrive, and may cost it this share of its own."""
 
@@ -165,7 +164,8 @@ class GlobalBatchChooser(Chooser):
         waits = {}
         for bits in [32] if self._offloads else _FORMATS:  # Such a GPU has no room for the residuals.
             transfer = num_elements * exact * bits / 32
-            waits[bits] = link.latency_seconds + max(transfer - hidden_seconds, _LAST_BUCKET_SHARE * transfer)
+            # The last bucket is ready only at the end of the backward pass.
+            waits[bits] = link.latency_seconds + max(transfer - hidden_seconds, transfer / MIN_BUCKETS)
             waits[bits] += num_elements * coding * (bits < 32)
             if not self.job.sending_rows and step_seconds > _IDLE_SECONDS:
                 waits[bits] += link.restart_seconds(num_elements * bits / 8)

@@ -25,8 +25,8 @@ _NUM_INPUTS = 33
 """An odd size would leave the following parameters unaligned in a flat buffer."""
 _NUM_STEPS, _NUM_UNTIMED_STEPS = 24, 8
 _NUM_COMPARED = 1 << 12
-_LEARNT = 0.75
-"""On a busy machine, the rounds of hosts that join are long, and up to 0.6 of the loss remains."""
+_LEARNT, _LEARNT_UNDER_JOIN = 0.5, 0.75
+"""The share of the loss that may remain. On a busy machine, the rounds of hosts that join are long, and leave 0.6."""
 
 
 class _Size(NamedTuple):
@@ -83,7 +83,7 @@ class _Training:
         with optimizer.consensus():
             results = (
                 (self._some_weights() - self._initial).tolist(),
-                self._final_loss() < _LEARNT * loss_before,
+                self._final_loss() < (_LEARNT_UNDER_JOIN if feature.joins else _LEARNT) * loss_before,
             )
         optimizer.close()
         return results
