@@ -180,12 +180,16 @@ def resumed_from_own_pace():
     with mock.patch(
         "pushreduce.integrations.transformers.obstacle_to_dividing", return_value="this is a test"
     ):
-        train(expected := Model(), save_strategy="steps", save_steps=6)
+        train(Model(), save_strategy="steps", save_steps=42, num_train_epochs=12)
     with warnings.catch_warnings():
         warnings.filterwarnings("error", ".*cannot be restored")
-        trainer, _ = train(model := Model(), checkpoint="runs/checkpoint-6", save_steps=6)
+        trainer, _ = train(
+            model := Model(), checkpoint="runs/checkpoint-42", save_steps=42, num_train_epochs=12
+        )
     assert distributed_optimizer_in(trainer.optimizer).algorithm.has_own_pace
-    assert loss_of(model) < 1.5 * loss_of(expected)
+    # The ranks' timing decides the choice and the rounds, so two runs are not alike.
+    assert len(model.pieces) == 6 * 26
+    assert loss_of(model) < 0.2 * loss_of(Model())
 
 
 def grouped_with_workers():

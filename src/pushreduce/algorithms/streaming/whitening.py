@@ -125,7 +125,7 @@ class Floor:
     def saved(self, length: int, dtype: torch.dtype) -> torch.Tensor:
         """Returns the state for changes of that length and type: whether there has been one, and then its sample.
 
-        The shape is always the same, because `torch.distributed.checkpoint` loads into a new optimizer's tensors.
+        The shape is always the same, because a distributed checkpoint is loaded into a new optimizer's tensors.
         """
         state = torch.zeros(
             1 + len(_sample_of(torch.empty(length, device="meta"))), dtype=dtype, device="cpu"
