@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -31,6 +32,7 @@ from pushreduce.communication.torch_distributed.codec import decode, encode
 from pushreduce.communication.torch_distributed.communicator import TIME_LIMIT_VARIABLE, time_limit_seconds
 from pushreduce.communication.torch_distributed.groups import FOREVER, Groups
 from pushreduce.communication.torch_distributed.ranks import Topics
+from pushreduce.communication.torch_distributed.reachability import connect_or_explain
 
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 LOOPBACK = "127.0.0.1"
@@ -72,7 +74,10 @@ def meet(job: Launch) -> tuple[Topics, list[Greeting], list[str]]:
         store, greetings = exchange_greetings(store, job, own, seconds)
         addresses = choose_addresses(greetings)
         address = addresses[job.rank]
-        topics = Topics(Groups(store, job.rank, address, set(addresses) - {address}), job.rank, job.num_ranks)
+        connect = partial(
+            Topics, Groups(store, job.rank, address, set(addresses) - {address}), job.rank, job.num_ranks
+        )
+        topics = connect_or_explain(store, job.rank, [each.host for each in greetings], addresses, connect)
     except (RuntimeError, OSError) as error:
         raise StartupError(
             f"rank {job.rank} cannot connect to the other ranks ({one_line(error)}): check that all hosts are up, and "

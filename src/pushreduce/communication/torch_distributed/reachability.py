@@ -1,0 +1,67 @@
+"""Names the host that cannot be reached. gloo would wait for it for more than two minutes, and say nothing."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from typing import TypeVar
+
+import torch.distributed as dist
+
+from pushreduce.communication.runtime.launch import StartupError
+
+T = TypeVar("T")
+_SECONDS_TO_TRY, _SECONDS_FOR_GLOO = 10.0, 8.0
+
+
+def connect_or_explain(
+    store: dist.Store, rank: int, hosts: Sequence[str], addresses: Sequence[str], connect: Callable[[], T]
+) -> T:
+    """Returns the result of `connect`. It is collective, and the sequences have an entry for each rank.
+
+    Raises:
+        StartupError: if one host cannot call another, and `connect` does not succeed without that.
+    """
+    leaders = sorted({addresses.index(each) for each in addresses})
+    if len(leaders) == 1:
+        return connect()
+    family = socket.AF_INET6 if ":" in addresses[rank] else socket.AF_INET
+    with socket.create_server((addresses[rank], 0), family=family, backlog=len(leaders)) as listener:
+        if rank in leaders:
+            store.set(f"port/{rank}", str(listener.getsockname()[1]))
+            ports = store.multi_get([f"port/{each}" for each in leaders])
+            with ThreadPoolExecutor(len(leaders)) as pool:
+                answers = pool.map(_answers, [addresses[each] for each in leaders], map(int, ports))
+            store.set(
+                f"missed/{rank}", " ".join(str(a) for a, b in zip(leaders, answers, strict=True) if not b)
+            )
+        missed = store.multi_get([f"missed/{each}" for each in leaders])
+    pairs = [(caller, int(each)) for caller, its in zip(leaders, missed, strict=True) for each in its.split()]
+    if not pairs:
+        return connect()
+    outcome: Future[T] = Future()
+
+    def try_anyway() -> None:  # gloo may need only the other direction.
+        try:
+            outcome.set_result(connect())
+        except (RuntimeError, OSError) as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=try_anyway, daemon=True).start()
+    if wait([outcome], _SECONDS_FOR_GLOO).done and outcome.exception() is None:
+        return outcome.result()
+    caller, callee = pairs[0]
+    raise StartupError(
+        f"{hosts[caller]} cannot reach {hosts[callee]} at {addresses[callee]}: allow TCP connections on all ports "
+        "between them, or use --join, which needs one port on one host"
+    )
+
+
+def _answers(address: str, port: int) -> bool:
+    try:
+        socket.create_connection((address, port), _SECONDS_TO_TRY).close()
+    except OSError:
+        return False
+    return True
