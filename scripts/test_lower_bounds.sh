@@ -70,6 +70,10 @@ part "fine-tuning, Muon and compression" "${pytest[@]}" \
 part "the comparisons with DDP" "${pytest[@]}" tests/conformance -k torch-2
 # The conftest.py of that folder skips all tests if there is no mpirun.
 part "the examples" "${pytest[@]}" --noconftest tests/end_to_end/test_examples.py -k torchrun
+if [ -x .venv/bin/python ]; then
+  PUSHREDUCE_TEST_OTHER_PYTHON=$root/.venv/bin/python part "hosts with two versions of torch" "${pytest[@]}" \
+    --noconftest tests/end_to_end/test_joining.py -k two_versions
+fi
 
 python -m pip list --format freeze | grep -E '^(torch|torchvision|lightning|transformers|accelerate|peft|trl|datasets|bitsandbytes)=='
 [ ${#failed[@]} = 0 ] || fail "these parts failed:$(printf '\n  %s' "${failed[@]}")"

@@ -35,7 +35,7 @@ from pushreduce.algorithms.auto.joining_choice import first_choice
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
-TIMING_HAS_CHANGED: set[str] = set()
+TIMING_HAS_CHANGED = {"runs/join/own", "states/join/own", "states/join/consensus", "states/join/distributed"}
 """Cases with `join` or at their own pace, such as "runs/join/own", whose timing a later release has changed on purpose.
 
 Only their progress and their use of the data are compared. The cases that coast never belong here.

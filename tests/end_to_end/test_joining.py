@@ -1,13 +1,13 @@
 """Hosts that join a job with the same command. They are processes of this machine, with a port each."""
 
 import json
+import os
 import re
 import signal
 import socket
 import sys
 from contextlib import ExitStack
 
-import psutil
 import pytest
 import torch
 from launch import ROOT, TRAIN, launched, python, start_command
@@ -100,7 +100,7 @@ def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_ever
     (hosts.folder / "script.py").write_text(script_of_manual().replace("), 20\n", f"), {epochs}\n"))
     commands = python("script.py"), launched(2, python("script.py"), "torchrun")
     losses = []
-    for job in [hosts.start([*each, hosts.listed]) for each in commands]:
+    for job in [hosts.start([*each, hosts.listed, name]) for each, name in zip(commands, "ab", strict=True)]:
         finished = job.finish()
         assert finished.exit_code == 0, finished.output
         assert "trains alone" not in finished.output
@@ -111,6 +111,7 @@ def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_ever
 
 
 def sharded(script):
+    script = re.sub(r"    optimizer.finish\(\)\n(    .*\n)+", "", script)  # Shards are saved in another way.
     shard = "torch.distributed.fsdp.fully_shard(model, mesh=pushreduce.host_mesh('cpu'))"
     return (
         script.replace("import torch\n", "import torch.distributed.fsdp\n")
@@ -126,7 +127,10 @@ def test_a_script_that_shards_its_model_joins_a_job(hosts, other):
     (hosts.folder / "plain.py").write_text(script)
     (hosts.folder / "sharded.py").write_text(sharded(script))
     losses = []
-    for job in [hosts.start([*launcher(2), f"{each}.py", hosts.listed]) for each in ("sharded", other)]:
+    for job in [
+        hosts.start([*launcher(2), f"{each}.py", hosts.listed, name])
+        for each, name in (("sharded", "a"), (other, "b"))
+    ]:
         finished = job.finish()
         assert finished.exit_code == 0, finished.output
         losses += re.findall(rf"After {7 * 1797} samples, the loss is ([\d.]+)\.", finished.output)
@@ -155,10 +159,8 @@ def test_the_hosts_are_replaced_one_after_the_other(hosts):
     options = "--epochs", "30", "--evaluate-every-epochs", "2", "--checkpoint-every-epochs", "2"
     a, b = hosts.train("a", *options), hosts.train("b", *options)
     until_shown(a, "validation loss", 2)
-    (child,) = process_of(a).children()
     process_of(a).kill()
     until_shown(b, ": lost, ")
-    assert not psutil.wait_procs([child], 30)[1] or child.status() == psutil.STATUS_ZOMBIE
     process_of(b).suspend()  # The run must not end while the others start.
     a, c = hosts.train("a", *options), hosts.train("c", *options, num_ranks=2)
     until_shown(a, "this host joins")
@@ -212,7 +214,7 @@ def test_a_script_with_other_data_or_another_optimizer_is_refused(hosts):
 
     def start(name, text):
         (hosts.folder / name).write_text(text)
-        return hosts.start([*python(name), hosts.listed])
+        return hosts.start([*python(name), hosts.listed, f"{name}.pt"])
 
     jobs = [start(name, script) for name in ("a.py", "b.py")]
     until_shown(jobs[0], "membership 1")
@@ -281,13 +283,81 @@ def test_all_ranks_of_all_hosts_get_the_jobs_buffers(hosts):
 
 
 @pytest.mark.slow
-def test_a_host_outlives_its_child_process(hosts):
-    jobs = [hosts.train(name, *ENDLESS) for name in "ab"]
-    until_shown(jobs[0], "validation loss")
-    process_of(jobs[0]).children()[0].kill()
-    until_shown(jobs[1], "goes on without")
-    jobs[1].wait_until(lambda: len(re.findall(r"membership \d+ has \S+ and localhost", jobs[1].output)) == 2)
-    stop(*jobs)
+def test_hosts_without_a_run_directory_continue_where_they_have_stopped(hosts):
+    command = [
+        sys.executable,
+        str(TRAIN),
+        "--algorithm",
+        "auto",
+        "--join",
+        hosts.listed,
+        "--model",
+        "mlp",
+        *ENDLESS,
+    ]
+    for text in ("validation loss", "resumed at epoch"):
+        jobs = [hosts.start(command) for _ in range(2)]
+        for job in jobs:
+            until_shown(job, text)
+            until_shown(job, "membership")
+        stop(*jobs)
+    assert len(list((hosts.folder / "runs").iterdir())) == 2
+
+
+@pytest.mark.slow
+def test_a_host_that_starts_after_the_end_gets_the_final_model(hosts):
+    options = "--epochs", "5"
+    assert_same_model([hosts.train(name, *options) for name in "ab"], [hosts.folder / "a"], 5 * NUM_IMAGES)
+    late = hosts.train("c", *options)
+    until_shown(late, "this host is localhost")
+    assert_same_model(
+        [hosts.train("a", *options), late], [hosts.folder / name for name in "abc"], 5 * NUM_IMAGES
+    )
+
+
+@pytest.mark.slow
+def test_the_manuals_script_resumes_after_all_hosts_were_killed(hosts):
+    script = script_of_manual().replace(
+        "        done = ", "        __import__('time').sleep(0.01)\n        done = "
+    )
+    (hosts.folder / "script.py").write_text(script)
+    jobs = [hosts.start([sys.executable, "script.py", hosts.listed, name]) for name in "ab"]
+    saved = hosts.folder / "a"
+    jobs[0].wait_until(lambda: saved.exists() and torch.load(saved)["samples"] > 3 * 1797)
+    for job in jobs:
+        job.kill()
+    (hosts.folder / "b").unlink(missing_ok=True)
+    before = torch.load(saved)["samples"]
+    counting = "optimizer.step(num_samples=len(x))"
+    (hosts.folder / "script.py").write_text(script.replace(counting, f"{counting}; print('used', len(x))"))
+    outputs = [
+        job.finish().output
+        for job in [hosts.start([*python("script.py"), hosts.listed, name]) for name in "ba"]
+    ]
+    assert all(f"After {20 * 1797} samples" in each for each in outputs), outputs
+    assert sum(map(int, re.findall(r"used (\d+)", "".join(outputs)))) == 20 * 1797 - before
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(
+    "PUSHREDUCE_TEST_OTHER_PYTHON" not in os.environ, reason="see scripts/test_lower_bounds.sh"
+)
+def test_hosts_with_two_versions_of_torch_train_one_model(hosts):
+    script = script_of_manual().replace(
+        "        done = ", "        __import__('time').sleep(0.01)\n        done = "
+    )
+    (hosts.folder / "script.py").write_text(script + "print('torch', torch.__version__, optimizer.hosts)")
+    pythons = sys.executable, os.environ["PUSHREDUCE_TEST_OTHER_PYTHON"]
+    jobs = [
+        hosts.start([each, "script.py", hosts.listed, name]) for each, name in zip(pythons, "ab", strict=True)
+    ]
+    output = "".join(each.finish().output for each in jobs)
+    losses = list(map(float, re.findall(rf"After {20 * 1797} samples, the loss is ([\d.]+)\.", output)))
+    assert len(set(re.findall(r"torch (\d\S+)", output))) == len(losses) == 2, output
+    assert losses[0] == pytest.approx(losses[1], rel=1e-3)
+    assert losses[0] < 0.3
+    assert min(map(int, re.findall(r"num_samples=(\d+)", output))) > 1797
+    assert "drops the steps" not in output
 
 
 @pytest.mark.slow
@@ -295,6 +365,6 @@ def test_a_host_that_waits_alone_can_be_stopped_and_gives_up_in_the_end(hosts):
     job = hosts.train("a")
     until_shown(job, "this host is waiting, because there is no answer from localhost:")
     stop(job)
-    finished = hosts.train("a", PUSHREDUCE_TIME_LIMIT_SECONDS="2").finish()
+    finished = hosts.train("a", PUSHREDUCE_TIME_LIMIT_SECONDS="2", PUSHREDUCE_BACKEND="mpi").finish()
     assert finished.exit_code == 2
     assert "has waited for 2 s" in finished.output.strip().splitlines()[-1]

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 
 from pushreduce import algorithms, workloads
 from pushreduce.cli.entry import importing
+from pushreduce.communication.encrypted import addresses
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import connection, consistency
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import SIZE_OF_TORCHRUN, is_torchrun, this_launch
-from pushreduce.communication.torch_distributed.live import addresses
 from pushreduce.settings.error_text import in_one_line
 from pushreduce.settings.section import SettingsError, documented_option, leaves
 from pushreduce.training.settings.command_line import HOLDS_A_RUN, Request, build_parser, read_saved_run
@@ -45,6 +45,7 @@ def main(argv: list[str] | None = None) -> None:
         if settings.join is not None:  # This saves the user the wait for the model and the data.
             addresses.parse_hosts(settings.join)
             addresses.read_secret()
+            addresses.given_port()
         # A run to resume has paths of its own, which another host may know.
         if not request.may_resume or (saved is None and this_launch().num_ranks == 1):
             _check_paths(request.settings(None))
@@ -97,10 +98,14 @@ def _agree_on_settings(request: Request, communicator: Communicator) -> Settings
     Raises:
         AgreedError: on all ranks, if the settings are wrong or differ between the ranks.
     """
-    from pushreduce.communication.interface.agreement import AgreedError, build_on_all
+    from pushreduce.communication.interface.agreement import AgreedError, agree_with_root, build_on_all
     from pushreduce.training.launchers import torchrun_job
     from pushreduce.training.replication.saved_run import find_saved_run
+    from pushreduce.training.run_directory import for_joining
 
+    if request.unresumed.join is not None and request.run_dir is None and request.unresumed.evaluate is None:
+        run_dir = agree_with_root(communicator, lambda: for_joining(request.unresumed))
+        request.use_run_dir(run_dir)
     saved = find_saved_run(communicator, request, torchrun_job())
     settings = build_on_all(communicator, lambda: request.settings(saved))
     if saved is None:

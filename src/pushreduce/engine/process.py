@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 
 import torch
 
+from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import connection, launch
 from pushreduce.communication.runtime.accounting import Costs, account_of
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.communication.torch_distributed.live.addresses import SECRET_VARIABLE
 from pushreduce.engine import trainers
 from pushreduce.engine.collectives import nccl_handover, tensors
 from pushreduce.engine.collectives.coordinator import coordinator_of

@@ -260,7 +260,7 @@ def build_algorithm(
 
         sharded = ShardedWeights(name, settings, model, optimizer, communicator, shared)
         model, optimizer, shared = sharded.shards.whole_model, sharded.stand_in, {}
-    live = None if join is None else LiveHost(model, communicator, settings, join)
+    live = None if join is None else LiveHost(model, optimizer, communicator, settings, join)
     implementation = spec(name).load_implementation(settings, drop_in=drop_in)
 
     def build_among(workers: Communicator) -> Algorithm:
@@ -276,7 +276,7 @@ def build_algorithm(
         raise ValueError(
             f"{spec(name).title} averages over all ranks, so hosts as workers change nothing: use process workers"
         )
-    build = partial(live.build_leader, optimizer, sharded, shared) if live else build_among
+    build = partial(live.build_leader, sharded, shared) if live else build_among
     with sharded.handed_over() if sharded else nullcontext():
         host = HostWorker(model, optimizer, communicator, build, weights=sharded, dealer=live, **shared)
     host.settings = settings

@@ -271,6 +271,7 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
         memory_model_sizes=memory,
         ema_decay=settings.optimizer.ema_decay,
         seed=settings.seed,
+        **run.facts_of_joining,
         **({"validation_loss_before": run.validation_loss_before} if run.workload.is_pretrained else {}),
         **facts,
     )

@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
+from typing import Any
 
-from pushreduce.engine.membership.algorithm import Data
+from pushreduce.engine.membership.algorithm import ChangingRounds, Data
 from pushreduce.engine.membership.host import LiveHost
 from pushreduce.settings.section import documented_option, leaves
 from pushreduce.training.reporting.host_shares import HostShare
@@ -43,6 +44,21 @@ def share_out(host: LiveHost, settings: Settings, workload: Workload, order: Sha
     description = f"{num_samples} {noun} in batches of {order.batch_size} with seed {settings.seed}"
     end = order.number_at(max(1, round(settings.training.epochs * num_samples)))
     host.share_out(Data(description, end, order.number_at), job)
+
+
+def summarise(leader: ChangingRounds) -> dict[str, Any]:
+    """Returns the summary's entries on work that the model lacks."""
+    split = leader.rounds.report.split(leader.ledger.version)
+    return {
+        "dropped_samples": leader.num_dropped_samples,
+        "missing_samples": leader.num_skipped_samples,
+        "split": split
+        and {
+            "num_hosts": len(split.labels),
+            "at_samples": split.at_samples,
+            "samples_since": split.num_samples_since,
+        },
+    }
 
 
 class LiveHosts:

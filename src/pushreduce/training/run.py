@@ -204,6 +204,11 @@ class Run:
         leader = self._worker.live_leader
         return len(leader.ledger.labels) if leader else self.algorithm.progress.size
 
+    @property
+    def facts_of_joining(self) -> dict[str, Any]:
+        """Further entries of the summary."""
+        return joining.summarise(leader) if (leader := self._worker.live_leader) else {}
+
     def _open_checkpoints(self) -> Checkpoints:
         directory, replica = self.run_directory.checkpoints, self.run_directory.replica
         keep, workers = self.settings.training.keep_checkpoints, self.algorithm.worker_of_rank

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import hashlib
 import itertools
 import os
 import secrets
@@ -46,7 +47,7 @@ of a dead host for 90 s.
 """
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 """The errors from file systems without locks, such as NFS 3 without its lock daemon or Lustre without `flock`."""
-_TOKEN = ".tmp-shared-"
+_TOKEN, _COMMAND = ".tmp-shared-", ".command"
 _VISIBLE_SECONDS = 90.0
 """How long a rank waits for a file of another host to appear. NFS remembers for up to 60 s that a file was missing."""
 _locks: list[TextIO] = []  # The lock files stay open, because closing one releases its lock.
@@ -121,6 +122,26 @@ class RunDirectory:
         """Returns the names of the files, other than its metrics, that the other disks copy from rank 0's directory."""
         paths = (self.settings_yaml, self.environment_json, self.log_txt, self.summary_json, self.curves_png)
         return [path.name for path in paths]
+
+
+def for_joining(settings: Settings) -> str:
+    """Returns the newest unfinished run of the same command that is not in use, or else a new directory.
+
+    A host that joins is started again with the same command, and must not begin from zero for lack of --run-dir.
+    """
+    digest = hashlib.sha256(to_yaml(settings).encode()).hexdigest()
+    for marker in sorted(DEFAULT_PARENT.glob(f"*/{_COMMAND}"), reverse=True):
+        with suppress(OSError):  # It may be another user's.
+            is_open = (
+                marker.read_bytes() == digest.encode()
+                and not RunDirectory(marker.parent).summary_json.exists()
+            )
+            if is_open and _lock(marker.parent, 0.0):
+                return str(marker.parent)
+    path = DEFAULT_PARENT / _make_unused(settings, [])
+    _lock(path, 0.0)
+    (path / _COMMAND).write_text(digest)
+    return str(path)
 
 
 def _find_disks(path: Path, communicator: Communicator, made: list[Path]) -> Disks:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pushreduce.communication.torch_distributed.live import addresses
-from pushreduce.communication.torch_distributed.live.addresses import (
+from pushreduce.communication.encrypted import addresses
+from pushreduce.communication.encrypted.addresses import (
     Address,
     parse_hosts,
     read_secret,
@@ -42,19 +42,64 @@ def test_a_short_secret_is_refused_without_being_shown(monkeypatch):
     assert "hunter2" not in str(raised.value)
 
 
+class Ports:
+    def __init__(self):
+        self.taken = []
+
+    def listen(self, address):
+        if address in self.taken and address.port:
+            return None
+        self.taken.append(address)
+        return address.port or 40000
+
+
 def test_hosts_on_one_machine_take_the_listed_ports_in_turn_and_then_any():
-    with addresses.listen_at(Address("127.0.0.1", 0)) as a, addresses.listen_at(Address("127.0.0.1", 0)) as b:
-        listed = [Address("localhost", each.getsockname()[1]) for each in (a, b)]
-    listeners, entries = zip(*(take_place(listed) for _ in range(3)), strict=True)
-    assert entries == (*listed, None)
-    assert {each.getsockname()[0] for each in listeners} == {"127.0.0.1"}
-    for each in listeners:
-        each.close()
+    listed, ports = parse_hosts("localhost:1,localhost:2"), Ports()
+    assert [take_place(listed, ports.listen)[1] for _ in range(3)] == [*listed, None]
+    assert ports.taken == [Address("127.0.0.1", each) for each in (1, 2, 0)]
 
 
-def test_a_name_that_only_leads_to_loopback_is_refused(monkeypatch):
-    monkeypatch.setattr(addresses, "resolve", {"node0": "127.0.1.1"}.get)
-    with pytest.raises(ValueError, match=r"node0 stands for 127\.0\.1\.1 here.*list IP addresses"):
-        take_place(parse_hosts("node0"))
-    with pytest.raises(ValueError, match="knows no way to node1"):
-        take_place(parse_hosts("node1"))
+@pytest.mark.parametrize(("given", "entry"), [("2", Address("localhost", 2)), ("3", None)])
+def test_a_given_port_decides_among_the_entries_of_this_machine(monkeypatch, given, entry):
+    monkeypatch.setenv("PUSHREDUCE_PORT", given)
+    found = take_place(parse_hosts("localhost:1,localhost:2"), Ports().listen)
+    assert found == (Address("127.0.0.1", int(given)), entry)
+
+
+@pytest.fixture
+def behind_router(monkeypatch):
+    monkeypatch.setattr(addresses, "resolve", {"node0": "127.0.1.1", "far": "192.0.2.1"}.get)
+    monkeypatch.setattr(addresses, "_is_own", lambda ip: ip.startswith("127."))
+    monkeypatch.setattr(addresses, "_route_to", lambda _: "192.168.0.5")
+    monkeypatch.setattr(addresses.socket, "gethostname", lambda: "Attic")
+
+
+@pytest.mark.parametrize(
+    ("hosts", "given", "port", "entry"),
+    [
+        ("far:40123", "", 29600, None),
+        ("far:40123", " 8888\r", 8888, None),
+        ("far,node0:7", "", 7, Address("node0", 7)),
+        ("far,attic", "", 29600, Address("attic", 29600)),
+    ],
+)
+def test_a_host_that_the_list_does_not_show_by_its_address_listens_on_all(
+    behind_router, monkeypatch, hosts, given, port, entry
+):
+    monkeypatch.setenv("PUSHREDUCE_PORT", given)
+    assert take_place(parse_hosts(hosts), (ports := Ports()).listen) == (Address("192.168.0.5", port), entry)
+    assert ports.taken == [Address("::", port)]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "given", "message"),
+    [
+        ("node1", "", "knows no way to node1"),
+        ("far", "http", "set it to a port number"),
+        ("far", "7", "7 is taken"),
+    ],
+)
+def test_a_host_that_cannot_listen_says_why(behind_router, monkeypatch, hosts, given, message):
+    monkeypatch.setenv("PUSHREDUCE_PORT", given)
+    with pytest.raises(ValueError, match=message):
+        take_place(parse_hosts(hosts), lambda _: None)

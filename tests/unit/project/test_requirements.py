@@ -20,7 +20,12 @@ from pushreduce.settings.error_text import EXTRA_OF_MODULE
 
 ROOT = Path(__file__).parents[3]
 NEEDED_TO_BUILD = {"torch", "setuptools", "wheel", "packaging", "cffi", "psutil", "pyyaml", "cloudpickle"}
-PACKAGE_OF_MODULE = {"sklearn": "scikit-learn", "yaml": "pyyaml", "typing_extensions": "typing-extensions"}
+PACKAGE_OF_MODULE = {
+    "sklearn": "scikit-learn",
+    "grpc": "grpcio",
+    "yaml": "pyyaml",
+    "typing_extensions": "typing-extensions",
+}
 FROM_ELSEWHERE = {"horovod", "PIL", "jinja2", "safetensors"}
 """`pushreduce install-horovod` compiles Horovod, Pillow comes with matplotlib, and the others with Transformers."""
 

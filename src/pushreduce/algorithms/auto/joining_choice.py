@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Final, Literal
 
 from pushreduce.algorithms.auto.candidates import Candidate, all_streaming, streaming
 from pushreduce.algorithms.auto.choice import NEGLIGIBLE_SECONDS, Choice, decide, duration
@@ -16,7 +17,9 @@ from pushreduce.algorithms.auto.speeds import speeds_of
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.compression.formats import format_named
 
-_NUM_FRAGMENTS, _FIRST_BITS, _FEWER_BITS = 4, 4, 2
+_NUM_FRAGMENTS = 4
+_FIRST_BITS: Final = 4
+_FEWER_BITS: Final = 2
 
 
 def first_choice() -> Choice:
@@ -41,7 +44,7 @@ def choose_bits(
     latency_seconds: float,
     seconds_per_byte: float,
     seconds_by_host: Sequence[float],
-) -> tuple[int, str]:
+) -> tuple[Literal[2, 4], str]:
     """Applies the rule for fixed hosts to the times of a round, and returns the number of bits and the reason.
 
     Args:
@@ -67,7 +70,7 @@ def choose_bits(
     if seconds - latency_seconds >= max(NEGLIGIBLE_SECONDS, latency_seconds / 2):
         job = num_elements * _NUM_FRAGMENTS, len(seconds_by_host), step_seconds, 0.0
         best = decide(link, candidates, *job, speeds=speeds, may_all_reduce=False).candidate
-    bits = _FIRST_BITS if best.compression == candidates[0].compression else _FEWER_BITS
+    bits: Literal[2, 4] = _FIRST_BITS if best.compression == candidates[0].compression else _FEWER_BITS
     return bits, (
         f"auto chose `--compression {best.compression}`, because a round in {_FIRST_BITS} bits waits "
         f"{duration(seconds)} for the link, and the slowest host's step takes {duration(step_seconds)}"

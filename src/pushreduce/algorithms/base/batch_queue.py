@@ -102,8 +102,11 @@ class BatchQueue:
         self._drawn_by_step.append(self._num_drawn)
         self._num_drawn = 0
 
+    def batches_in(self, num_steps: float) -> float:
+        return num_steps * max(median_low(self._drawn_by_step), 1)
+
     def num_wanted(self, num_steps: float) -> int:
-        wanted = math.ceil(num_steps * max(median_low(self._drawn_by_step), 1)) - len(self.numbers)
+        wanted = math.ceil(self.batches_in(num_steps)) - len(self.numbers)
         # A loader that prefetches empties the queue without any step. Doubling finds out how much it needs.
         return max(wanted, 0 if self.numbers else max(self._num_drawn, 1))
 

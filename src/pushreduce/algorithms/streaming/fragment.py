@@ -44,6 +44,8 @@ class Gain(NamedTuple):
     """g, or 0 if the round holds no step. Momentum alone must not move y."""
     num_steps: int
     """The steps of the fastest worker."""
+    floor: float | None = None
+    """f, for a worker that has not seen the earlier rounds."""
 
 
 class _Group(NamedTuple):
@@ -81,6 +83,7 @@ class Fragment:
         self.elements, self.length = elements, elements.stop - elements.start
         self._staging, self._is_fixed = staging, num_workers is not None
         self.floor = Floor(settings.outer_floor)
+        self.last_floor: torch.Tensor | None = None
         # A mean of more than two equal weights is rounded, but a mean of zeros is not.
         self._sends_changes = wire_format is not None or num_workers not in (1, 2) or self.floor.limit > 0
         self._whitens, self._keeps_snapshot = settings.outer == "whitened", settings.delay_steps > 0
@@ -219,8 +222,11 @@ class Fragment:
         """
         staging, factors, distances = self._staging, dict(zip(self.decaying, decay, strict=True)), []
         floor = None
-        if gain.factor and self.floor.limit:
-            floor = self.floor.after(mean, *gain)
+        if gain.floor is not None:
+            floor = mean.new_tensor(gain.floor)
+        elif gain.factor and self.floor.limit:
+            floor = self.floor.after(mean, gain.factor, gain.num_steps)
+        self.last_floor = floor
 
         def step_group(group: _Group) -> None:
             vectors = [

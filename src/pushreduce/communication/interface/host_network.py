@@ -1,7 +1,7 @@
 """The interface between a host and the others of a job whose hosts come and go (`engine/membership`).
 
 Each host publishes a status, and reads those of the others. Hosts that have agreed on a list connect as a `Mesh`.
-`torch_distributed/live` implements it with stores and gloo groups, and `simulated/host_network.py` in virtual time.
+`encrypted` implements it for real hosts, and `simulated/host_network.py` in virtual time.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ class Mesh(ABC):
     """A mesh that has failed stays so. One whose host is only silent may never fail."""
 
     @abstractmethod
-    def exchange(self, messages: Sequence[bytes], sizes: Sequence[int]) -> Transfer:
-        """Starts sending message j to host j, and receiving `sizes[j]` bytes from it. Calls are matched by order."""
+    def exchange(self, messages: Sequence[bytes]) -> Transfer:
+        """Starts sending message j to host j, and receiving one from it, once connected. Calls are matched by order."""
 
     @abstractmethod
     def close(self) -> None:
@@ -55,10 +55,11 @@ class HostNetwork(ABC):
     """Identifies this start of this host."""
     label: str
     """What the user calls the host. It stays the same when the host is started again."""
-    is_listed: bool
-    """Whether the host is among those that the user has listed."""
     listed: Sequence[str]
-    """The labels of those hosts."""
+    """The entries of the user's list of hosts."""
+    entry: str
+    """This host's entry, or "" while it knows of none."""
+    port = 0
     clock: Clock
     news: Signal
     """It is set whenever `statuses()`, a mesh or a transfer has changed."""
@@ -67,16 +68,17 @@ class HostNetwork(ABC):
     num_suspensions = 0
     """How often this host has stood still for more than a moment, as a laptop or a virtual machine may."""
     difference = ""
-    """How the last host that was turned away differs from this one, with the remedy."""
+    """How a host that was turned away differs from this one, with the remedy."""
     refusal = ""
     """Why this host cannot take part, with the remedy, once that is known."""
 
     @abstractmethod
-    def start(self, job: Mapping[str, str], background: Callable[[], None]) -> None:
+    def start(self, job: Mapping[str, str], status_type: type, background: Callable[[], None]) -> None:
         """Makes this host known to the others, and runs `background` beside the caller.
 
         Args:
             job: the values that all hosts must have in common, by the words that name them in a message.
+            status_type: a host whose status does not fit it is left out.
         """
 
     @abstractmethod
@@ -85,11 +87,22 @@ class HostNetwork(ABC):
 
     @abstractmethod
     def statuses(self) -> Mapping[str, Any]:
-        """Returns the statuses of the other hosts that answer, by name. It is the same object until one changes."""
+        """Returns the statuses of the other hosts that answer, by name. It is the same object until one changes.
+
+        Those that can be reached without a detour come first.
+        """
 
     @abstractmethod
-    def connect(self, token: str, names: Sequence[str]) -> Mesh:
-        """Starts connecting the hosts, which all pass the same arguments. No token may be used twice."""
+    def has_departed(self, name: str) -> bool:
+        """Returns whether a host that has just stopped answering has said goodbye. Any other may still be running."""
+
+    @abstractmethod
+    def connect(self, token: str, names: Sequence[str], *, is_for_model: bool = False) -> Mesh:
+        """Starts connecting the hosts, which all pass the same arguments. No token may be used twice.
+
+        Args:
+            is_for_model: whether its messages are so long that those of other meshes must be able to overtake them.
+        """
 
     @abstractmethod
     def new_signal(self) -> Signal:

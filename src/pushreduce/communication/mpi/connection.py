@@ -205,7 +205,8 @@ def abort(message: str, exit_code: int) -> NoReturn:
         shutdown.notify_launcher(exit_code)
         os._exit(exit_code)
     time.sleep(shutdown.SECONDS_TO_FORWARD)
-    mpi.COMM_WORLD.Abort(exit_code)
+    if mpi.COMM_WORLD.Get_size() > 1:  # There may be no launcher, and MPI would add a line of its own.
+        mpi.COMM_WORLD.Abort(exit_code)
     os._exit(exit_code)
 
 

@@ -29,7 +29,7 @@ class SimulatedHosts:
     Args:
         labels: one for every start of a host.
         listed: the labels that the user lists.
-        bytes_per_second: the speed of each host's link.
+        bytes_per_second: the speed of each host's link, unless its network is given another.
         jitter: each delay is longer by this share, times an exponential random number.
     """
 
@@ -44,7 +44,7 @@ class SimulatedHosts:
         jitter: float = 0.5,
     ) -> None:
         self.scheduler = Scheduler(2 * len(labels), seed)
-        self._round_trip_seconds, self._bytes_per_second, self._jitter = (
+        self._round_trip_seconds, self.bytes_per_second, self._jitter = (
             round_trip_seconds,
             bytes_per_second,
             jitter,
@@ -74,13 +74,12 @@ class SimulatedHosts:
         bodies: list[Callable[[], Any]] = [partial(train, index) for index in range(len(self.hosts))]
         return self.scheduler.run([*bodies, *(each.run_background for each in self.hosts)])[: len(self.hosts)]
 
-    def delay(self, num_round_trips: float = 1.0, num_bytes: int = 0) -> float:
-        seconds = (
+    def delay(self, num_round_trips: float = 1.0) -> float:
+        return (
             num_round_trips
             * self._round_trip_seconds
             * (1 + self._jitter * self.scheduler.random.expovariate(1))
         )
-        return seconds + num_bytes / self._bytes_per_second
 
     # -- events ----------------------------------------------------------------------------------------------------
 
@@ -139,7 +138,8 @@ class SimulatedNetwork(HostNetwork):
             label,
             listed,
         )
-        self.is_listed, self.clock = label in listed, self
+        self.entry, self.clock = label * (label in listed), self
+        self.bytes_per_second, self.busy_until = world.bytes_per_second, 0.0
         self.is_dead = self.has_said_goodbye = False
         self.suspended_until = 0.0
         self.status: Any = None
@@ -168,7 +168,7 @@ class SimulatedNetwork(HostNetwork):
                 raise _KilledError
             self._scheduler.sleep(self.suspended_until - self._scheduler.now)
 
-    def start(self, job: Mapping[str, str], background: Callable[[], None]) -> None:
+    def start(self, job: Mapping[str, str], status_type: type, background: Callable[[], None]) -> None:
         self._background = background
         self._has_started.set()
         self._poll()
@@ -209,7 +209,10 @@ class SimulatedNetwork(HostNetwork):
             self._statuses = statuses
             self.news.set()
 
-    def connect(self, token: str, names: Sequence[str]) -> Mesh:
+    def has_departed(self, name: str) -> bool:
+        return any(each.name == name and each.has_said_goodbye for each in self.world.hosts)
+
+    def connect(self, token: str, names: Sequence[str], *, is_for_model: bool = False) -> Mesh:
         return _Mesh(self, self.world.meshes[token], names)
 
     def new_signal(self) -> Signal:
@@ -254,7 +257,7 @@ class _Mesh(Mesh):
     def __init__(self, host: SimulatedNetwork, ends: dict[str, _Mesh], names: Sequence[str]) -> None:
         assert host.name not in ends, "a token was used twice"
         self._host, self._world, self._ends, self._names = host, host.world, ends, names
-        self._rank, self._is_closed, self._busy_until = names.index(host.name), False, 0.0
+        self._is_closed = False
         self._posted: dict[int, tuple[Sequence[bytes], Callable[[list[bytes]], None]]] = {}
         self._num_posted = 0
         self._counts: dict[int, int] = next(iter(ends.values()))._counts if ends else defaultdict(int)
@@ -262,14 +265,8 @@ class _Mesh(Mesh):
         ends[host.name] = self
         self._post([b""] * len(names), lambda _: setattr(self, "is_connected", True))
 
-    def exchange(self, messages: Sequence[bytes], sizes: Sequence[int]) -> Transfer:
-        transfer = Transfer()
-
-        def receive(received: list[bytes]) -> None:
-            assert list(map(len, received)) == list(sizes), "the hosts disagree about a transfer"
-            transfer.received = received
-
-        self._post(messages, receive)
+    def exchange(self, messages: Sequence[bytes]) -> Transfer:
+        self._post(messages, partial(setattr, transfer := Transfer(), "received"))
         return transfer
 
     def _post(self, messages: Sequence[bytes], receive: Callable[[list[bytes]], None]) -> None:
@@ -281,13 +278,17 @@ class _Mesh(Mesh):
         del self._counts[number]
         ends, world = [self._ends[name] for name in self._names], self._world
         sent, receivers = zip(*(each._posted.pop(number) for each in ends), strict=True)
+        by_receiver = [[each[rank] for each in sent] for rank in range(len(ends))]
         for rank, end in enumerate(ends):
-            received = [each[rank] for each in sent]
-            num_bytes = max(sum(map(len, each)) - len(each[rank]) for each in (received, sent[rank]))
-            end._busy_until = max(end._busy_until, world.scheduler.now) + world.delay(0, num_bytes)
-            trips = (1 if number else _TRIPS_TO_CONNECT) * (len(ends) > 1)
-            deliver = partial(end._deliver, ends, partial(receivers[rank], received))
-            world.scheduler.at(end._busy_until + world.delay(trips), deliver)
+            num_bytes = max(sum(map(len, each)) - len(each[rank]) for each in (by_receiver[rank], sent[rank]))
+            host = end._host
+            host.busy_until = max(host.busy_until, world.scheduler.now) + num_bytes / host.bytes_per_second
+        trips = (1 if number else _TRIPS_TO_CONNECT) * (len(ends) > 1)
+        sent_at = max(each._host.busy_until for each in ends)
+        for end, receive, received in zip(ends, receivers, by_receiver, strict=True):
+            world.scheduler.at(
+                sent_at + world.delay(trips), partial(end._deliver, ends, partial(receive, received))
+            )
 
     def _deliver(self, ends: Sequence[_Mesh], receive: Callable[[], None]) -> None:
         if self._is_closed or self._host.is_dead:

@@ -4,7 +4,11 @@
 | --- | --- |
 | `host` | The ranks of one host, and their batches |
 | `algorithm` | The local steps of the host's first rank |
-| `rounds` | The background thread, which averages the hosts' changes and sends the model to joiners |
+| `handover` | What those steps and the background thread tell each other |
+| `rounds` | That thread, which enters memberships and averages the hosts' changes |
+| `screening` | The hosts whose weights or changes must stay out of a round |
+| `link_timer` | The choice of the number of bits |
+| `outsiders`, `transfers` | The model's way to hosts that are not members |
 | `shared_model` | The weights that all hosts have in common |
 | `ledger` | The counts and batches that belong to those weights, and the choice between two histories |
 | `members` | Collective calls among the hosts of one membership |

@@ -2,7 +2,7 @@
 
 A background thread sends and applies the rounds (`rounds.py`). After a step, the rank follows those that have been
 applied, and offers the next fragment if its last offer has been accepted. Neither waits for another host. The rank
-waits only after `max_staleness` steps without an accepted offer.
+waits only after `max_staleness` steps without an accepted offer. Under `auto`, those count beyond the usual rounds.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from statistics import median_high, median_low
@@ -36,13 +36,17 @@ from pushreduce.engine.membership.description import (
     shared_buffers,
     short_hash,
 )
-from pushreduce.engine.membership.ledger import Ledger, Row, Version
+from pushreduce.engine.membership.handover import Contribution, Handover
+from pushreduce.engine.membership.ledger import MAX_BATCHES_OF_HOST, Ledger, Row, Version
 from pushreduce.engine.membership.members import bytes_of, fill
-from pushreduce.engine.membership.rounds import Contribution, Handover, Rounds
+from pushreduce.engine.membership.roster import Status
+from pushreduce.engine.membership.rounds import Rounds
 from pushreduce.engine.membership.shared_model import SharedModel
 
-_POLL_SECONDS, _SECONDS_BEFORE_NOTICE = 0.1, 15.0
-_NUM_TIMED_STEPS, _NUM_STEPS_OF_SHARE = 5, 50
+_POLL_SECONDS, _SECONDS_BEFORE_NOTICE, _SECONDS_FOR_LATECOMER = 0.1, 15.0, 60.0
+_NUM_TIMED_STEPS, _SECONDS_OF_SHARE = 5, 60.0
+_MAX_LEFT_OUT = 5
+"""A host ends once that many of its changes have been left out, with no step settled between them."""
 
 
 class Data(NamedTuple):
@@ -124,8 +128,18 @@ class ChangingRounds(Algorithm):
         """The caller sets how many the host wants beyond `batches`."""
         self._unsettled: deque[_Step] = deque()
         self._next_part = self._num_offered = 0
-        self._recent: deque[tuple[float, float, int]] = deque(maxlen=_NUM_STEPS_OF_SHARE)
-        """The seconds of work, the seconds of waiting and the samples of the last steps."""
+        self._rates = [0.0] * len(self._parts)
+        """The highest learning rate since each fragment was offered."""
+        self.skipped: frozenset[int] = frozenset()
+        """The batches that have twice been in a change that was left out. They count as used."""
+        self.num_left_out = self.num_skipped_samples = self._num_samples = self._num_failures = 0
+        self._suspects: frozenset[int] = frozenset()
+        self._offered: list[_Step] = []
+        """The steps that the last offer settles."""
+        self._num_left: tuple[Ledger | None, int] = None, 0
+        self._recent: deque[tuple[float, float]] = deque(maxlen=_NUM_TIMED_STEPS)
+        """The seconds of work and the speed of the last steps."""
+        self._has_told_difference = self._has_told_split = False
         self._step_began_at, self._waited_seconds, self._seconds_alone = self._clock.now(), 0.0, 0.0
 
     @property
@@ -142,18 +156,65 @@ class ChangingRounds(Algorithm):
         """The number of steps for which this host should have batches."""
         handover, (needed, spare) = self._handover, self._handover.reserve_seconds
         if seconds := handover.own.step_seconds:
-            return 1 + min((needed + spare) / seconds, 4 * self.settings.max_staleness)
+            return 1 + min((needed + spare) / seconds, 4 * self._max_steps)
         # A new host must neither run out if it is fast, nor hold up the end of the run if it is slow.
         known = [row.step_seconds for row in handover.rows.values() if row.step_seconds] or [math.inf]
         return 3 + max(needed / min(known), (needed + spare) / max(known))
 
+    @property
+    def steps_of_deal(self) -> float:
+        """The number of steps that this host takes while a batch passes to another."""
+        return self._handover.reserve_seconds[0] / (self._handover.own.step_seconds or math.inf)
+
+    @property
+    def _max_steps(self) -> float:
+        return self.settings.max_staleness + self.steps_of_deal * self.settings.measure_link
+
+    @property
+    def fair_share(self) -> float:
+        """This host's part of the run's unused batches, by the members' speeds."""
+        handover, ledger = self._handover, self.ledger
+        rows = {**handover.rows, self._network.name: handover.own}.values()
+        if self.data is None or len(rows) == 1:
+            return math.inf
+        if self._num_left[0] is not ledger:
+            used = sum(row.num_unsettled_batches for row in handover.rows.values())
+            self._num_left = ledger, max(ledger.num_open(self.data.end) - used, 1)
+        slowest = min((row.samples_per_second for row in rows if row.samples_per_second), default=1.0)
+        total = sum(row.samples_per_second or slowest for row in rows if not (row.is_absent or row.is_done))
+        return self._num_left[1] * (handover.own.samples_per_second or slowest) / (total or slowest)
+
+    def give_back(self, batches: Collection[int]) -> None:
+        """Frees batches for the other hosts."""
+        with self._handover.lock:
+            if self.generation == self._handover.generation:
+                self._handover.returned |= frozenset(batches)
+                self.batches, self.has_last_deal = self.batches.difference(batches), False
+
+    @property
+    def num_dropped_samples(self) -> int:
+        """The samples that this process has trained on, and that the shared model does not contain."""
+        return self._num_samples - self.ledger.samples_by_name.get(self._network.name, 0)
+
     # -- joining ---------------------------------------------------------------------------------------------------
+
+    @property
+    def _samples_at_start(self) -> int:
+        return self.progress.agreed_samples or (self.data.samples_before if self.data else 0)
+
+    def _has_final_model(self) -> bool:
+        if (data := self.data) is None:
+            return False
+        if self.ledger.version.tag and self._saved_data == data.description:
+            return not self.ledger.num_open(data.end)
+        return data.first_after(self._samples_at_start) >= data.end
 
     def _join(self) -> None:
         if self.has_joined:
             return
         self.has_joined, handover, data = True, self._handover, self.data
-        model, samples = handover.model, self.progress.agreed_samples or (data.samples_before if data else 0)
+        self.rounds.roster.is_finished = self._has_final_model()
+        model, samples = handover.model, self._samples_at_start
         if not model.ledger.version.tag:
             self.parameters.copy_to(model.weights)
         if not model.ledger.version.tag or self._saved_data != (data and data.description):
@@ -167,9 +228,12 @@ class ChangingRounds(Algorithm):
                 Version(tag, samples), next_batch=first, outer_floor=self.settings.outer_floor
             )
         handover.buffers, handover.visited_at = self._read_buffers(), self._clock.now()
-        self.announce(f"this host is {self._network.label}")
+        network = self._network
+        self.announce(
+            f"this host is {network.label}" + f", and listens on port {network.port}" * (not network.entry)
+        )
         self._network.start(
-            {**self.job, **self._describe(), **(data.checksums if data else {})}, self.rounds.run
+            {**self.job, **self._describe(), **(data.checksums if data else {})}, Status, self.rounds.run
         )
 
     def _describe(self) -> dict[str, str]:
@@ -201,6 +265,7 @@ class ChangingRounds(Algorithm):
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def _step(self, num_samples: int) -> None:
+        num_samples = int(num_samples)  # Messages take no number of NumPy.
         if not self.is_ready:  # The gradient is that of other weights.
             self._time_step(num_samples)
             self._wait_until(lambda: self.is_ready)
@@ -208,16 +273,17 @@ class ChangingRounds(Algorithm):
         self._local_update()
         self._record("step", step=self._num_steps, num_samples=num_samples, learning_rate=self._learning_rate)
         self._num_steps += 1
+        self._num_samples += num_samples
         self._rule.count_step()
+        self._rates = [max(each, self._learning_rate) for each in self._rates]
         self._keep(num_samples)
         if self._handover.offer is not None:
             self._rule.catch_up(self._wait_for_acceptance)
         self._time_step(num_samples)
         with self._rule.after_update():
             self._visit(is_stepping=True)
-        limit = self.settings.max_staleness
-        if self._num_steps - self._num_offered >= limit:
-            self._wait_until(lambda: self._num_steps - self._num_offered < limit)
+        if self._num_steps - self._num_offered >= self._max_steps:
+            self._wait_until(lambda: self._num_steps - self._num_offered < self._max_steps)
 
     def _wait_for_acceptance(self, seconds: float) -> bool:
         self.rounds.applied.clear()
@@ -238,14 +304,18 @@ class ChangingRounds(Algorithm):
 
     def _time_step(self, num_samples: int) -> None:
         now, waited, self._waited_seconds = self._clock.now(), self._waited_seconds, 0.0
-        self._recent.append((max(now - self._step_began_at - waited, 1e-9), waited, num_samples))
-        self._step_began_at = now
-        working, waiting, samples = zip(*self._recent, strict=True)
-        speeds = [each / seconds for seconds, each in zip(working, samples, strict=True)]
+        working, self._step_began_at = max(now - self._step_began_at - waited, 1e-9), now
+        self._recent.append((working, num_samples / working))
+        seconds, speeds = zip(*self._recent, strict=True)
         self._handover.own = self._handover.own._replace(
-            step_seconds=median_low(working[-_NUM_TIMED_STEPS:]),
-            samples_per_second=median_high(speeds[-_NUM_TIMED_STEPS:]),
-            blocked_share=sum(waiting) / (sum(working) + sum(waiting)),
+            step_seconds=median_low(seconds), samples_per_second=median_high(speeds)
+        )
+        self._count_time(working, is_blocked=False)
+
+    def _count_time(self, seconds: float, *, is_blocked: bool) -> None:
+        own, weight = self._handover.own, -math.expm1(-seconds / _SECONDS_OF_SHARE)
+        self._handover.own = own._replace(
+            blocked_share=(1 - weight) * own.blocked_share + weight * is_blocked
         )
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
@@ -262,14 +332,20 @@ class ChangingRounds(Algorithm):
                 break
             before = self._clock.now()
             with self._timed("blocked_seconds"):
+                self._handover.is_waiting = True
                 self.rounds.applied.wait(_POLL_SECONDS)
-            self._count_time_alone(min(self._clock.now() - before, 1.0))  # A longer time was spent suspended.
+            seconds = min(self._clock.now() - before, 1.0)  # A longer time was spent suspended.
+            self._count_time(seconds * self.is_ready, is_blocked=True)
+            self._count_time_alone(seconds)
+        self._handover.is_waiting = False
         self._waited_seconds += self._clock.now() - start
 
     def _count_time_alone(self, seconds: float) -> None:
         roster, before = self.rounds.roster, self._seconds_alone
-        self._seconds_alone = 0.0 if roster.mesh is not None else before + seconds
-        if before < _SECONDS_BEFORE_NOTICE <= self._seconds_alone:
+        self._seconds_alone = 0.0 if roster.mesh is not None or self.rounds.is_fetching else before + seconds
+        is_news = self._seconds_alone and self._network.difference and not self._has_told_difference
+        if is_news or before < _SECONDS_BEFORE_NOTICE <= self._seconds_alone:
+            self._has_told_difference = bool(self._network.difference)
             self.announce(f"this host is waiting, because {roster.obstacle()}")
         if 0 < self._time_limit_seconds < self._seconds_alone:
             raise JoinError(
@@ -303,16 +379,35 @@ class ChangingRounds(Algorithm):
         self._network.news.set()
 
     def _restart(self) -> None:
-        handover = self._handover
+        handover, steps = self._handover, [*self._offered, *self._unsettled]
         self.generation, self.batches, self.used_batches = handover.generation, frozenset(), []
         self.end_of_deals, self.has_last_deal = 0, False
-        self._unsettled.clear()
+        self._offered, self._unsettled, self.skipped = [], deque(), frozenset()
+        if self.num_left_out != handover.num_left_out:
+            self.num_left_out = handover.num_left_out
+            self._skip_if_repeated(steps)
         self._num_offered = self._num_steps
         self._next_part = self.ledger.round % len(self._parts)
         if handover.is_ready:
             self._rule.adopt()
             self._write_buffers(handover.buffers)
             self._record("adopt", tag=self.ledger.version.tag)
+
+    def _skip_if_repeated(self, steps: Sequence[_Step]) -> None:
+        """The batches of a change that was left out get a second try, because the fault may not be theirs."""
+        self._num_failures += 1
+        if self._num_failures == _MAX_LEFT_OUT:
+            raise JoinError(
+                f"{_MAX_LEFT_OUT} changes of this host in a row were far larger than those of the others: check its "
+                "data and its hardware, or clip the gradients"
+            )
+        repeated = [each for each in steps if self._suspects.intersection(each.batches)]
+        self._suspects = frozenset(batch for each in steps for batch in each.batches)
+        if repeated:
+            self.skipped = frozenset(batch for each in repeated for batch in each.batches)
+            self._unsettled.append(_Step(self._num_steps, 0, sorted(self.skipped)))
+            self.num_skipped_samples += (count := sum(each.num_samples for each in repeated))
+            self.announce(f"warning: {count:,} samples are skipped, because they were twice in such a change")
 
     def _exchange(self, *, is_stepping: bool) -> None:
         handover = self._handover
@@ -321,16 +416,19 @@ class ChangingRounds(Algorithm):
         interval = self.settings.local_steps // len(self._parts) if is_stepping else 0
         if handover.offer is None and self._unsettled and self._num_steps - self._num_offered >= interval:
             handover.offer = self._offer()
-        self.batches = frozenset(self.ledger.held.get(self._network.name, ()))
+        self.batches = frozenset(self.ledger.held.get(self._network.name, ())) - handover.returned
         self.end_of_deals, end = self.ledger.next_batch, self.data.end if self.data else 0
-        self.has_last_deal = self.end_of_deals >= end and not self.ledger.others_hold_any(
-            self._network.name, end
+        self.has_last_deal = self.end_of_deals >= end and not (
+            handover.returned or self.ledger.others_hold_any(self._network.name, end)
         )
         is_done = self.has_all_batches and not self._unsettled and handover.offer is None
         offered = handover.offer.counts["settled_samples"] if handover.offer else 0
         own_samples = offered + sum(each.num_samples for each in self._unsettled)
         handover.own = handover.own._replace(
-            num_batches=0 if self.has_all_batches else len(self.batches) + self.num_batches_wanted,
+            num_batches=0
+            if self.has_all_batches
+            else min(len(self.batches) + self.num_batches_wanted, MAX_BATCHES_OF_HOST),
+            num_unsettled_batches=sum(len(each.batches) for each in self._unsettled),
             unsettled_samples=own_samples,
             is_done=is_done,
         )
@@ -345,6 +443,7 @@ class ChangingRounds(Algorithm):
                 each.num_samples for each in self._unsettled if each.number > step - unsent_steps[part]
             ),
         }
+        counts["learning_rate"], self._rates[index] = self._rates[index], 0.0
         offer, self._num_offered = self._rule.offer(part) if unsent_steps[part] else None, step
         total = None if offer is None else offer.total
 
@@ -352,7 +451,9 @@ class ChangingRounds(Algorithm):
             if total is not None and not math.isfinite(total.wait()):
                 self._refuse_non_finite(step)
 
-        settled = []
+        if any(each.num_samples for each in self._offered):
+            self._num_failures = 0
+        self._offered = settled = []
         while self._unsettled and self._unsettled[0].number <= step - max(unsent_steps.values()):
             settled.append(self._unsettled.popleft())
         counts["settled_samples"] = sum(each.num_samples for each in settled)
@@ -388,7 +489,7 @@ class ChangingRounds(Algorithm):
 
         def is_finished() -> bool:
             if self.has_all_batches:
-                rows = [row for row in handover.rows.values() if row.num_fetched is None]
+                rows = handover.rows.values()
                 return self.is_ready and bool(rows) and all(row.is_done or row.is_absent for row in rows)
             has_sent_all = not self._unsettled and handover.offer is None
             return self.is_ready and (self.data is not None or has_sent_all)
@@ -403,6 +504,9 @@ class ChangingRounds(Algorithm):
         if self.is_ready and handover.own.is_done:
             with handover.lock:
                 self._rule.adopt()
+            if (split := self.rounds.report.split(self.ledger.version)) and not self._has_told_split:
+                self._has_told_split = True
+                self.announce(f"warning: {split}")
         yield from ()
 
     @contextmanager
@@ -418,9 +522,34 @@ class ChangingRounds(Algorithm):
 
     def close(self) -> None:
         super().close()
+        if not (self.has_joined or self.rounds.is_closing) and self._has_final_model():
+            self.announce("the job has ended, but this host looks for others that lack the final model")
+            self._handover.own = self._handover.own._replace(is_done=True)
+            self._join()
+        if self._handover.own.is_done and not self.rounds.is_closing:
+            self._await_latecomers()
         self.rounds.is_closing = True
         self._network.news.set()
         self._network.close()
+
+    def _await_latecomers(self) -> None:
+        rounds, roster, told, served_at = self.rounds, self.rounds.roster, set[str](), self._clock.now()
+        while not (self._handover.error or self._network.refusal or self.must_stop()):
+            late = {
+                each.label
+                for name, each in roster.friends.items()
+                if not (name in rounds.mates or each.is_finished)
+            }
+            if not late and (roster.is_running or roster.is_aside):
+                return
+            served_at = self._clock.now() if rounds.is_serving else served_at
+            if self._clock.now() > served_at + _SECONDS_FOR_LATECOMER:
+                self.announce("this host leaves, because no other host has fetched the model for a minute")
+                return
+            for label in sorted(late - told):
+                self.announce(f"this host stays until {label} has the final model")
+            told |= late
+            self._clock.sleep(_POLL_SECONDS)
 
     # -- state -----------------------------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from torch import nn
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.batch_queue import BatchQueue
 from pushreduce.algorithms.base.shares import has_batch_statistics
+from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
@@ -21,12 +22,18 @@ from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
-from pushreduce.communication.torch_distributed.live.network import LiveNetwork
 from pushreduce.engine.membership.algorithm import ChangingRounds, Data
 from pushreduce.engine.membership.description import Sharded, shared_buffers
 
 T = TypeVar("T")
 _MAX_UNITS = 64
+
+
+def connect(hosts: str) -> HostNetwork:
+    """Raises UsageError if the list of hosts or the secret does not suit."""
+    from pushreduce.communication.encrypted.network import EncryptedNetwork  # Other jobs need no gRPC.
+
+    return EncryptedNetwork(hosts)
 
 
 def rows_per_unit(global_batch_size: int) -> int:
@@ -59,6 +66,19 @@ class LiveQueue(BatchQueue):
             return True
         return not self.is_complete if before >= self.end_of_run else not self.numbers
 
+    def keep_share(self, share: float, num_steps: float, steps_of_deal: float) -> tuple[int, list[int]]:
+        """Returns how many further batches this rank wants for that many steps, and those that it gives up.
+
+        Near the end of the run, it keeps only its `share` of the rest, and those that no host could use sooner.
+        """
+        wanted, returned = self.num_wanted(num_steps), list[int]()
+        if share < len(self.numbers) + wanted:
+            num_kept = math.ceil(share + self.batches_in(steps_of_deal))
+            if len(self.numbers) > num_kept + 1 and self.numbers[num_kept + 1] < self.end_of_run:
+                returned = [self.numbers.pop() for _ in range(len(self.numbers) - num_kept)]
+            wanted = max(math.ceil(share) - len(self.numbers), self.num_wanted(0))
+        return wanted, returned
+
     def mark_used(self, number: int) -> None:
         self.used.append(number)
 
@@ -75,8 +95,10 @@ class _Deal(NamedTuple):
     batches: list[int]
     end: int
     is_complete: bool
-    reserve_steps: float
+    reserve: tuple[float, float, float]
+    """The arguments of `LiveQueue.keep_share`."""
     is_stopping: bool
+    num_left_out: int
 
 
 class LiveHost:
@@ -93,6 +115,7 @@ class LiveHost:
     def __init__(
         self,
         model: nn.Module,
+        optimizer: torch.optim.Optimizer,
         communicator: Communicator,
         settings: object,
         hosts: str | Callable[[], HostNetwork],
@@ -107,23 +130,22 @@ class LiveHost:
         self.leader: ChangingRounds | None = None
         """The algorithm, on the host's first rank."""
         self._model, self._ranks, self._settings, self._hosts = model, communicator, settings, hosts
-        self.queue = LiveQueue()
+        self._optimizer, self.queue = optimizer, LiveQueue()
         self.has_joined = self.is_stopping = False
         """The second says that the run must stop, so that no rank may wait for the other hosts."""
         self.generation = 0
         """It grows whenever the host starts again from the job's model."""
-        self._leaders_generation, self._reserve_steps, self._num_dealt = 0, 2.0, 0
+        self._leaders_generation = self._num_dealt = self._num_left_out = 0
+        self._reserve = math.inf, 2.0, 0.0
         self._dealt: frozenset[int] = frozenset()
         account_of(communicator).bytes_by_process = lambda: 0
 
-    def build_leader(
-        self, optimizer: torch.optim.Optimizer, sharded: Sharded | None, shared: Shared, alone: Communicator
-    ) -> ChangingRounds:
+    def build_leader(self, sharded: Sharded | None, shared: Shared, alone: Communicator) -> ChangingRounds:
         """Creates `leader`. Raises ValueError if the list of hosts or the secret does not suit."""
-        network = LiveNetwork(self._hosts) if isinstance(self._hosts, str) else self._hosts()
+        network = connect(self._hosts) if isinstance(self._hosts, str) else self._hosts()
         self.leader = leader = ChangingRounds(
             self._model,
-            optimizer,
+            self._optimizer,
             alone,
             self._settings,
             network,
@@ -149,14 +171,14 @@ class LiveHost:
         queue, leader = self.queue, self.leader
         if queue.end_of_run == math.inf:
             return
-        own, queue.used = (
-            (queue.used, queue.num_wanted(self._reserve_steps), finishing and queue.has_ended),
-            [],
-        )
-        used, wanted, have_ended = zip(*self._among_ranks(own), strict=True)
+        own, queue.used = (queue.used, *queue.keep_share(*self._reserve), finishing and queue.has_ended), []
+        used, wanted, returned, have_ended = zip(*self._among_ranks(own), strict=True)
         if leader is not None:
             leader.used_batches += [each for its in used for each in its]
             leader.num_batches_wanted, leader.has_all_batches = len(wanted) * max(wanted), all(have_ended)
+            if freed := {each for its in returned for each in its}:
+                leader.give_back(freed)
+                self._dealt -= freed
 
     def _among_ranks(self, value: T) -> list[T]:
         return self._ranks.allgather(value) if self._ranks.size > 1 else [value]
@@ -166,11 +188,12 @@ class LiveHost:
         new, self._dealt = leader.batches - (frozenset() if is_void else self._dealt), leader.batches
         return _Deal(
             is_void,
-            sorted(new),
+            sorted(new - leader.skipped),
             leader.end_of_deals,
             leader.has_last_deal,
-            leader.reserve_steps,
+            (leader.fair_share / self._ranks.size, leader.reserve_steps, leader.steps_of_deal),
             leader.is_stopping,
+            leader.num_left_out,
         )
 
     def take_share(self) -> None:
@@ -180,8 +203,13 @@ class LiveHost:
         self.generation += deal.is_void
         if deal.is_void and ranks.size > 1:
             broadcast_tensors(ranks, shared_buffers(self._model), "joined.buffers")
+        if deal.num_left_out != self._num_left_out:  # The momentum would repeat the huge step.
+            self._num_left_out = deal.num_left_out
+            for state in (each for part in parts_of(self._optimizer) for each in part.state.values()):
+                if isinstance(momentum := state.get("momentum_buffer"), torch.Tensor):
+                    momentum.zero_()
         own = deal.batches[(ranks.rank - self._num_dealt) % ranks.size :: ranks.size]
         self._num_dealt += len(deal.batches)
         if deal.is_void or own:
             queue.numbers = deque(sorted([*(() if deal.is_void else queue.numbers), *own]))
-        queue.end, queue.is_complete, self._reserve_steps = deal.end, deal.is_complete, deal.reserve_steps
+        queue.end, queue.is_complete, self._reserve = deal.end, deal.is_complete, deal.reserve

@@ -8,7 +8,7 @@ from statistics import fmean, median_low
 from pushreduce.algorithms.auto.joining_choice import choose_bits, with_bits
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
-from pushreduce.engine.membership.ledger import Row
+from pushreduce.engine.membership.ledger import Bits, Row
 
 _NUM_TIMED_ROUNDS = 5
 _MIN_STEPS = 3
@@ -24,7 +24,9 @@ class LinkTimer:
         self, rule: StreamingLocalSGD, settings: LocalSGDSettings, announce: Callable[[str], object]
     ) -> None:
         self._rule, self._settings, self._announce = rule, settings, announce
-        self._in_use, self._wanted_bits = settings, 0  # 0 stands for the given settings.
+        self._in_use = settings
+        self.bits: Bits = 0
+        self._wanted_bits: Bits = 0
         self._num_steps = 0.0
         self.begin_membership()
 
@@ -36,7 +38,7 @@ class LinkTimer:
         self, rows: Sequence[Row], message_seconds: float, barrier_seconds: float, num_bytes: int
     ) -> None:
         """Notes how long this host has waited for the others in a round. A joiner's pieces would slow it down."""
-        if len(self._times) < _NUM_TIMED_ROUNDS and all(row.num_fetched is None for row in rows):
+        if len(self._times) < _NUM_TIMED_ROUNDS and not any(row.joining for row in rows):
             self._times.append((message_seconds, barrier_seconds, num_bytes))
 
     def completed(self, row: Row) -> Row:
@@ -47,19 +49,22 @@ class LinkTimer:
             return row
         messages, barriers, sizes = zip(*self._times, strict=True)
         # Jitter only adds time, and must not be taken for a lack of bandwidth.
-        return row._replace(link_times=[min(messages), median_low(barriers), max(sizes)])
+        return row._replace(link_times=(min(messages), median_low(barriers), max(sizes)))
 
-    def follow(self, rows: Sequence[Row]) -> None:
-        """Switches to the format of the round that begins with these rows, and chooses once all have their times."""
-        # A host alone rounds nothing, so the outer step must not make up for 2 bits.
-        bits = next(row.bits for row in rows if row.num_fetched is None) if len(rows) > 1 else 0
+    def use(self, bits: Bits) -> None:
         before, self._in_use = self._in_use, with_bits(self._settings, bits) if bits else self._settings
+        self.bits = bits
         if self._in_use != before:
             self._rule.change_format(self._in_use)
+
+    def follow(self, rows: Sequence[Row], *, rounds_alone: bool) -> None:
+        """Switches to the format of the round that begins with these rows, and chooses once all have their times."""
+        # If a host alone rounds nothing, the outer step must not make up for 2 bits.
+        self.use(bits := rows[0].bits if len(rows) > 1 or rounds_alone else 0)
         self._wanted_bits = bits
         if len(rows) == 1 or not all(row.link_times and row.step_seconds for row in rows):
             return
-        messages, barriers, sizes = zip(*(row.link_times for row in rows), strict=True)
+        messages, barriers, sizes = zip(*(row.link_times or () for row in rows), strict=True)
         # The host with the slowest arithmetic waits only for the link. The hosts reach a barrier at different times,
         # so only their mean is the time of one trip.
         trip_seconds = fmean(barriers)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from pushreduce.engine.membership.ledger import Ledger, Row, rows_by_index
+from pushreduce.engine.membership.ledger import Ledger, Row, Version, indices_in, labels_in
 from pushreduce.engine.membership.roster import Membership
 from pushreduce.settings.error_text import listed
 
@@ -24,6 +25,19 @@ class HostState(NamedTuple):
     blocked_share: float
 
 
+class Split(NamedTuple):
+    labels: Sequence[str]
+    at_samples: int
+    num_samples_since: int
+
+    def __str__(self) -> str:
+        return (
+            f"the job has split or lost a host: {_some(self.labels)} fell silent at {self.at_samples:,} samples, and "
+            f"the last {self.num_samples_since:,} were trained without that side. If it has kept running, it ends with "
+            "another model, and none of its steps since then are in this one"
+        )
+
+
 class Report:
     """The background thread writes it, and training reads `lines` and `hosts`."""
 
@@ -32,46 +46,70 @@ class Report:
         """The messages that have not been shown yet."""
         self.hosts: list[HostState] = []
         """All hosts that have been members. They have the same order on all hosts."""
-        self._labels: dict[str, str] = {}
+        self.labels: dict[str, str] = {}
+        """Those of the last membership that has taken up its rounds, by name."""
+        self._silent_since: dict[str, int] = {}
+        """The job's samples when each host that is still missing fell silent, by label."""
 
-    def enter(self, membership: Membership, labels: Sequence[str], *, is_minority: bool) -> None:
-        before, now = self._labels, dict(zip(membership.hosts, labels, strict=True))
-        self._labels = now
-        parts = [f"membership {membership.number} has {_some(labels)}"]
+    def warn(self, text: str) -> None:
+        self.lines.append(f"warning: {text}")
+
+    def enter(
+        self, membership: Membership, labels: Sequence[str], silent: Sequence[str], version: Version
+    ) -> None:
+        """Reports a membership. `silent` are the names of lost hosts that may still be running."""
+        before, now = self.labels, dict(zip(membership.hosts, labels, strict=True))
+        self.labels = now
+        missing = {before[name]: version.samples for name in silent} | self._silent_since
+        self._silent_since = {label: each for label, each in missing.items() if label not in labels}
+        text = f"membership {membership.number} has {_some(labels)}"
         if lost := [label for name, label in before.items() if name not in now]:
-            parts.append(f"and goes on without {_some(lost)}")
-        text = " ".join(parts)
-        if is_minority and lost:
+            text += f" and goes on without {_some(lost)}"
+        if silent and len(now) <= len(lost):
             text += ". If the others still train elsewhere, only one side's steps will be kept"
         if now.keys() != before.keys():
             self.lines.append(text)
 
-    def begin_fetching(self, *, has_trained: bool) -> None:
+    def split(self, version: Version) -> Split | None:
+        """Returns the hosts that have fallen silent and have missed some of the training since."""
+        since = {label: each for label, each in self._silent_since.items() if each < version.samples}
+        return Split(sorted(since), first := min(since.values()), version.samples - first) if since else None
+
+    def begin_fetching(self, own: Version, best: Version, holder: str, *, has_trained: bool) -> None:
+        if has_trained and own.origin != best.origin:
+            self.warn(
+                f"{holder} has brought a more advanced model of this job, with {best.samples:,} samples, which "
+                f"replaces this host's with {own.samples:,}"
+            )
         drops = "drops the steps that the others lack, and " * has_trained
         self.lines.append(f"this host {drops}fetches the model from the other hosts")
 
-    def end_fetching(self) -> None:
-        self.lines.append("this host has received the model")
+    def show_fetched(self, share: float, is_behind: bool) -> None:
+        if is_behind:
+            self.warn(
+                "this host's link cannot keep up with the rounds, so the transfer has begun again: start all hosts "
+                "with --algorithm auto or a larger --max-staleness"
+            )
+        doing = f"has {math.floor(100 * share)} % of the model" if share < 1 else "catches up with the rounds"
+        self.lines.append(f"this host {doing}")
+
+    def leave_out(self, label: str, factor: float) -> None:
+        self.warn(
+            f"the change of {label} is {factor:.3g} times as large as the recent ones, so it is left out, and that "
+            "host continues from the shared model"
+        )
 
     def count(self, ledger: Ledger, rows: Mapping[str, Row]) -> None:
         """Updates `hosts` after a round."""
-        hosts, by_index = [], rows_by_index(ledger.labels, rows)
+        names = {index: name for name, index in indices_in(ledger.labels, labels_in(rows)).items()}
+        hosts = []
         for index, (label, samples) in enumerate(zip(ledger.labels, ledger.samples_by_host, strict=True)):
-            row = by_index.get(index, Row(label))
-            hosts.append(
-                HostState(
-                    label, _state_of(by_index.get(index)), row.samples_per_second, samples, row.blocked_share
-                )
-            )
+            state: State = "joining" if index in names else "lost"
+            if row := rows.get(names.get(index, "")):
+                state = "paused" if row.is_absent else "training"
+            row = row or Row(label)
+            hosts.append(HostState(label, state, row.samples_per_second, samples, row.blocked_share))
         self.hosts = hosts
-
-
-def _state_of(row: Row | None) -> State:
-    if row is None:
-        return "lost"
-    if row.num_fetched is not None:
-        return "joining"
-    return "paused" if row.is_absent else "training"
 
 
 def _some(labels: Sequence[str]) -> str:

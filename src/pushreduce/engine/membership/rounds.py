@@ -1,11 +1,11 @@
 """The background thread of a host's first rank, which takes part in every round even while training pauses.
 
-A membership begins with `ledger.elect`. Hosts that lack the elected model fetch it. Round t then has these stages:
+A membership begins with `ledger.elect`. Hosts that lack the elected model leave it again, fetch the model
+(`transfers.py`), and then come back. Round t has these stages:
 
 1. The hosts gather a `Row` each.
-2. Each joiner receives the next piece of the model. It applies the rounds to the pieces that it has, like all others.
-3. The hosts send fragment t mod F, as streaming Local SGD does (`algorithms/streaming`).
-4. They confirm that they have the mean, and only then apply it.
+2. They send fragment t mod F, as streaming Local SGD does (`algorithms/streaming`).
+3. They confirm that they have the mean, and only then apply it.
 
 If the membership breaks, the round leaves no trace, and the change is offered again in the next membership.
 """
@@ -13,73 +13,39 @@ If the membership breaks, the round leaves no trace, and the change is offered a
 from __future__ import annotations
 
 import math
-import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from statistics import median_low
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
 from pushreduce import torch_private
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import Round, StreamingLocalSGD, gain_of
-from pushreduce.algorithms.streaming.fragment import Fragment, Gain, Offer
-from pushreduce.communication.interface.errors import JoinError
+from pushreduce.algorithms.streaming.fragment import Fragment, Gain
 from pushreduce.communication.interface.host_network import HostNetwork
+from pushreduce.communication.interface.peer_messages import BadMessageError, Label
+from pushreduce.engine.membership import screening
+from pushreduce.engine.membership.handover import Contribution, Handover
 from pushreduce.engine.membership.ledger import Claim, Ledger, Row, Version, elect
 from pushreduce.engine.membership.link_timer import LinkTimer
-from pushreduce.engine.membership.members import Members, MembershipLostError
+from pushreduce.engine.membership.members import Members, MembershipLostError, Replay
+from pushreduce.engine.membership.outsiders import Outsiders
 from pushreduce.engine.membership.report import Report
 from pushreduce.engine.membership.roster import Roster
-from pushreduce.engine.membership.shared_model import SharedModel, have_drifted
+from pushreduce.engine.membership.shared_model import SharedModel
+from pushreduce.engine.membership.transfers import Change, Download, Position
 
 _POLL_SECONDS, _IDLE_SECONDS, _LATE_SECONDS = 0.5, 0.05, 0.25
-_PIECE_BYTES, _MESSAGES_PER_PIECE = (1 << 19, 1 << 28), 2
-"""A joiner's piece is at least as large as two messages, which limits the rounds that a large model needs."""
 _RESERVE_ROUNDS, _RESERVE_SHARE = 3, 0.25
 """The hosts' reserve of batches is that of `streaming/own_pace.py`."""
 _PATIENCE_SECONDS = 1.0, 30.0
 """The limits of the time for which a silent host stays a member. The others must have work for twice as long."""
-
-
-class Contribution(NamedTuple):
-    """What a host has ready for the next round of one fragment."""
-
-    part: int
-    offer: Offer | None
-    """It is None if the host has taken no step since it last offered this fragment."""
-    counts: Mapping[str, Any]
-    """The entries of the row that carries it."""
-    check: Callable[[], None]
-    """Raises FloatingPointError if the offer is not finite. It waits for a GPU."""
-
-
-@dataclass
-class Handover:
-    """What training and the background thread tell each other. They hold `lock` for anything but a single entry."""
-
-    model: SharedModel
-    own: Row
-    """The entries of the next row that do not belong to an offer."""
-    buffers: bytes = b""
-    """The model's buffers, which a joiner receives with its last piece."""
-    offer: Contribution | None = None
-    generation: int = 0
-    """When it changes, the host's unsent steps and its batches are void, and training continues from `model`."""
-    is_ready: bool = False
-    """Whether `model` is that of the job."""
-    visited_at: float = 0.0
-    is_stepping: bool = False
-    """Whether an offer can be expected soon."""
-    rows: Mapping[str, Row] = field(default_factory=dict)
-    """Those of the last round that was applied."""
-    reserve_seconds: tuple[float, float] = (0.0, 0.0)
-    """The time for which a host needs batches until more arrive, and the further time in case of an outage."""
-    error: BaseException | None = None
-    lock: Any = field(default_factory=threading.Lock)
+_SECONDS_FOR_SOURCE, _SECONDS_PER_NOTICE = 5.0, 30.0
+_LONG_ROUND = 4
+"""A round of this many times `max_staleness` steps gets a warning."""
 
 
 class _Pending(NamedTuple):
@@ -90,7 +56,10 @@ class _Pending(NamedTuple):
     part: int
     offer: Contribution | None
     sent: Round | None
+    change: Change | None
+    """It is None if the round has no step, or if the host has kept no messages."""
     gain: Gain
+    is_left_out: bool
 
 
 class _ClosedError(Exception):
@@ -118,25 +87,40 @@ class Rounds:
         self._network, self._handover, self._rule, self._settings = network, handover, rule, settings
         self._parts = rule.fragments
         self._clock, self._outage_seconds, self._record = network.clock, outage_seconds, record
-        self.roster, self.report = Roster(network), Report()
+        self.report = Report()
+        self.roster = Roster(network, self.report.warn)
+        self._outsiders = Outsiders(network, self.roster, rule, handover.model.num_bytes, outage_seconds)
         self._link, self._waited_seconds = LinkTimer(rule, settings, self.report.lines.append), 0.0
         self.applied = network.new_signal()
         """It is set whenever training may be able to go on."""
         self.is_closing = False
         self.bytes_sent = 0
-        self._copy: SharedModel | None = None
-        """The job's model while this host fetches it. Its own stays whole until the copy is complete."""
-        self._num_fetched = 0
-        self._fetched_buffers = b""
-        self._piece_bytes = max(_PIECE_BYTES[0], _MESSAGES_PER_PIECE * rule.fragments[0].num_bytes)
+        self._download: Download | None = None
+        """It is also kept while the host runs in a minority, which may have to continue from there."""
+        self._download_used_at, self._num_downloads = 0.0, 0
+        self._elected: Version | None = None
+        """The version to which this host's has lost, while it fetches the model."""
+        self._has_run = False
         self._pending: _Pending | None = None
         self._num_harmless_suspensions = self._num_told_suspensions = 0
         self._minority_since: float | None = None
         self._round_seconds: deque[float] = deque([0.0], maxlen=5)
+        self._wanted_seconds: deque[float] = deque([0.0, 0.0], maxlen=2)
+        """The least length of a round that the last rounds have asked for. Batches for it arrive a round later."""
+        self._has_warned_of_length = False
+        self._sizes = screening.ChangeSizes(rule.staging.device)
+        self.mates: Sequence[str] = ()
+        """The hosts of the last membership in which all had this host's model."""
 
     @property
-    def _followed(self) -> SharedModel:
-        return self._copy or self._handover.model
+    def is_fetching(self) -> bool:
+        return (
+            (download := self._download) is not None and download.is_connected and not download.has_caught_up
+        )
+
+    @property
+    def is_serving(self) -> bool:
+        return bool(self.roster.asked_for_model())
 
     @property
     def _has_slept(self) -> bool:
@@ -162,8 +146,9 @@ class Rounds:
         while True:
             self._network.news.clear()
             self.roster.update()
-            if self.is_closing and not (is_member and self._is_needed()):
+            if self.is_closing:
                 raise _ClosedError
+            self._advance_transfers()
             if condition():
                 return True
             if is_member and self.roster.mesh is None:
@@ -172,16 +157,23 @@ class Rounds:
                 return False
             self._network.news.wait(min(left, _POLL_SECONDS))
 
+    def _advance_transfers(self) -> None:
+        self.bytes_sent += self._outsiders.serve(self._handover.model, self._handover.buffers)
+        if (download := self._download) is not None:
+            if self.roster.is_download_refused():
+                download.close()
+            try:
+                if download.advance():
+                    self._network.news.set()
+            except BadMessageError as error:
+                self.roster.exclude(download.source, error)
+                download.close()
+                download.position = Position("", 0)
+
     def _await_others(self, condition: Callable[[], bool]) -> None:
         start = self._clock.now()
         self._wait(condition)
         self._waited_seconds += self._clock.now() - start
-
-    def _is_needed(self) -> bool:
-        """Returns whether a joiner would be left without the final model."""
-        handover = self._handover
-        has_joiner = any(row.num_fetched is not None for row in handover.rows.values())
-        return has_joiner and handover.own.is_done and self._copy is None
 
     def _count_bytes(self, count: int) -> None:
         self.bytes_sent += count
@@ -189,107 +181,230 @@ class Rounds:
     # -- the start of a membership ---------------------------------------------------------------------------------
 
     def _enter_membership(self) -> Members:
-        roster = self.roster
-        self._wait(lambda: roster.can_switch, is_member=False)
+        roster, handover = self.roster, self._handover
+        self._wait(lambda: roster.can_switch or self._elected is not None, is_member=False)
+        if self._elected is not None and not self._fetch(self._elected):
+            raise MembershipLostError
         roster.switch()
-        assert roster.current is not None
-        assert roster.mesh is not None
-        members = Members(
-            roster.current, self._network.name, roster.mesh, self._await_others, self._count_bytes
+        members = Members(roster, self._network.name, self._await_others, self._count_bytes)
+        own, pending = handover.model.ledger.version, self._pending
+        own_samples = handover.model.ledger.samples_of(self._network.label)
+        claim = Claim(
+            own, pending and pending.ledger.version, roster.is_running, self._has_slept, own_samples
         )
-        own, pending = self._handover.model.ledger.version, self._pending
-        is_own_pending = pending is not None and self._copy is None
-        later = pending.ledger.version if pending and is_own_pending else None
-        claim = Claim(own, later, roster.is_running, self._has_slept)
-        labels, claims = zip(*members.allgather((self._network.label, claim)), strict=True)
-        best, holders = elect([Claim(Version(*a), b and Version(*b), *flags) for a, b, *flags in claims])
-        if not roster.is_running and own.origin != best.origin and own.samples > best.samples:
-            raise JoinError(
-                f"this host has loaded a checkpoint with {own.samples:,} samples, but the other hosts are running "
-                f"another run with {best.samples:,}: to continue from the checkpoint, stop them and start this host "
-                "with them. To join them, start it without the checkpoint"
-            )
-        if not self._handover.own.is_done:  # At the end of the run, all hosts leave.
-            is_minority = best.quorum > 0 and not best.has_majority(len(holders))
-            self.report.enter(members.membership, labels, is_minority=is_minority)
-        if pending is not None and pending.ledger.version == best:
-            self._apply(pending)
-        self._pending = None
-        if self._handover.model.ledger.version == best:
-            self._copy = None
-        ledgers = members.allgather(self._handover.model.ledger if members.rank == holders[0] else None)
-        if self._followed.ledger.version != best:
-            self._begin_fetching(Ledger.from_list(ledgers[holders[0]]))
-        elif self._copy is None and not self._handover.is_ready:
-            self._restart(self._handover.model)
+        # A host that has fetched the model may still lack the last round.
+        entry = self._network.label, claim if self._elected is None else None
+        labels, claims = zip(*members.allgather(entry, tuple[Label, Claim | None]), strict=True)
+        if not any(claims):
+            roster.stand_aside()
+            raise MembershipLostError
+        best, holders = elect({rank: each for rank, each in enumerate(claims) if each})
+        if not any(claims[each].is_running for each in holders):
+            best = best._replace(origin=members.membership.token)
+        lost = self.report.labels.keys() - members.membership.hosts
+        silent = [
+            each for each in sorted(lost) if not (handover.own.is_done or self._network.has_departed(each))
+        ]
+        self._outsiders.expect(silent, median_low(self._round_seconds))
+        if members.rank in holders:
+            self._continue_from(best, keeps_copy=bool(silent) and len(holders) <= len(lost))
+        elif not self._catch_up(best, [members.membership.hosts[each] for each in holders]):
+            if self._elected is None:
+                self.report.begin_fetching(own, best, labels[holders[0]], has_trained=roster.is_running)
+            self._stand_aside(best)
+            raise MembershipLostError
+        members.barrier()
+        self.mates = members.membership.hosts
+        if members.size > 1 and not silent and best.has_majority(members.size):
+            self._forget_download()
+        if not handover.own.is_done:  # At the end of the run, all hosts leave.
+            self.report.enter(members.membership, labels, silent, best)
         return members
 
-    def _begin_fetching(self, ledger: Ledger) -> None:
-        handover = self._handover
-        if self._copy is None:
-            self.report.begin_fetching(has_trained=self.roster.is_running)
-        self._copy, self._num_fetched = None, 0  # This frees an earlier copy first.
-        self._copy = SharedModel.of(self._rule.new_outer_state(), ledger)
-        self.roster.may_start &= ledger.version.samples <= handover.model.ledger.version.samples
-        with handover.lock:
-            handover.is_ready, handover.offer = False, None
-            self._rule.forget_rounds()
-            handover.generation += 1
+    def _continue_from(self, best: Version, *, keeps_copy: bool) -> None:
+        handover, pending = self._handover, self._pending
+        if keeps_copy:  # If the other side wins, this host needs only its rounds.
+            self._keep_copy()
+        if pending is not None and pending.ledger.version.tag == best.tag:
+            self._apply(pending)
+        self._pending, self.roster.origin = None, best.origin
+        handover.model.ledger = handover.model.ledger._replace(version=best)
+        if not handover.is_ready:
+            self._restart(handover.model)
 
     def _restart(self, model: SharedModel) -> None:
-        handover, self.roster.is_running = self._handover, True
+        handover, self.roster.origin = self._handover, model.ledger.version.origin
         with handover.lock:
             handover.model, handover.is_ready, handover.offer = model, True, None
-            self._rule.outer = model
+            self._rule.outer, handover.returned = model, frozenset()
             self._rule.forget_rounds()
-            handover.buffers, self._fetched_buffers = self._fetched_buffers or handover.buffers, b""
             handover.generation += 1
             self._record("restart", tag=model.ledger.version.tag)
         self.applied.set()
+
+    # -- fetching the model ----------------------------------------------------------------------------------------
+
+    def _keep_copy(self) -> Download:
+        if self._download is None:
+            own, state = self._handover.model, self._rule.new_outer_state()
+            state.weights.copy_(own.weights)
+            state.momentum.copy_(own.momentum)
+            self._download = Download(SharedModel.of(state, own.ledger), self._handover.buffers, self._replay)
+        self._download_used_at = self._clock.now()
+        return self._download
+
+    def _forget_download(self) -> None:
+        if self._download is not None:
+            self._download.close()
+            self._download = self.roster.download = None
+            torch_private.free_cached_pinned_memory()
+
+    def _stand_aside(self, best: Version) -> None:
+        handover, roster = self._handover, self.roster
+        if self._elected is None:
+            self._has_run = roster.is_running
+        self._elected, self.report.hosts = best, []
+        self._network.patience_seconds = _PATIENCE_SECONDS[1]  # It holds nobody up, and has more to lose.
+        roster.stand_aside()
+        roster.update()  # The others need not wait for the copy.
+        self._keep_copy().close()
+        with handover.lock:
+            handover.is_ready, handover.offer, self._pending = False, None, None
+            self._rule.forget_rounds()
+            handover.generation += 1
+
+    def _fetch(self, elected: Version) -> bool:
+        """Returns True once this host has the model and a membership to enter, or False if its sources are gone."""
+        roster, download, name = self.roster, self._keep_copy(), self._network.name
+        own, seen_at, shown_at = self._handover.model.ledger.version, self._clock.now(), self._clock.now()
+        num_restarts = download.num_restarts
+        while not roster.can_switch:
+            now, running = self._clock.now(), {k: v.origin for k, v in roster.friends.items() if v.is_running}
+            sources = [each for each, origin in running.items() if origin == elected.origin]
+            if download.source not in sources or not download.is_connected:
+                download.close()
+                roster.download = None
+                if sources:
+                    self._num_downloads += 1
+                    roster.download = sources[0], f"{name} model {self._num_downloads}"
+                    mesh = self._network.connect(roster.download[1], [sources[0], name], is_for_model=True)
+                    download.connect(sources[0], mesh)
+            seen_at = now if sources else seen_at
+            # A host without any training must not start the job from zero, only because it is cut off.
+            if now > seen_at + _SECONDS_FOR_SOURCE and (running or own.samples or not elected.samples):
+                self._elected, roster.is_aside, self._download_used_at = None, False, now
+                if self._has_run:
+                    self._restart(self._handover.model)
+                return False
+            if download.has_caught_up:
+                roster.is_aside = False
+            elif not roster.is_aside:
+                roster.stand_aside()
+            if self.is_fetching and now > shown_at + _SECONDS_PER_NOTICE:
+                shown_at, is_behind = now, download.num_restarts > num_restarts
+                self.report.show_fetched(
+                    download.position.num_weights / len(download.model.weights), is_behind
+                )
+                num_restarts = download.num_restarts
+            state = roster.friends, download.has_caught_up, download.is_connected
+            self._wait(
+                lambda state=state: (
+                    roster.can_switch  # type: ignore[misc]
+                    or state != (roster.friends, download.has_caught_up, download.is_connected)
+                ),
+                _POLL_SECONDS,
+                is_member=False,
+            )
+        return True
+
+    def _catch_up(self, best: Version, holders: Sequence[str]) -> bool:
+        """Takes over the fetched model if only the last rounds are missing, for which the members then wait."""
+        if (download := self._download) is None or download.source not in holders:
+            return False
+        self._wait(lambda: download.is_at(best.tag) or not (download.has_caught_up and download.is_connected))
+        if not download.is_at(best.tag):
+            return False
+        download.model.ledger = download.model.ledger._replace(version=best)
+        self._handover.buffers, self._elected = download.buffers, None
+        self._outsiders.log.clear()
+        self.report.lines.append("this host has received the model")
+        self._restart(download.model)
+        self._forget_download()
+        return True
+
+    def _replay(self, change: Change, model: SharedModel) -> None:
+        if change.part >= len(self._parts) or (change.bits and self._rule.format is None):
+            raise BadMessageError("a round of other settings")
+        self._link.use(change.bits)
+        peers = Replay(change.num_hosts, change.messages)
+        sent = self._rule.send(peers, "missed change", self._parts[change.part], None, 0.0)
+        with self._rule.staging.aside():
+            sent.handle.wait()
+        self._rule.apply(sent, Gain(change.gain, change.num_steps, change.floor), model)
+        self._rule.staging.wait()
 
     # -- a round ---------------------------------------------------------------------------------------------------
 
     def _serve(self, members: Members) -> None:
         """Takes rounds until all members are connected to the next membership."""
         self._link.begin_membership()
-        ledger = self._followed.ledger
+        ledger = self._handover.model.ledger
         for each in self._parts:  # A new member has not seen the last means.
             each.floor.previous = torch.empty(0, device="cpu") if ledger.version.samples else None
             each.floor.limit = (
                 ledger.outer_floor if self._settings.measure_link else self._settings.outer_floor
             )
-        while True:
-            start, number = self._clock.now(), self._followed.ledger.round
-            index = number % len(self._parts)
-            part, offer = self._parts[index], self._await_offer(index)
-            own_row = self._link.completed(self._own_row(part, offer))
-            rows = _without_drifted([Row(*each) for each in members.allgather(own_row)])
-            if all(row.is_switching for row in rows):
-                self.roster.abandon()  # If the next membership has failed meanwhile, this one is repaired.
-                return
-            if rows[members.rank].num_fetched is not None and self._copy is None:
-                self._begin_fetching(self._handover.model.ledger)
-            self._record("send", token=members.membership.token, round=number, has_offer=offer is not None)
-            self._pass_pieces(members, rows)
-            self._link.follow(rows)
-            self._waited_seconds = 0.0
-            samples = [row.num_samples for row in rows]
-            gain, sent = gain_of(samples, [row.num_steps for row in rows], max(samples)), None
-            if gain.factor:
-                own = offer.offer if offer and rows[members.rank].num_steps else None
-                name = f"change of membership {members.membership.number}"
-                sent = self._rule.send(members, name, part, own, samples[members.rank] / max(samples))
-                with self._rule.staging.aside():
-                    sent.handle.wait()
-            by_name = dict(zip(members.membership.hosts, rows, strict=True))
-            ledger = self._followed.ledger.after(members.membership.token, by_name)
-            self._pending = _Pending(ledger, by_name, index, offer, sent, gain)
-            message_seconds = self._waited_seconds
-            members.barrier()
-            if gain.factor:
-                self._link.add(rows, message_seconds, self._waited_seconds - message_seconds, part.num_bytes)
-            self._round_seconds.append(self._clock.now() - start)
-            self._apply(self._pending)
+        while self._take_round(members):
+            pass
+
+    def _take_round(self, members: Members) -> bool:
+        handover, roster, token = self._handover, self.roster, members.membership.token
+        start, ledger = self._clock.now(), handover.model.ledger
+        index = ledger.round % len(self._parts)
+        self._wait(lambda: handover.is_waiting or roster.can_switch, min(self._wanted_seconds))
+        part, offer = self._parts[index], self._await_offer(index)
+        rows = members.allgather(self._link.completed(self._own_row(members, part, offer)), Row)
+        if all(row.is_switching for row in rows):
+            roster.abandon()  # If the next membership has failed meanwhile, this one is repaired.
+            return False
+        if drifted := screening.find_drifted(rows):
+            if members.rank in drifted:
+                self.report.begin_fetching(ledger.version, ledger.version, "", has_trained=True)
+                self._stand_aside(ledger.version)
+                self._keep_copy().position = Position("", 0)
+            self._wait(lambda: False)  # The others go on once those hosts have left.
+        for rank, factor in (huge := screening.find_huge(rows)).items():
+            self.report.leave_out(rows[rank].label, factor)
+            rows[rank] = rows[rank]._replace(
+                num_steps=0, num_samples=0, settled_samples=0, settled_batches=(), unsettled_samples=0
+            )
+        offer = None if members.rank in huge else offer
+        self._record("send", token=token, round=ledger.round, has_offer=offer is not None)
+        members.means, members.rounds_alone = [], self._outsiders.are_expected
+        self._link.follow(rows, rounds_alone=members.rounds_alone)
+        self._waited_seconds = 0.0
+        samples = [row.num_samples for row in rows]
+        gain, sent, change = gain_of(samples, [row.num_steps for row in rows], max(samples)), None, None
+        if gain.factor:
+            own = offer.offer if offer and rows[members.rank].num_steps else None
+            name = f"change of membership {members.membership.number}"
+            sent = self._rule.send(members, name, part, own, samples[members.rank] / max(samples))
+            with self._rule.staging.aside():
+                sent.handle.wait()
+            if members.size > 1 or members.rounds_alone:
+                change = Change(
+                    index, self._link.bits, gain.factor, gain.num_steps, 0.0, members.size, members.means
+                )
+        by_name = dict(zip(members.membership.hosts, rows, strict=True))
+        after = ledger.after(token, by_name)
+        self._pending = _Pending(after, by_name, index, offer, sent, change, gain, members.rank in huge)
+        message_seconds = self._waited_seconds
+        members.barrier()
+        if gain.factor:
+            self._link.add(rows, message_seconds, self._waited_seconds - message_seconds, part.num_bytes)
+        self._round_seconds.append(self._clock.now() - start)
+        self._apply(self._pending)
+        return True
 
     def _await_offer(self, index: int) -> Contribution | None:
         """Returns the offer for a fragment, after waiting for about a step. So the rounds follow the slowest host."""
@@ -301,7 +416,7 @@ class Rounds:
             seconds = min(seconds, settings.max_staleness / 4 * fastest) + _LATE_SECONDS
             if not self._wait(lambda: handover.offer is not None or not handover.is_stepping, seconds):
                 handover.is_stepping = False
-        elif not any(row.num_steps or row.num_fetched is not None for row in rows):
+        elif not any(row.num_steps for row in rows):
             self._wait(lambda: handover.offer is not None and handover.offer.offer is not None, _IDLE_SECONDS)
         offer = handover.offer
         return offer if offer is not None and offer.part == index and not self._is_absent() else None
@@ -311,61 +426,33 @@ class Rounds:
         limit = max(self._outage_seconds, 10 * handover.own.step_seconds)
         return self._clock.now() - handover.visited_at > limit and len(handover.rows) > 1
 
-    def _own_row(self, part: Fragment, offer: Contribution | None) -> Row:
-        handover, since, is_switching = self._handover, self._minority_since, self.roster.can_switch
+    def _own_row(self, members: Members, part: Fragment, offer: Contribution | None) -> Row:
+        handover, since = self._handover, self._minority_since
         self._num_told_suspensions = self._network.num_suspensions
-        if self._copy is not None:
-            return Row(self._network.label, self._num_fetched, self._piece_bytes, is_switching=is_switching)
-        row = handover.own._replace(
+        if offer is not None:
+            offer.check()  # Weights that are not finite must never reach the other hosts.
+            if offer.offer is not None:
+                self._sizes.measure(offer.offer, handover.model.weights[part.elements])
+        return self._sizes.completed(handover.own, is_alone=members.size == 1)._replace(
+            returned=sorted(handover.returned),
             fingerprint=handover.model.fingerprint(part.elements),
+            joining=self._outsiders.joining(),
+            round_seconds=self._outsiders.round_seconds(members.membership.hosts),
             is_absent=offer is None and self._is_absent(),
-            is_switching=is_switching,
+            is_switching=self.roster.can_switch,
             has_slept=self._has_slept,
             has_waited=since is not None and self._clock.now() - since > self._outage_seconds,
+            **(offer.counts if offer else {}),
         )
-        if offer is None:
-            return row
-        offer.check()  # Weights that are not finite must never reach the other hosts.
-        return row._replace(**offer.counts)
-
-    def _pass_pieces(self, members: Members, rows: Sequence[Row]) -> None:
-        """Sends each joiner the next piece of the model as it is before this round. The holders take turns."""
-        model, buffers = self._followed, self._handover.buffers
-        holders = [rank for rank, row in enumerate(rows) if row.num_fetched is None]
-        start, total = self._clock.now(), len(model.weights)
-        pieces = {
-            rank: slice(
-                row.num_fetched, min(row.num_fetched + row.piece_bytes // model.bytes_per_weight, total)
-            )
-            for rank, row in enumerate(rows)
-            if row.num_fetched is not None
-        }
-        sizes = {rank: (each.stop - each.start) * model.bytes_per_weight for rank, each in pieces.items()}
-        routes = [
-            (
-                holders[(model.ledger.round + place) % len(holders)],
-                rank,
-                sizes[rank] + len(buffers) * (each.stop == total),
-            )
-            for place, (rank, each) in enumerate(pieces.items())
-        ]
-        data = members.send(
-            routes, lambda rank: model.read(pieces[rank]) + buffers * (pieces[rank].stop == total)
-        )
-        if (piece := pieces.get(members.rank)) is not None:
-            # The rounds follow the slowest host's steps, so a fast link has time for more.
-            if self._clock.now() - start < max(row.step_seconds for row in rows) / 2:
-                self._piece_bytes = max(self._piece_bytes, min(2 * self._piece_bytes, _PIECE_BYTES[1]))
-            model.write(piece, memoryview(data)[: sizes[members.rank]])
-            self._num_fetched, self._fetched_buffers = piece.stop, data[sizes[members.rank] :]
 
     def _apply(self, pending: _Pending) -> None:
-        handover, model, rows, self._pending = self._handover, self._followed, pending.rows, None
+        handover, model, rows, self._pending = self._handover, self._handover.model, pending.rows, None
         own, before = rows[self._network.name], model.ledger.version
         with handover.lock:
             if pending.sent is not None:
-                self._rule.apply(pending.sent, pending.gain, model)
+                self._rule.apply(pending.sent, pending.gain)
             model.ledger, handover.rows = pending.ledger, rows
+            handover.returned = handover.returned.difference(own.returned)
             is_accepted = pending.offer is not None and pending.offer is handover.offer
             if is_accepted:
                 handover.offer = None
@@ -379,19 +466,28 @@ class Rounds:
             self.report.count(model.ledger, rows)
         self._rule.staging.wait()  # This thread reads y on the CPU.
         self._rule.late_reads.read_all()
+        self._keep_round(pending, before)
+        self._sizes.count(rows.values(), own, is_left_out=pending.is_left_out)
         self._plan_reserve(model.ledger, rows)
-        if before.is_secure_with([row for row in rows.values() if row.num_fetched is None]):
+        if before.is_secure_with(list(rows.values())):
             self._minority_since, self._num_harmless_suspensions = None, self._num_told_suspensions
         elif self._minority_since is None:
             self._minority_since = self._clock.now()
-        if self._copy is not None and self._num_fetched == len(model.weights):
-            self._copy = None
-            self.report.end_fetching()
-            self._restart(model)
-            torch_private.free_cached_pinned_memory()  # That of the host's own y and u.
-        elif own.is_absent:
+        if self._clock.now() > self._download_used_at + self._outage_seconds:
+            self._forget_download()
+        if own.is_absent or pending.is_left_out:
+            handover.num_left_out += pending.is_left_out
             self._restart(model)
         self.applied.set()
+
+    def _keep_round(self, pending: _Pending, before: Version) -> None:
+        log, change, floor = self._outsiders.log, pending.change, self._parts[pending.part].last_floor
+        if pending.sent is not None and change is None:
+            log.clear()
+            return
+        if change is not None:
+            change = change._replace(floor=0.0 if floor is None else float(floor))
+        log.add(before.tag, pending.ledger.version.tag, change, is_expected=self._outsiders.are_expected)
 
     def _plan_reserve(self, ledger: Ledger, rows: Mapping[str, Row]) -> None:
         """All hosts keep batches for the same time, so that they reach the end together."""
@@ -399,25 +495,22 @@ class Rounds:
         seconds_so_far = ledger.version.samples / (
             sum(row.samples_per_second for row in rows.values()) or math.inf
         )
-        spare = min(self._settings.max_staleness * fastest, _RESERVE_SHARE * seconds_so_far)
-        round_seconds = max(median_low(self._round_seconds), *(row.step_seconds for row in rows.values()))
+        longest = self._settings.max_staleness * fastest
+        spare = min(longest, _RESERVE_SHARE * seconds_so_far)
+        wanted = max(row.round_seconds for row in rows.values())
+        self._wanted_seconds.append(wanted if self._settings.measure_link else min(wanted, longest / 2))
+        usual = median_low(self._round_seconds)
+        round_seconds = max(usual, self._wanted_seconds[-1], *(row.step_seconds for row in rows.values()))
         self._handover.reserve_seconds = _RESERVE_ROUNDS * round_seconds, spare
-        self._network.patience_seconds = min(max(spare / 2, _PATIENCE_SECONDS[0]), _PATIENCE_SECONDS[1])
-
-
-def _without_drifted(rows: list[Row]) -> list[Row]:
-    """Turns the hosts whose weights differ from those of most holders into joiners."""
-    holders = [row for row in rows if row.num_fetched is None]
-
-    def drifted_from(reference: Row) -> list[Row]:
-        return [
-            row
-            for row in holders
-            if row is not reference and have_drifted(row.fingerprint, reference.fingerprint)
-        ]
-
-    if not drifted_from(holders[0]):
-        return rows
-    fewest = min(map(drifted_from, holders), key=len)
-    drifted = {id(each) for each in fewest}
-    return [Row(row.label, 0, is_switching=row.is_switching) if id(row) in drifted else row for row in rows]
+        self._network.patience_seconds = min(
+            max(spare / 2, round_seconds, _PATIENCE_SECONDS[0]), _PATIENCE_SECONDS[1]
+        )
+        is_long = (
+            0 < _LONG_ROUND * longest < usual and self._settings.measure_link and usual > _SECONDS_FOR_SOURCE
+        )
+        if is_long and not self._has_warned_of_length:
+            self._has_warned_of_length = True
+            self.report.warn(
+                f"a round takes {usual / fastest:,.0f} steps of the fastest host, which may raise the loss: leave out "
+                "the host with the slowest link, or take larger batches"
+            )

@@ -83,6 +83,6 @@ def describe_hosts(hosts: Sequence[HostShare], sample_noun: str, labels: Sequenc
         parts += [f"{speed:,.{2 * (speed < 100)}f} {sample_noun}/s"] * is_training
         parts += [f"{100 * each['share_of_samples']:.0f} % of the work"]
         parts += [f"blocked {100 * each['blocked_share']:.0f} %"] * is_training
-        label = f" ({labels[each['host']]})" if each["host"] < len(labels) else ""
-        lines.append(f"  host {each['host']}{label}: {', '.join(parts)}")
+        label = labels[each["host"]] if each["host"] < len(labels) else f"host {each['host']}"
+        lines.append(f"  {label}: {', '.join(parts)}")
     return lines

@@ -181,7 +181,8 @@ class _RankTimings:
         """Returns the throughput of the iterations between the epochs `start` and `end`, or None if there are none."""
         chosen = (start <= self._epochs) & (self._epochs < end)
         seconds = float(self.seconds[chosen, 0].sum())
-        return float(self._num_samples[chosen].sum()) / seconds if seconds > 0 else None
+        num_samples = float(self._num_samples[chosen].sum())  # Over a few steps, an estimate may have fallen.
+        return num_samples / seconds if seconds > 0 and num_samples >= 0 else None
 
 
 def write_summary(path: Path, summary: Summary) -> None:
@@ -221,6 +222,8 @@ _ROWS = (
     ("model", "model", "{}"),
     ("num_ranks", "ranks", "{}"),
     ("num_workers", "workers", "{}"),
+    ("dropped_samples", "this host's samples that were dropped", "{:,}"),
+    ("missing_samples", "samples that it skipped", "{:,}"),
     ("payload_model_sizes", "sent per exchange", "{:.3g} x the model size"),
     ("memory_model_sizes", "extra memory", "{:g} x the model size"),
     ("validation_loss", "validation loss", "{:.4f}"),
@@ -275,6 +278,7 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
         "  The consensus distance is how far the workers' models were from the consensus model, as a multiple",
         "  of the last step. An outer step adds to it, and so does a learning rate that ends near 0.",
         *_verdict(summary),
+        *_split(summary),
         "",
         "",
     ]
@@ -291,6 +295,16 @@ def _verdict(summary: Summary) -> list[str]:
         "",
         f"warning: the model has learnt little or nothing, as its loss was {_loss_at_start(summary):.4f} at the start "
         f"and is {after} now: try more steps, a warm-up or another learning rate",
+    ]
+
+
+def _split(summary: Summary) -> list[str]:
+    if not (split := summary.get("split")):
+        return []
+    return [
+        "",
+        f"warning: the job split or lost a host at {split['at_samples']:,} samples. This model has the last "
+        f"{split['samples_since']:,} from this side alone, and lacks all that the other side has trained since",
     ]
 
 

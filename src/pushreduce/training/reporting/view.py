@@ -185,12 +185,9 @@ class ProgressBar:
 
     def step(self, record: Record) -> None:
         """Adds a step, and refreshes the display if that is due."""
-        if record.get("follows_gap"):  # The rate counts from here.
-            self._initial, self._begun = min(record["samples"], self._total), self._now()
-            if self._bar is not None:
-                self._bar.reset()
-                self._bar.initial = self._bar.n = self._bar.last_print_n = self._initial
         self._samples = min(record["samples"], self._total)
+        if record.get("follows_gap"):
+            self._count_rate_from_here()
         seconds = sum(record[part] for part in _PARTS)
         self._blocked_share.add(record["blocked_seconds"] / seconds if seconds else 0.0)
         if record["loss"] is not None:
@@ -209,6 +206,13 @@ class ProgressBar:
         if self._bar is not None:
             self._bar.close()
 
+    def _count_rate_from_here(self) -> None:
+        self._initial = self._shown_samples = self._samples
+        self._begun = self._shown = self._now()
+        if self._bar is not None:
+            self._bar.reset()
+            self._bar.initial = self._bar.n = self._bar.last_print_n = self._initial
+
     def _due(self) -> bool:
         waited = self._now() - self._shown
         if self._bar is not None:
@@ -219,6 +223,8 @@ class ProgressBar:
         return (waited >= 2 and share >= 0.05) or (waited >= 10 and share >= 0.01) or waited >= 600
 
     def _show(self) -> None:
+        if self._samples < self._initial:  # The count has been corrected, or steps have been dropped.
+            self._count_rate_from_here()
         self._shown, self._shown_samples = self._now(), self._samples
         if self._bar is not None:
             self._bar.set_postfix_str(self._postfix(), refresh=False)

@@ -146,6 +146,11 @@ class Request:
             # None stands for a default that the run has chosen and saved at its first start.
             self._from_file = {name: value for name, value in leaves(base) if value is not None}
 
+    def use_run_dir(self, run_dir: str) -> None:
+        """Gives a host that joins the directory in which it starts or resumes."""
+        self.run_dir, self.may_resume = run_dir, True
+        self.unresumed = replace(self.unresumed, run_dir=run_dir)
+
     def read_saved_run(self) -> SavedRun | None:
         """Returns the run that the options ask to continue, if this host has it. Raises SettingsError."""
         return read_saved_run(self.run_dir) if self.may_resume and self.run_dir is not None else None

@@ -30,10 +30,13 @@ LATER = version("later", 900, secured=890)
         ([running(ALONE), running(OLD), running(OLD)], OLD, [1, 2]),
         ([running(ALONE), saved(OLD), saved(OLD)], ALONE, [0]),
         ([saved(LATER), running(OLD), running(OLD)], LATER, [0]),
-        ([saved(LATER._replace(origin="other")), running(OLD)], OLD, [1]),
+        ([saved(LATER._replace(origin="other")), running(OLD)], LATER._replace(origin="other"), [0]),
+        ([saved(ALONE), running(OLD), running(OLD)], ALONE, [0]),
+        ([running(ALONE), *[running(OLD._replace(origin="restarted"))] * 2], ALONE, [0]),
+        ([saved(OLD._replace(origin="earlier")), running(OLD)], OLD, [0, 1]),
         ([saved(Version("new")), saved(Version("new")), saved(OLD)], OLD, [2]),
         ([saved(Version("weights only", 100)), saved(OLD)], OLD, [1]),
     ],
 )
 def test_the_winner_and_its_holders(claims, winner, holders):
-    assert elect(claims) == (winner, holders)
+    assert elect(dict(enumerate(claims))) == (winner, holders)

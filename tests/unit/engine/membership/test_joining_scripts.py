@@ -1,6 +1,7 @@
 """`DistributedOptimizer(join=...)` on simulated hosts: saved states, buffers, and what it refuses."""
 
 import copy
+import itertools
 from functools import partial
 
 import pytest
@@ -19,9 +20,11 @@ DATA = torch.randn(200, 4, generator=torch.Generator().manual_seed(0)) + 3
 
 @pytest.fixture
 def on_hosts(monkeypatch):
+    seeds = itertools.count()  # Hosts that are started again have other names.
+
     def run(script, labels="ab"):
-        world = SimulatedHosts(list(labels), list(labels[:2]))
-        monkeypatch.setattr(host, "LiveNetwork", lambda _: world.hosts[world.scheduler.running_rank()])
+        world = SimulatedHosts(list(labels), list(labels[:2]), seed=next(seeds))
+        monkeypatch.setattr(host, "connect", lambda _: world.hosts[world.scheduler.running_rank()])
         return world.run(script)
 
     return run
@@ -145,23 +148,55 @@ def test_a_host_with_only_saved_weights_beats_a_new_one(on_hosts):
         assert on_hosts(partial(script, loader=loader)) == [(2 * len(DATA), True)] * 2
 
 
-def test_a_late_checkpoint_of_another_run_is_refused_instead_of_being_lost_or_taking_over(on_hosts):
+@pytest.mark.slow_except("5")
+@pytest.mark.parametrize("late_seconds", [0, 5, 40])
+def test_the_most_advanced_state_wins_although_hosts_with_empty_disks_have_started_first(
+    on_hosts, late_seconds
+):
     def script(communicator, network):
-        network.sleep(5.0 * (is_late := network.label == "c"))
+        network.sleep(late_seconds * (is_late := network.label == "c"))
         model, optimizer = wrap(communicator)
-        sampler = SharedBatchSampler(DATA, 8, optimizer, first_epoch=3 * is_late, epochs=4)
-        if is_late:
-            with pytest.raises(
-                ValueError, match="checkpoint with 600 samples, but the other hosts are running another"
-            ):
-                train_epoch(model, optimizer, sampler, network)
-            return 0
-        used = [each for _ in range(4) for each in train_epoch(model, optimizer, sampler, network)]
+        optimizer.part_keeper.worker.live_leader.announce = (lines := []).append
+        nn.init.constant_(model[1].bias, 100.0 * is_late)
+        sampler = SharedBatchSampler(DATA, 8, optimizer, first_epoch=18 * is_late, epochs=20)
+        for _ in range(18 * is_late, 20):
+            train_epoch(model, optimizer, sampler, network)
         optimizer.finish()
         optimizer.close()
-        return len(used)
+        assert optimizer.global_samples == 20 * len(DATA)
+        is_warned = any(
+            "c has brought a more advanced model of this job, with 3,600" in each for each in lines
+        )
+        assert is_warned == (not is_late) or not late_seconds
+        return bool(model[1].bias.min() > 90)
 
-    assert sum(on_hosts(script, "abc")) == 4 * len(DATA)
+    assert on_hosts(script, "abc") == [True] * 3
+
+
+@pytest.mark.parametrize("first", ["finished", "late", "two late ones"])
+def test_a_host_that_starts_after_the_end_gets_the_model_from_one_that_is_started_again(on_hosts, first):
+    def train(communicator, network, saved=None):
+        model, optimizer = wrap(communicator)
+        if saved:
+            model.load_state_dict(saved[0])
+            optimizer.load_state_dict(saved[1])
+        sampler = SharedBatchSampler(DATA, 8, optimizer, first_epoch=int(bool(saved)), epochs=1)
+        used = [] if saved else train_epoch(model, optimizer, sampler, network)
+        optimizer.finish()
+        saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+        optimizer.close()
+        return saved, used
+
+    final = on_hosts(train)[0][0]
+
+    def again(communicator, network):
+        has_finished = network.label == "a"
+        network.sleep((1.5 if first == "two late ones" else 5.0) * (has_finished != (first == "finished")))
+        return train(communicator, network, final if has_finished else None)
+
+    for (weights, _), used in on_hosts(again, "bca" if first == "two late ones" else "ab"):
+        assert bool(used) <= (first == "two late ones")
+        assert torch.equal(weights["1.weight"], final[0]["1.weight"])
 
 
 def step(model, optimizer):

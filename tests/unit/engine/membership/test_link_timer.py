@@ -30,7 +30,7 @@ def train(monkeypatch):
         speed = BYTES_PER_ROUND / (steps_per_round * STEP_SECONDS)
         labels = "abc"[: len(options_by_host)]
         world = SimulatedHosts(labels, "ab", bytes_per_second=speed, round_trip_seconds=round_trip_seconds)
-        monkeypatch.setattr(host, "LiveNetwork", lambda _: world.hosts[world.scheduler.running_rank()])
+        monkeypatch.setattr(host, "connect", lambda _: world.hosts[world.scheduler.running_rank()])
 
         def script(communicator, network):
             network.sleep(late_seconds * (network.label == "c"))

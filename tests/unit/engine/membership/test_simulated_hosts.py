@@ -1,5 +1,6 @@
 """Hosts that are killed, suspended, cut off and started again, on the simulated cluster and against the oracle."""
 
+import math
 import random
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -12,7 +13,7 @@ from live_oracle import Oracle
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.simulated.host_network import SimulatedHosts
-from pushreduce.engine.membership import rounds
+from pushreduce.engine.membership import rounds, transfers
 from pushreduce.engine.membership.algorithm import Data
 from pushreduce.engine.membership.roster import Roster
 from pushreduce.engine.worker import Worker, build_algorithm
@@ -34,8 +35,7 @@ WHITENED = LocalSGDSettings(
 
 @pytest.fixture(autouse=True)
 def fetch_in_several_rounds(monkeypatch):
-    monkeypatch.setattr(rounds, "_PIECE_BYTES", (0, 0))
-    monkeypatch.setattr(rounds, "_MESSAGES_PER_PIECE", 1)
+    monkeypatch.setattr(transfers, "_SLICE_BYTES", (256 + 2 * 16,) * 2)  # A piece has two weights.
 
 
 def gradient(x, batch):
@@ -55,6 +55,7 @@ class Start:
     step_seconds: float = 0.25
     pause: tuple[int, float] = (-1, 0.0)
     """After this step, training stands still for that long."""
+    bytes_per_second: float = math.inf
 
 
 @dataclass
@@ -77,6 +78,8 @@ class Job:
             round_trip_seconds=self.round_trip,
         )
         self.hosts = self.world.hosts
+        for host, start in zip(self.hosts, self.starts, strict=True):
+            host.bytes_per_second = start.bytes_per_second
 
     def at(self, time, action, *arguments, **keywords):
         self.world.scheduler.at(time, partial(action, *arguments, **keywords))
@@ -263,14 +266,15 @@ def test_joiners_whose_only_source_dies_do_not_start_from_scratch(monkeypatch):
     monkeypatch.setenv("PUSHREDUCE_TIME_LIMIT_SECONDS", "40")
     job = Job([Start("a"), Start("b"), Start("b", at=20), Start("c", at=20)], num_batches=2000)
     job.at(15, job.world.kill, job.hosts[1], is_silent=False)
-    fetch = rounds.Rounds._pass_pieces
+    take, fetching = transfers.Download._take, set()
 
-    def kill_source(self, members, rows):
-        fetch(self, members, rows)
-        if sum(row.num_fetched is not None for row in rows) == 2:
+    def kill_source(self, record):
+        take(self, record)
+        fetching.add(self)
+        if len(fetching) == 2:
             job.world.kill(job.hosts[0], is_silent=False)
 
-    monkeypatch.setattr(rounds.Rounds, "_pass_pieces", kill_source)
+    monkeypatch.setattr(transfers.Download, "_take", kill_source)
     with pytest.raises(JoinError, match="the hosts that have the model are gone"):
         job.run()
     assert not job.step_times[job.hosts[2].name] + job.step_times[job.hosts[3].name]
@@ -309,7 +313,7 @@ def test_a_host_whose_weights_have_drifted_fetches_them_again(monkeypatch):
     "seed", [*range(3), *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 40))]
 )
 def test_random_schedules_equal_the_oracle(seed):
-    """Events come faster than the hosts recover, so they also hit rounds, fetches and changes of the membership."""
+    """Events come faster than the hosts recover, so they also hit rounds, transfers and changes of the membership."""
     chance = random.Random(seed)
     labels = "abcde"[: chance.randint(2, 5)]
     starts = [Start(each, chance.uniform(0, 1), chance.choice([0.1, 0.25, 0.6])) for each in labels]
@@ -331,6 +335,8 @@ def test_random_schedules_equal_the_oracle(seed):
                 actions.append((now, "cut", label, {"seconds": seconds, "others": chance.choice(labels)}))
             case _:
                 actions.append((now, "cut", label, {"seconds": seconds}))
+    for each in starts:  # On the slowest link, a round takes about a second, and the model several.
+        each.bytes_per_second = chance.choice([math.inf, 20e3, 3e3])
     speed = sum(1 / min(each.step_seconds for each in starts if each.label == label) for label in labels)
     job = Job(starts, num_batches=round((now + 25) * speed), seed=seed, listed=labels)
     for time, kind, whom, keywords in actions:

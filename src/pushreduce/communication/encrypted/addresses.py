@@ -6,14 +6,16 @@ import ipaddress
 import os
 import re
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.keepalive import own_addresses
 
-SECRET_VARIABLE = "PUSHREDUCE_SECRET"
+SECRET_VARIABLE, PORT_VARIABLE = "PUSHREDUCE_SECRET", "PUSHREDUCE_PORT"
 DEFAULT_PORT = 29600
+_ALL_INTERFACES = "::"
 _MIN_SECRET_LENGTH, _MAX_LISTED = 16, 128
 _ENTRY = re.compile(
     r"(?:\[(?P<v6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9_][a-z0-9_.-]{0,252}))(?::(?P<port>[0-9]{1,5}))?"
@@ -25,9 +27,12 @@ class Address(NamedTuple):
     port: int
 
     @property
+    def text(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    @property
     def label(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return host if self.port == DEFAULT_PORT else f"{host}:{self.port}"
+        return self.text.removesuffix(f":{DEFAULT_PORT}")
 
 
 def parse_hosts(text: str) -> list[Address]:
@@ -72,45 +77,56 @@ def resolve(host: str) -> str | None:
     return None
 
 
-def listen_at(address: Address) -> socket.socket:
-    """Returns a listening socket on an IP address of this host. With port 0, it has a free port."""
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    return socket.create_server(address, family=family, backlog=1024)
+def given_port() -> int | None:
+    """Returns the port on which the user wants this host to listen, or raises UsageError."""
+    if not (text := os.environ.get(PORT_VARIABLE, "").strip()):
+        return None
+    if not (re.fullmatch("[0-9]{1,5}", text) and 0 < int(text) < 2**16):
+        raise UsageError(f"{PORT_VARIABLE} is {text[:80]!a}: set it to a port number from 1 to 65535")
+    return int(text)
 
 
-def take_place(listed: list[Address]) -> tuple[socket.socket, Address | None]:
-    """Returns a socket that listens where the other hosts can reach it, and this host's entry if it has one.
+def take_place(
+    listed: list[Address], listen: Callable[[Address], int | None]
+) -> tuple[Address, Address | None]:
+    """Starts listening, and returns this host's address in its own network, and its entry if it can tell.
 
-    Of several entries for this machine, the host takes the first whose port is free.
+    Of several entries for this machine, the host takes the first whose port is free. Without one, it may still be
+    behind a mapped port.
+
+    Args:
+        listen: returns the port, or None if it is taken.
 
     Raises:
-        UsageError: if there is no such address, or all its listed ports are taken.
+        UsageError: if no listed host is known, or the port is taken.
     """
-    known = {each: ip for each in listed if (ip := resolve(each.host)) is not None}
+    own_name, given = socket.gethostname().lower(), given_port()
+    known = {
+        each: ip for each in listed if (ip := resolve(each.host) or "127.0.0.1" * (each.host == own_name))
+    }
     own = {each: ip for each, ip in known.items() if _is_own(ip)}
     outward = next(filter(None, (_route_to(ip) for each, ip in known.items() if each not in own)), None)
     for entry, ip in own.items():
+        if given not in (None, entry.port) and entry.host != own_name:
+            continue  # It may be another host's. A call to it will tell.
         # Many systems give their own name a loopback address.
         is_hidden = ipaddress.ip_address(ip).is_loopback and entry.host not in ("localhost", ip)
-        if is_hidden and outward is None and len(own) == len(listed) > 1:
-            is_hidden = False  # All hosts are on this machine.
-        if is_hidden and outward is None:
-            raise UsageError(
-                f"{entry.host} stands for {ip} here, which no other host can reach: list IP addresses"
-            )
-        with suppress(OSError):
-            return listen_at(Address(outward if is_hidden and outward else ip, entry.port)), entry
-    if own and len(own) < len(listed):
+        if port := listen(Address(_ALL_INTERFACES if is_hidden else ip, given or entry.port)):
+            return Address(outward if is_hidden and outward else ip, port), entry
+    if own and len(own) < len(listed) and not given:
         raise UsageError(
             f"the port of {next(iter(own)).label} is taken: end the earlier job on this host, or list another port on "
             "all hosts"
         )
-    if (ip := outward or next(iter(own.values()), None)) is None:
+    if (inside := outward or next(iter(own.values()), None)) is None:
         raise UsageError(
             f"this host knows no way to {', '.join(each.label for each in listed)}: correct the list of hosts to join, "
             "or bring up the network"
         )
-    return listen_at(Address(ip, 0)), None
+    for wanted in [given] if given else [0] if own else [DEFAULT_PORT, 0]:
+        if port := listen(Address(inside if len(own) == len(listed) else _ALL_INTERFACES, wanted)):
+            return Address(inside, port), None
+    raise UsageError(f"port {given} is taken: end the earlier job on this host, or change {PORT_VARIABLE}")
 
 
 def _is_own(ip: str) -> bool:
@@ -120,4 +136,8 @@ def _is_own(ip: str) -> bool:
 def _route_to(ip: str) -> str | None:
     """Returns the address from which this host reaches another. It sends nothing."""
     with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        return str(probe.getsockname()[0]) if probe.connect_ex((ip, DEFAULT_PORT)) == 0 else None
+        return (
+            str(probe.getsockname()[0]).partition("%")[0]
+            if probe.connect_ex((ip, DEFAULT_PORT)) == 0
+            else None
+        )

@@ -1,0 +1,349 @@
+"""Keeps a link to every host that this one can call, or that calls it, and decides when one has fallen silent.
+
+It all runs on the event loop. A link is the same in both directions, whichever host has made the call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Mapping
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, get_args
+
+from msgspec.structs import replace
+
+from pushreduce.communication.encrypted import addresses
+from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE, Address
+from pushreduce.communication.encrypted.messages import (
+    GOODBYE,
+    HEARTBEAT,
+    MAX_CONTROL_BYTES,
+    Frame,
+    Hello,
+    Lane,
+    Neighbour,
+)
+from pushreduce.communication.encrypted.streams import Endpoint, OtherProtocolError, OtherSecretError, Stream
+from pushreduce.communication.interface.peer_messages import BadMessageError, decode, encode
+
+MAX_WAITING_BYTES = 8 << 30
+_LANES: tuple[Lane, ...] = get_args(Lane)
+_CALL_SECONDS, _RETRY_SECONDS, _RARE_RETRY_SECONDS, _RESOLVE_SECONDS = 10.0, 0.5, 60.0, (3.0, 60.0)
+_GAPS_OF_PATIENCE, _LONGEST_GAP, _SECONDS_TO_FORGET_GAP = 3, 3.0, 60.0
+"""A host may be silent for this many of its longest recent gaps, since transfers fill the queues of a slow link."""
+_STUCK_SECONDS = 5.0
+"""A link that is silent for longer is replaced, because a new one recovers from an outage sooner."""
+_SECONDS_TO_CALL_AGAIN = 1.0
+_FAILURES = ConnectionError, asyncio.TimeoutError, BadMessageError
+
+
+class Difference(NamedTuple):
+    label: str
+    text: str
+    """Why this host cannot work with that one, with the remedy."""
+    at: float
+    is_running: bool = False
+
+
+class Link:
+    """One stream for each lane."""
+
+    def __init__(self, peer: Hello, outside: Address) -> None:
+        self.peer, self.outside = peer, outside
+        self.streams: dict[Lane, Stream] = {}
+        self.is_complete, self.has_ended = asyncio.Event(), asyncio.Event()
+        self.heard_at = time.monotonic()
+        self.waiting_bytes = 0
+        self._queues = {
+            lane: asyncio.Queue[tuple[bytes | Frame, int, Callable[[], bool]]]() for lane in _LANES
+        }
+
+    def send(self, lane: Lane, message: bytes | Frame, is_wanted: Callable[[], bool] = lambda: True) -> None:
+        """A frame is encoded only when its turn comes, so that a round's messages are not all copied first."""
+        size = len(message) if isinstance(message, bytes) else message.num_bytes
+        self._queues[lane].put_nowait((message, size, is_wanted))
+        self.waiting_bytes += size
+        if self.waiting_bytes > MAX_WAITING_BYTES:
+            self.has_ended.set()
+
+    async def write(self, lane: Lane) -> None:
+        while True:
+            message, size, is_wanted = await self._queues[lane].get()
+            if is_wanted():
+                await self.streams[lane].write(message if isinstance(message, bytes) else encode(message))
+            self.waiting_bytes -= size
+
+
+@dataclass
+class _Host:
+    """A neighbour. It outlasts its links for a while."""
+
+    links: list[Link] = field(default_factory=list)
+    """The first one is used, and stays after its end until there is another."""
+    gap: float = 0.5
+    heard_at: float = field(default_factory=time.monotonic)
+    has_hung_up: bool = False
+
+    @property
+    def slack(self) -> float:
+        return _GAPS_OF_PATIENCE * self.gap
+
+
+class Neighbours:
+    """Listens from the start, but takes and makes calls only after `start`.
+
+    Args:
+        receive: gets every frame, with its lane and its bytes. It may raise BadMessageError.
+        on_change: is called when `heard` may have changed.
+        spawn: runs a coroutine in the background.
+
+    Raises:
+        UsageError: if this host cannot listen.
+    """
+
+    def __init__(
+        self,
+        listed: list[Address],
+        secret: bytes,
+        receive: Callable[[Link, Lane, Frame, bytes], None],
+        on_change: Callable[[], None],
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+    ) -> None:
+        self._listed, self._receive, self._on_change, self._spawn = listed, receive, on_change, spawn
+        self._endpoint = Endpoint(secret, self._serve)
+        address, entry = addresses.take_place(listed, self._endpoint.listen)
+        self.entry = entry.label if entry else ""
+        """This host's entry in the list. Behind a mapped port, it learns that from its first caller."""
+        label = self.entry or ascii(socket.gethostname())[1:-1]
+        self.own = Hello("0", "control", secrets.token_hex(6), label, address, "", {}, False)
+        self.patience_seconds = 1.0
+        self.differences: dict[Address, Difference] = {}
+        self.departed: deque[str] = deque(maxlen=16)
+        self.excluded: set[str] = set()
+        self._hosts: dict[str, _Host] = {}
+        self._incomplete: dict[str, Link] = {}
+        self._calling: dict[Address, asyncio.Task[None]] = {}
+        self._ips: dict[Address, str] = {}
+        self._is_closed = threading.Event()
+
+    def heard(self) -> dict[str, Neighbour]:
+        links = {name: host.links[0] for name, host in self._hosts.items()}
+        return {
+            name: Neighbour(each.peer.link, each.outside, each.peer.address) for name, each in links.items()
+        }
+
+    def link_to(self, name: str) -> Link | None:
+        host = self._hosts.get(name)
+        return host.links[0] if host and not host.links[0].has_ended.is_set() else None
+
+    # -- calls -----------------------------------------------------------------------------------------------------
+
+    async def start(self, job: Mapping[str, str]) -> None:
+        self.own = replace(self.own, job=dict(job))
+        await self._endpoint.server.start()
+        for each in self._listed:
+            if each.label != self.entry:
+                threading.Thread(target=self._resolve, args=(each,), daemon=True).start()
+                self._spawn(self._keep_calling(each, each.label))
+
+    def _resolve(self, entry: Address) -> None:
+        """A name may be unknown at first, and may stand for another address later."""
+        while not self._is_closed.is_set():
+            if ip := addresses.resolve(entry.host):
+                self._ips[entry] = ip
+            self._is_closed.wait(_RESOLVE_SECONDS[ip is not None])
+
+    def try_calling(self, wanted: Collection[Address]) -> None:
+        """Replaces the further addresses to call. Hosts that are not listed may be reachable too."""
+        for each in set(wanted) - self._calling.keys():
+            self._calling[each] = self._spawn(self._keep_calling(each, ""))
+        in_use = {link.outside for host in self._hosts.values() for link in host.links}
+        for each in self._calling.keys() - {*wanted, *in_use}:
+            self._calling.pop(each).cancel()
+
+    async def _keep_calling(self, address: Address, entry: str) -> None:
+        name, pause = "", _RETRY_SECONDS
+        while name != self.own.name and not self._is_closed.is_set():
+            if not (ip := self._ips.get(address) if entry else address.host):
+                await asyncio.sleep(_RETRY_SECONDS / 10)
+                continue
+            while (link := self.link_to(name)) is not None:
+                await link.has_ended.wait()
+            known_as, found = Address(ip, address.port), None
+            try:
+                name = await self._call(known_as, entry)
+                pause = _RETRY_SECONDS if entry or name in self._hosts else pause
+            except OtherSecretError:
+                found = f"has another secret: set {SECRET_VARIABLE} to the same text on all hosts"
+            except OtherProtocolError:
+                found = "has another protocol: install the same version of pushreduce on all hosts"
+            except _FAILURES:
+                self.differences.pop(known_as, None)
+            if found and entry:
+                self.differences[known_as] = Difference(entry, found, time.monotonic())
+            await asyncio.sleep(pause if found or name not in self._hosts else _RETRY_SECONDS / 10)
+            pause = pause if entry else min(2 * pause, _RARE_RETRY_SECONDS)
+
+    async def _call(self, address: Address, entry: str) -> str:
+        """Returns the name of the host at an address, once there is no need for a link or the link has ended."""
+        own = replace(self.own, link=secrets.token_hex(6), entry=entry)
+        async with AsyncExitStack() as stack:
+
+            async def greet(lane: Lane, stream: Stream) -> Hello:
+                await stream.write(encode(replace(own, lane=lane)))
+                return decode(await stream.read(), Hello)
+
+            streams = {"control": await stack.enter_async_context(self._endpoint.call(address))}
+            peer = await asyncio.wait_for(greet("control", streams["control"]), _CALL_SECONDS)
+            if not self._admits(peer, address) or self.link_to(peer.name):
+                return peer.name
+            link = Link(peer, address)
+            link.streams["control"] = streams["control"]
+            for lane in _LANES[1:]:
+                link.streams[lane] = await stack.enter_async_context(self._endpoint.call(address))
+            greetings = [greet(lane, link.streams[lane]) for lane in _LANES[1:]]
+            answers = await asyncio.wait_for(
+                asyncio.gather(*greetings, return_exceptions=True), _CALL_SECONDS
+            )
+            if error := next((each for each in answers if isinstance(each, Exception)), None):
+                raise error
+            await self._use(link)
+            return peer.name
+
+    async def _serve(self, stream: Stream) -> None:
+        link = None
+        try:
+            peer = decode(await asyncio.wait_for(stream.read(), _CALL_SECONDS), Hello)
+            outside = Address(stream.ip, peer.address[1])
+            if is_admitted := self._admits(peer, outside, is_caller=True):
+                link = self._incomplete.setdefault(peer.link, Link(peer, outside))
+                link.streams[peer.lane] = stream
+            if not self.entry and (is_admitted or peer.name == self.own.name):
+                self.entry = peer.entry if peer.entry in [each.label for each in self._listed] else ""
+            await stream.write(encode(replace(self.own, link=peer.link)))
+            if link is None:
+                return
+            if len(link.streams) == len(_LANES):
+                link.is_complete.set()
+            await asyncio.wait_for(link.is_complete.wait(), _CALL_SECONDS)
+            await (self._use(link) if peer.lane == "control" else link.has_ended.wait())
+        except _FAILURES:
+            return  # The caller will try again.
+        finally:
+            if link is not None:
+                self._incomplete.pop(link.peer.link, None)
+                link.has_ended.set()
+
+    def _admits(self, peer: Hello, address: Address, *, is_caller: bool = False) -> bool:
+        """Only values that both hosts have are compared, because a newer torch may give an optimizer further ones."""
+        own = self.own.job
+        subject = next((name for name, each in own.items() if peer.job.get(name, each) != each), None)
+        if subject is not None and (peer.is_running or not is_caller):
+            text = (
+                f"trains something else: {subject} is {ascii(peer.job[subject][:200])[1:-1]} there and "
+                f"{own[subject]} here. Start all hosts with the same command and data"
+            )
+            self.differences[address] = Difference(peer.label, text, time.monotonic(), peer.is_running)
+        elif not is_caller:
+            self.differences.pop(address, None)
+        return subject is None and peer.name not in (self.own.name, *self.excluded)
+
+    # -- links -----------------------------------------------------------------------------------------------------
+
+    async def _use(self, link: Link) -> None:
+        name, link.heard_at = link.peer.name, time.monotonic()
+        if name in self.excluded:
+            return
+        host = self._hosts.setdefault(name, _Host())
+        host.heard_at, host.has_hung_up = link.heard_at, False
+        for each in host.links:  # The other host has given up a silent link.
+            if link.heard_at - each.heard_at > host.slack:
+                each.has_ended.set()
+        host.links = [*(each for each in host.links if not each.has_ended.is_set()), link]
+        if name in self.departed:
+            self.departed.remove(name)
+
+        async def until_broken(work: Coroutine[Any, Any, None]) -> None:
+            with suppress(ConnectionError):
+                await work
+            self._end(link, host, has_hung_up=True)
+
+        works = [each for lane in _LANES for each in (self._read(link, host, lane), link.write(lane))]
+        tasks = [self._spawn(until_broken(each)) for each in works]
+        try:
+            self._on_change()
+            await link.has_ended.wait()
+        finally:
+            self._end(link, host, has_hung_up=True)
+            for task, work in zip(tasks, works, strict=True):
+                task.cancel()
+                task.add_done_callback(lambda _, work=work: work.close())  # type: ignore[misc]
+
+    def _end(self, link: Link, host: _Host, *, has_hung_up: bool) -> None:
+        if link in host.links and len(host.links) > 1:
+            host.links.remove(link)
+        elif link in host.links and not link.has_ended.is_set():
+            host.has_hung_up = has_hung_up
+        link.has_ended.set()
+        self._on_change()
+
+    async def _read(self, link: Link, host: _Host, lane: Lane) -> None:
+        while (data := await link.streams[lane].read()) != GOODBYE:
+            now = time.monotonic()
+            gap, host.heard_at, link.heard_at = now - link.heard_at, now, now
+            host.gap = max(min(gap, _LONGEST_GAP), host.gap * math.exp(-gap / _SECONDS_TO_FORGET_GAP))
+            try:
+                if lane == "control" and len(data) > MAX_CONTROL_BYTES:
+                    raise BadMessageError
+                if data != HEARTBEAT:
+                    self._receive(link, lane, decode(data, Frame), data)
+            except BadMessageError:
+                self.excluded.add(link.peer.name)
+                break
+        self._drop(link.peer.name, has_departed=True)
+
+    def _drop(self, name: str, *, has_departed: bool) -> None:
+        if (host := self._hosts.pop(name, None)) is not None:
+            for link in host.links:
+                link.has_ended.set()
+            self.departed.extend([name] * has_departed)
+            self._on_change()
+
+    def beat(self, *, has_stood_still: bool) -> None:
+        """Sends the heartbeats, and drops the silent. After this host has stood still, they get time to answer."""
+        now = time.monotonic()
+        for name, host in list(self._hosts.items()):
+            host.heard_at = now if has_stood_still else host.heard_at
+            for link in list(host.links):
+                link.heard_at = now if has_stood_still else link.heard_at
+                if not link.has_ended.is_set():
+                    link.send("control", HEARTBEAT)
+                    if now - link.heard_at > _STUCK_SECONDS + 2 * host.slack:
+                        self._end(link, host, has_hung_up=False)
+            patience = _SECONDS_TO_CALL_AGAIN if host.has_hung_up else self.patience_seconds
+            if now - host.heard_at > patience + host.slack:
+                self._drop(name, has_departed=False)
+
+    async def close(self) -> None:
+        """Sends what is waiting, if that is quick, and says goodbye."""
+        self._is_closed.set()
+        links, deadline = [each for host in self._hosts.values() for each in host.links], time.monotonic() + 2
+
+        async def until(is_over: Callable[[Link], bool]) -> None:
+            while time.monotonic() < deadline and not all(
+                each.has_ended.is_set() or is_over(each) for each in links
+            ):
+                await asyncio.sleep(0.01)
+
+        await until(lambda link: not link.waiting_bytes)
+        for each in links:
+            each.send("rounds", GOODBYE)  # It must not overtake the last round.
+        await until(lambda _: False)
+        await asyncio.wait([self._spawn(self._endpoint.server.stop(None))], timeout=1)

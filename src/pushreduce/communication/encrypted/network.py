@@ -1,0 +1,320 @@
+"""Passes statuses and the messages of meshes among all hosts.
+
+Two hosts without a link reach each other through a neighbour of both. A mesh fails when the way to one of its hosts
+changes, because messages may have been lost then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+import traceback
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from pushreduce.communication.encrypted import addresses, streams
+from pushreduce.communication.encrypted.addresses import Address
+from pushreduce.communication.encrypted.messages import Card, Frame, Lane, Neighbour, Part
+from pushreduce.communication.encrypted.neighbours import MAX_WAITING_BYTES, Link, Neighbours
+from pushreduce.communication.interface.host_network import HostNetwork, Mesh, Signal, Transfer
+from pushreduce.communication.interface.peer_messages import BadMessageError, decode, encode
+from pushreduce.communication.runtime.waiting import WallClock
+
+_BEAT_SECONDS, _HOSTS_PER_BEAT = 0.25, 8
+"""With more neighbours, the heartbeats get rarer."""
+_SECONDS_TO_LOOK_AROUND, _STALE_SECONDS, _SUSPENDED_SECONDS = 3.0, 10.0, 1.0
+_NUM_CANCELLATIONS = 20
+_SHORT_BYTES = 1 << 16
+"""A closed mesh still sends messages up to this size, because the others may need them to finish their round."""
+
+
+class _Route(NamedTuple):
+    neighbour: str
+    links: tuple[str, ...]
+
+
+class EncryptedNetwork(HostNetwork):
+    """Only the event loop changes its state.
+
+    Args:
+        hosts: the user's list.
+
+    Raises:
+        UsageError: if the list or the secret is not valid, or this host cannot listen.
+    """
+
+    def __init__(self, hosts: str) -> None:
+        listed, secret = addresses.parse_hosts(hosts), addresses.read_secret()
+
+        async def listen() -> Neighbours:
+            return Neighbours(listed, secret, self._receive, self._update_soon, self._spawn)
+
+        self._neighbours = streams.run(listen())
+        self.name, self.label = self._neighbours.own.name, self._neighbours.own.label
+        self.entry, self.listed = self._neighbours.entry, [each.label for each in listed]
+        self.port = self._neighbours.own.address[1]
+        self.clock, self.news = WallClock(), threading.Event()
+        self._loop = streams.event_loop()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._own, self._status = Card(0, {}, (), (), (), b""), b""
+        self._cards: dict[str, tuple[Card, Any]] = {}
+        """The last card of each host, and the status in it."""
+        self._routes: dict[str, _Route] = {}
+        self._statuses: Mapping[str, Any] = {}
+        self._departed: frozenset[str] = frozenset()
+        self._meshes: dict[str, _Mesh] = {}
+        self._failed: deque[str] = deque(maxlen=16)
+        self._is_update_due = self._is_closed = False
+        self._background: threading.Thread | None = None
+
+    def start(self, job: Mapping[str, str], status_type: type, background: Callable[[], None]) -> None:
+        async def begin() -> None:
+            await self._neighbours.start(job)
+            self._spawn(self._beat())
+
+        self._status_type = status_type
+        streams.run(begin())
+        self._background = threading.Thread(target=background, name="rounds", daemon=True)
+        self._background.start()
+
+    def publish(self, status: Any, *, is_running: bool) -> None:
+        def change(data: bytes) -> None:
+            self._status, self._neighbours.own = data, replace(self._neighbours.own, is_running=is_running)
+            self._update_soon()
+
+        self._loop.call_soon_threadsafe(change, encode(status))
+
+    def statuses(self) -> Mapping[str, Any]:
+        return self._statuses
+
+    def has_departed(self, name: str) -> bool:
+        return name in self._departed
+
+    def connect(self, token: str, names: Sequence[str], *, is_for_model: bool = False) -> Mesh:
+        mesh = _Mesh(self, token, names, "model" if is_for_model else "rounds")
+        self._loop.call_soon_threadsafe(self._open, mesh)
+        return mesh
+
+    def new_signal(self) -> Signal:
+        return threading.Event()
+
+    def close(self) -> None:
+        async def end() -> None:
+            await self._neighbours.close()
+            for _ in range(_NUM_CANCELLATIONS):  # A task may miss one, if its call ends at the same time.
+                for each in self._tasks:
+                    each.cancel()
+                if self._tasks:
+                    await asyncio.wait(self._tasks, timeout=0.05)
+
+        if self._background is not None:
+            self._background.join()
+        if not self._is_closed:
+            self._is_closed = True
+            streams.run(end())
+
+    # -- the event loop's side -------------------------------------------------------------------------------------
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        def note_end(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            if not task.cancelled() and (error := task.exception()):
+                traceback.print_exception(error)
+                self.refusal = (
+                    f"the connection to the other hosts has failed ({error!r}): start this host again"
+                )
+
+        self._tasks.add(task := self._loop.create_task(work))
+        task.add_done_callback(note_end)
+        return task
+
+    async def _beat(self) -> None:
+        neighbours, began_at = self._neighbours, time.monotonic()
+        while True:
+            seconds = _BEAT_SECONDS * max(len(self._own.neighbours) / _HOSTS_PER_BEAT, 1)
+            before = time.clock_gettime(time.CLOCK_BOOTTIME)
+            await asyncio.sleep(seconds)
+            has_stood_still = time.clock_gettime(time.CLOCK_BOOTTIME) - before > seconds + _SUSPENDED_SECONDS
+            self.num_suspensions += has_stood_still
+            neighbours.patience_seconds, self.entry = self.patience_seconds, neighbours.entry
+            neighbours.beat(has_stood_still=has_stood_still)
+            if time.monotonic() > began_at + _SECONDS_TO_LOOK_AROUND:
+                self._judge_differences()
+
+    def _judge_differences(self) -> None:
+        """Only a host that is certainly the odd one out gives up. A certificate does not show whether a host runs."""
+        recent = (
+            each
+            for each in self._neighbours.differences.values()
+            if time.monotonic() < each.at + _STALE_SECONDS
+        )
+        found = sorted(recent, key=lambda each: not each.is_running)
+        self.difference = f"{found[0].label} {found[0].text}" if found else ""
+        is_outvoted = len(found) > max(len(self.listed) / 2, 1)
+        if (
+            found
+            and (found[0].is_running or is_outvoted)
+            and not (self._neighbours.own.is_running or self._routes)
+        ):
+            self.refusal = self.difference
+
+    def _receive(self, link: Link, lane: Lane, frame: Frame, data: bytes) -> None:
+        content = frame.content
+        if frame.receiver != self.name:
+            if frame.sender != link.peer.name:
+                raise BadMessageError("a frame is passed on only once")
+            if (onward := self._neighbours.link_to(frame.receiver)) is not None:
+                token = content.token if isinstance(content, Part) and len(data) > _SHORT_BYTES else None
+                onward.send(lane, data, lambda: token is None or self._has_open(frame.receiver, token))
+        elif isinstance(content, Part):
+            if (mesh := self._meshes.get(content.token)) is not None:
+                mesh.receive(frame.sender, content)
+        elif frame.sender not in self._cards or content.number > self._cards[frame.sender][0].number:
+            try:
+                status = decode(content.status, self._status_type) if content.status else None
+            except BadMessageError:
+                if frame.sender == link.peer.name:
+                    raise
+                status = None  # The neighbour has only passed it on.
+            self._cards[frame.sender] = content, status
+            self._update_soon()
+
+    def _has_open(self, name: str, token: str) -> bool:
+        """A card may be on its way here, so a host counts as having a mesh open until it has said otherwise."""
+        return name not in self._cards or token not in self._cards[name][0].failed_meshes
+
+    def _update_soon(self) -> None:
+        if not self._is_update_due:
+            self._is_update_due = True
+            self._spawn(self._update())
+
+    async def _update(self) -> None:
+        self._is_update_due = False
+        heard, before = self._neighbours.heard(), self._routes
+        self._routes = routes = self._find_routes(heard)
+        cards = {name: self._cards[name] for name in routes if name in self._cards}
+        if (
+            len(self._cards) > 2 * len(cards) + _HOSTS_PER_BEAT
+        ):  # A card may arrive before its route is known.
+            self._cards = dict(cards)
+        for mesh in self._meshes.values():
+            if not mesh.has_failed and not mesh.is_intact(
+                {name: each[0] for name, each in cards.items()}, routes
+            ):
+                mesh.has_failed = True
+                self._failed.append(mesh.token)
+        departed = tuple(self._neighbours.departed)
+        self._departed = frozenset(departed).union(*(card.departed for card, _ in cards.values()))
+        card = Card(self._own.number, heard, departed, tuple(self._meshes), tuple(self._failed), self._status)
+        if is_new := card != self._own or routes != before:
+            self._own = replace(card, number=card.number + 1)
+        for name in routes if is_new else ():
+            self.send(name, "control", self._own)
+        statuses = {name: status for name, (_, status) in cards.items() if status is not None}
+        if statuses != self._statuses:
+            self._statuses = statuses
+        self.news.set()
+
+    def _find_routes(self, heard: Mapping[str, Neighbour]) -> dict[str, _Route]:
+        """Returns the neighbours first. It also starts calling the others, as a link is faster than a detour."""
+        routes, wanted = {name: _Route(name, (each.link,)) for name, each in heard.items()}, []
+        for relay in sorted(heard.keys() & self._cards.keys()):
+            its = self._cards[relay][0].neighbours
+            for name, each in its.items():
+                if self.name in its and not (
+                    name in routes or name == self.name or name in self._neighbours.excluded
+                ):
+                    routes[name] = _Route(relay, (heard[relay].link, each.link))
+                    wanted += _addresses_to_try(each, its[self.name])
+        self._neighbours.try_calling(wanted)
+        return routes
+
+    def send(
+        self, name: str, lane: Lane, content: Card | Part, is_wanted: Callable[[], bool] = lambda: True
+    ) -> None:
+        if (route := self._routes.get(name)) and (link := self._neighbours.link_to(route.neighbour)):
+            link.send(lane, Frame(self.name, name, content), is_wanted)
+
+    def _open(self, mesh: _Mesh) -> None:
+        self._meshes[mesh.token] = mesh
+        self._update_soon()
+
+    def forget(self, mesh: _Mesh) -> None:
+        if self._meshes.pop(mesh.token, None) is not None:
+            self._failed.extend([mesh.token] * (mesh.is_busy and not mesh.has_failed))
+            self._update_soon()
+
+
+def _addresses_to_try(other: Neighbour, own: Neighbour) -> list[Address]:
+    """Takes two hosts as a third sees them. An address in another private network would be some other machine here."""
+    if other.outside[0] == own.outside[0]:  # They are behind the same router.
+        return [Address(*other.inside)]
+    with suppress(ValueError):
+        if ip_address(other.outside[0]).is_private <= ip_address(own.outside[0]).is_private:
+            return [Address(*other.outside)]
+    return []
+
+
+class _Mesh(Mesh):
+    """It is connected once the cards of all its hosts show it."""
+
+    def __init__(self, network: EncryptedNetwork, token: str, names: Sequence[str], lane: Lane) -> None:
+        self._network, self.token, self._names, self._lane = network, token, names, lane
+        self._others = [each for each in names if each != network.name]
+        self._routes: list[_Route | None] = []
+        self._transfers: dict[int, Transfer] = {}
+        self._arrived: dict[int, dict[str, bytes]] = {}
+        self._num_started = self._waiting_bytes = 0
+        self._is_closed = False
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._transfers)
+
+    def is_intact(self, cards: Mapping[str, Card], routes: Mapping[str, _Route]) -> bool:
+        if any(each not in cards or self.token in cards[each].failed_meshes for each in self._others):
+            return False
+        now = [routes.get(each) for each in self._others]
+        if not self.is_connected:
+            self._routes = now
+            self.is_connected = all(self.token in cards[each].open_meshes for each in self._others)
+        return now == self._routes and self._waiting_bytes <= MAX_WAITING_BYTES
+
+    def exchange(self, messages: Sequence[bytes]) -> Transfer:
+        streams.event_loop().call_soon_threadsafe(self._start, transfer := Transfer(), messages)
+        return transfer
+
+    def _start(self, transfer: Transfer, messages: Sequence[bytes]) -> None:
+        number, self._num_started = self._num_started, self._num_started + 1
+        self._transfers[number] = transfer
+        for name, data in zip(self._names, messages, strict=True):
+            if name == self._network.name:
+                self.receive(name, Part(self.token, number, data))
+            elif len(data) <= _SHORT_BYTES:
+                self._network.send(name, self._lane, Part(self.token, number, data))
+            else:
+                self._network.send(
+                    name, self._lane, Part(self.token, number, data), lambda: not self._is_closed
+                )
+
+    def receive(self, sender: str, part: Part) -> None:
+        self._waiting_bytes += len(part.data)
+        if sender not in self._names or self._waiting_bytes > MAX_WAITING_BYTES:
+            return
+        arrived = self._arrived.setdefault(part.number, {})
+        arrived[sender] = part.data
+        if len(arrived) == len(self._names) and part.number in self._transfers:
+            del self._arrived[part.number]
+            self._waiting_bytes -= sum(map(len, arrived.values()))
+            self._transfers.pop(part.number).received = [arrived[each] for each in self._names]
+            self._network.news.set()
+
+    def close(self) -> None:
+        self._is_closed = True
+        streams.event_loop().call_soon_threadsafe(self._network.forget, self)

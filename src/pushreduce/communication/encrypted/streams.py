@@ -1,0 +1,157 @@
+"""Streams of messages between hosts that know the job's secret. All of them run on one event loop in a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import socket
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import cache, partial
+from typing import Any, TypeVar
+from urllib.parse import unquote
+
+from pushreduce.communication.encrypted.addresses import Address
+from pushreduce.communication.encrypted.certificates import HOST_NAME, certificates_for
+from pushreduce.communication.encrypted.messages import PROTOCOL
+from pushreduce.communication.interface.peer_messages import MAX_MESSAGE_BYTES
+from pushreduce.communication.runtime.sockets import borrowed, open_sockets
+
+# gRPC would log every failed call, and its handlers would hold up the fork of a data loader's process.
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
+import grpc
+
+T = TypeVar("T")
+_SERVICE, _METHOD = "pushreduce.Hosts", f"Link{PROTOCOL}"
+_LONG_MILLISECONDS = 300_000
+_OPTIONS = (
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.enable_retries", 0),
+    ("grpc.so_reuseport", 0),  # A second host on this machine must take another port.
+    ("grpc.use_local_subchannel_pool", 1),  # Each stream gets its own connection.
+    ("grpc.ssl_target_name_override", HOST_NAME),
+    # TCP alone decides how much is in flight.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", MAX_MESSAGE_BYTES),
+    # The pings only keep a NAT from forgetting an idle connection. `neighbours.py` decides when a host is lost.
+    ("grpc.keepalive_time_ms", 30_000),
+    ("grpc.keepalive_timeout_ms", _LONG_MILLISECONDS),
+    ("grpc.http2.ping_timeout_ms", _LONG_MILLISECONDS),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.http2.max_ping_strikes", 0),
+    ("grpc.max_connection_idle_ms", 30_000),
+    ("grpc.server_handshake_timeout_ms", 30_000),
+)
+
+
+class OtherSecretError(ConnectionError):
+    """The other host's certificate is not of this job."""
+
+
+class OtherProtocolError(ConnectionError):
+    """The other host has another version of the messages."""
+
+
+@cache
+def event_loop() -> asyncio.AbstractEventLoop:
+    """gRPC supports only one loop in a process."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="hosts' messages", daemon=True).start()
+    os.register_at_fork(after_in_child=gc.freeze)  # A child must not clean up its parent's connections.
+    return loop
+
+
+def run(work: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine from another thread."""
+    return asyncio.run_coroutine_threadsafe(work, event_loop()).result()
+
+
+class Stream:
+    """One end of a call. Its methods raise ConnectionError once the call has ended."""
+
+    def __init__(self, call: Any, ip: str) -> None:
+        self._call, self.ip = call, ip
+
+    async def read(self) -> bytes:
+        with _as_connection_error():
+            if not isinstance(data := await self._call.read(), bytes):
+                raise ConnectionError("the other host has ended the call")
+            return data
+
+    async def write(self, data: bytes) -> None:
+        with _as_connection_error():
+            await self._call.write(data)
+
+
+@contextmanager
+def _as_connection_error() -> Iterator[None]:
+    try:
+        yield
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+            raise OtherProtocolError from None
+        is_stranger = "certificate" in (details := error.details() or "").lower()
+        raise (OtherSecretError if is_stranger else ConnectionError)(details) from None
+    except (grpc.aio.BaseError, asyncio.InvalidStateError) as error:
+        raise ConnectionError(str(error)) from None
+
+
+class Endpoint:
+    """Takes calls and makes them. Create and use it on the event loop.
+
+    Args:
+        serve: gets each call that arrives, which ends when it returns.
+    """
+
+    def __init__(self, secret: bytes, serve: Callable[[Stream], Awaitable[None]]) -> None:
+        authority, key, own = certificates_for(secret)
+        self._as_server = grpc.ssl_server_credentials([(key, own)], authority, require_client_auth=True)
+        self._as_caller = grpc.ssl_channel_credentials(authority, key, own)
+        self._called: set[Address] = set()
+
+        async def take(_: object, context: Any) -> None:
+            ip = unquote(context.peer()).partition(":")[2].rpartition(":")[0]  # As in "ipv6:[fd00::3]:40000"
+            await serve(Stream(context, ip.strip("[]").partition("%")[0].removeprefix("::ffff:")))
+
+        methods = {_METHOD: grpc.stream_stream_rpc_method_handler(take)}
+        self.server = grpc.aio.server(
+            handlers=[grpc.method_handlers_generic_handler(_SERVICE, methods)], options=_OPTIONS
+        )
+
+    def listen(self, address: Address) -> int | None:
+        """Returns the port, which is a free one for port 0, or None if it is taken."""
+        try:
+            port = int(self.server.add_secure_port(address.text, self._as_server))
+        except RuntimeError:
+            return None
+        os.register_at_fork(after_in_child=partial(_close_inherited, port, self._called))
+        return port
+
+    @asynccontextmanager
+    async def call(self, address: Address) -> AsyncIterator[Stream]:
+        """Calls an IP address. A failure shows at the stream's first use."""
+        self._called.add(address)
+        target = f"ipv{6 if ':' in address.host else 4}:{address.text}"
+        async with grpc.aio.secure_channel(target, self._as_caller, _OPTIONS) as channel:
+            yield Stream(channel.stream_stream(f"/{_SERVICE}/{_METHOD}")(), address.host)
+
+
+def _close_inherited(port: int, called: Collection[Address]) -> None:
+    """A data loader's process outlives a host that is killed. It must hold neither the port nor the links."""
+    with open(os.devnull) as nothing:
+        for descriptor in open_sockets().values():
+            with suppress(OSError), borrowed(descriptor) as each:  # It may not be connected.
+                if each.family in (socket.AF_INET, socket.AF_INET6) and (
+                    each.getsockname()[1] == port or _peer_of(each) in called
+                ):
+                    os.dup2(nothing.fileno(), descriptor)  # gRPC's objects must not find another file there.
+
+
+def _peer_of(connection: socket.socket) -> Address:
+    ip, port, *_ = connection.getpeername()
+    return Address(ip.removeprefix("::ffff:"), port)

@@ -1,0 +1,87 @@
+"""What a member does for the hosts outside its membership: it sends them the model, and keeps rounds for them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
+from pushreduce.communication.interface.host_network import HostNetwork
+from pushreduce.communication.interface.peer_messages import BadMessageError
+from pushreduce.engine.membership.roster import Roster
+from pushreduce.engine.membership.shared_model import SharedModel
+from pushreduce.engine.membership.transfers import RoundLog, Upload
+
+_SHARE_OF_ROUNDS = 1 / 3
+"""The rounds may take this share of a fetching host's link. The rest is for the model."""
+
+
+class Outsiders:
+    """The background thread uses it.
+
+    Args:
+        outage_seconds: how long a host that has fallen silent is expected back.
+    """
+
+    def __init__(
+        self,
+        network: HostNetwork,
+        roster: Roster,
+        rule: StreamingLocalSGD,
+        model_bytes: int,
+        outage_seconds: float,
+    ) -> None:
+        self._network, self._roster, self._rule, self._outage_seconds = network, roster, rule, outage_seconds
+        self.log = RoundLog(model_bytes)
+        self._uploads: dict[tuple[str, str], Upload] = {}
+        """By the name of the other host and the token of their mesh."""
+        self._expected: dict[str, tuple[float, float]] = {}
+        """Until when each is expected, and how long a round should last so that it can catch up."""
+
+    @property
+    def are_expected(self) -> bool:
+        return bool(self._expected)
+
+    def joining(self) -> dict[str, str]:
+        """Returns the labels of the hosts that fetch from this one, by name."""
+        friends = self._roster.friends
+        return {name: friends[name].label for name, _ in self._uploads if name in friends}
+
+    def serve(self, model: SharedModel, buffers: bytes) -> int:
+        """Advances the transfers, and returns the number of bytes that it has sent."""
+        network, roster = self._network, self._roster
+        asked = roster.asked_for_model()
+        for name, token in self._uploads.keys() - asked:
+            self._uploads.pop((name, token)).mesh.close()
+            roster.end_upload(token)
+        num_bytes = 0
+        for name, token in asked:
+            if (name, token) not in self._uploads:
+                mesh = network.connect(token, [network.name, name], is_for_model=True)
+                starts = [each.elements.start for each in self._rule.fragments]
+                self._uploads[name, token] = Upload(mesh, self.log, starts, network.clock)
+                self.expect([name], 0.0)
+            try:
+                num_bytes += self._uploads[name, token].advance(model, buffers)
+            except BadMessageError as error:
+                roster.exclude(name, error)
+        return num_bytes
+
+    def expect(self, names: Iterable[str], round_seconds: float) -> None:
+        until = self._network.clock.now() + self._outage_seconds
+        self._expected |= dict.fromkeys(names, (until, round_seconds))
+
+    def round_seconds(self, members: Iterable[str]) -> float:
+        """Returns how long the rounds should last at least. Call it once per round."""
+        network, num_bytes = self._network, max(each.num_bytes for each in self._rule.fragments)
+        for name, status in self._roster.friends.items():
+            if status.download is not None:
+                self.expect([name], 0.0)
+        for (name, _), upload in self._uploads.items():
+            self.expect([name], num_bytes * upload.seconds_per_byte / _SHARE_OF_ROUNDS)
+        now, present = network.clock.now(), set(members)
+        self._expected = {
+            name: each
+            for name, each in self._expected.items()
+            if now < each[0] and name not in present and not network.has_departed(name)
+        }
+        return max((seconds for _, seconds in self._expected.values()), default=0.0)

@@ -1,0 +1,267 @@
+"""Sends the shared model to a host that is not a member, beside the rounds, which never wait for it.
+
+One member sends pieces of the model as it is at the time. Between them, it sends the messages of each round that has
+changed what the other host already has. That host applies them as the members did, so it ends with exactly their
+weights. All members keep recent rounds while a host is expected, so any of them can continue a broken transfer, and a
+host that has only missed some rounds needs nothing else.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import dropwhile
+from typing import NamedTuple
+
+from pushreduce.communication.interface.communicator import Clock
+from pushreduce.communication.interface.host_network import Mesh, Transfer
+from pushreduce.communication.interface.peer_messages import (
+    MAX_MESSAGE_BYTES,
+    Amount,
+    BadMessageError,
+    Count,
+    Label,
+    decode,
+    encode,
+)
+from pushreduce.engine.membership.ledger import Bits, Ledger
+from pushreduce.engine.membership.shared_model import SharedModel
+
+_NUM_IN_FLIGHT, _NUM_AWAITED = 8, 2
+_SLICE_BYTES, _SECONDS_IN_FLIGHT = (1 << 13, 1 << 22), (1.0, 3.0)
+"""Slices grow and shrink between these sizes, so that each is confirmed after a time between these limits."""
+_NUM_TIMED_SLICES = 32
+_MIN_LOG_BYTES, _ENTRY_BYTES = 32 << 20, 200
+_MORE, _LAST = b"+", b"."
+
+
+class Change(NamedTuple):
+    """All that is needed to apply a round."""
+
+    part: Count
+    bits: Bits
+    gain: Amount
+    num_steps: Count
+    floor: Amount
+    num_hosts: Count
+    messages: Sequence[bytes]
+
+    @property
+    def num_bytes(self) -> int:
+        return sum(map(len, self.messages))
+
+
+class Position(NamedTuple):
+    """What a host has of the model."""
+
+    tag: Label
+    num_weights: Count
+
+
+class Record(NamedTuple):
+    """One item of a transfer. A piece that begins at 0 needs nothing before it."""
+
+    after: Position
+    change: Change | None = None
+    piece: bytes = b""
+    buffers: bytes | None = None
+    ledger: Ledger | None = None
+    """It says that the host has the sender's whole model."""
+
+
+class _Entry(NamedTuple):
+    before: str
+    after: str
+    change: Change | None
+
+    @property
+    def num_bytes(self) -> int:
+        return _ENTRY_BYTES + (self.change.num_bytes if self.change else 0)
+
+
+class RoundLog:
+    """The last rounds that have led to the shared model."""
+
+    def __init__(self, model_bytes: int) -> None:
+        self._max_bytes = max(model_bytes // 2, _MIN_LOG_BYTES)
+        self.clear()
+
+    def clear(self) -> None:
+        self._entries, self._num_bytes = deque[_Entry](), 0
+
+    def add(self, before: str, after: str, change: Change | None, *, is_expected: bool) -> None:
+        """The last round is always kept, because a host that falls silent may not have applied it."""
+        self._entries.append(entry := _Entry(before, after, change))
+        self._num_bytes += entry.num_bytes
+        while len(self._entries) > 1 and self._num_bytes > self._max_bytes * is_expected:
+            self._num_bytes -= self._entries.popleft().num_bytes
+
+    def since(self, tag: str) -> list[_Entry]:
+        return list(dropwhile(lambda each: each.before != tag, self._entries))
+
+
+class Upload:
+    """The member's side of a transfer.
+
+    Args:
+        mesh: connects this host, as the first, with the one that fetches.
+        starts: the first weight of each fragment.
+    """
+
+    def __init__(self, mesh: Mesh, log: RoundLog, starts: Sequence[int], clock: Clock) -> None:
+        self.mesh, self._log, self._starts, self._clock = mesh, log, starts, clock
+        self._request: Transfer | None = None
+        self._position: Position | None = None
+        self._sent_ledger: Ledger | None = None
+        self._unsent, self._slice_bytes = memoryview(b""), _SLICE_BYTES[0]
+        self._in_flight: deque[tuple[Transfer, int, float]] = deque()
+        self._confirmed_at = 0.0
+        self._timed: deque[tuple[int, float]] = deque([(1, 0.0)], maxlen=_NUM_TIMED_SLICES)
+
+    @property
+    def seconds_per_byte(self) -> float:
+        """It includes the time that the other host needs to apply the rounds."""
+        sizes, seconds = zip(*self._timed, strict=True)
+        return float(sum(seconds) / max(sum(sizes), _SLICE_BYTES[0]))
+
+    def advance(self, model: SharedModel, buffers: bytes) -> int:
+        """Sends as much as may be in flight, and returns its size. Raises BadMessageError."""
+        if not self.mesh.is_connected or self.mesh.has_failed:
+            return 0
+        self._request = self._request or self.mesh.exchange([b"", b""])
+        if self._request.received is None:
+            return 0
+        if self._position is None:
+            self._position = self._first_position(decode(self._request.received[1], Position), model)
+        self._count_confirmed()
+        num_bytes = 0
+        while len(self._in_flight) < _NUM_IN_FLIGHT:
+            if not self._unsent:
+                if (record := self._next_record(self._position, model, buffers)) is None:
+                    break
+                self._position, self._unsent = record.after, memoryview(encode(record))
+            data, self._unsent = self._unsent[: self._slice_bytes], self._unsent[self._slice_bytes :]
+            transfer = self.mesh.exchange([b"", (_MORE if self._unsent else _LAST) + data])
+            self._in_flight.append((transfer, len(data), self._clock.now()))
+            num_bytes += len(data)
+        return num_bytes
+
+    def _count_confirmed(self) -> None:
+        now, (low, high) = self._clock.now(), _SECONDS_IN_FLIGHT
+        while self._in_flight and self._in_flight[0][0].received is not None:
+            _, size, sent_at = self._in_flight.popleft()
+            if size >= _SLICE_BYTES[0]:  # A short one shows only the latency.
+                self._timed.append((size, now - max(sent_at, self._confirmed_at)))
+            self._confirmed_at = now
+            if now - sent_at < low:
+                self._slice_bytes = min(max(2 * size, self._slice_bytes), _SLICE_BYTES[1])
+            elif now - sent_at > high and size >= self._slice_bytes / 2:
+                self._slice_bytes = max(min(size // 2, self._slice_bytes), _SLICE_BYTES[0])
+
+    def _first_position(self, given: Position, model: SharedModel) -> Position:
+        if given.num_weights > len(model.weights):
+            raise BadMessageError("a position beyond the model")
+        changes = (each.change for each in self._log.since(given.tag) if self._concerns(each, given))
+        is_worth_it = (
+            sum(each.num_bytes for each in changes if each) < given.num_weights * model.bytes_per_weight
+        )
+        return given if is_worth_it else Position("", 0)
+
+    def _concerns(self, entry: _Entry, position: Position) -> bool:
+        return entry.change is not None and self._starts[entry.change.part] < position.num_weights
+
+    def _next_record(self, position: Position, model: SharedModel, buffers: bytes) -> Record | None:
+        tag, first = model.ledger.version.tag, position.num_weights
+        if position.tag != tag:
+            entries = self._log.since(position.tag)
+            if entry := next((each for each in entries if self._concerns(each, position)), None):
+                return Record(Position(entry.after, first), entry.change)
+            first *= bool(entries)
+        if first < len(model.weights):
+            end = min(first + (self._slice_bytes - 256) // model.bytes_per_weight, len(model.weights))
+            return Record(Position(tag, end), piece=model.read(slice(first, end)))
+        if (before := self._sent_ledger) is model.ledger:
+            return None
+        self._sent_ledger = model.ledger
+        return Record(Position(tag, first), buffers=None if before else buffers, ledger=model.ledger)
+
+
+class Download:
+    """A copy of the job's model that a host is completing. Its own model stays whole meanwhile.
+
+    Args:
+        model: the copy to start from, which is whole.
+        apply: applies a round to a model, or raises BadMessageError.
+    """
+
+    def __init__(
+        self, model: SharedModel, buffers: bytes, apply: Callable[[Change, SharedModel], None]
+    ) -> None:
+        self.model, self.buffers, self._apply = model, buffers, apply
+        self.position = Position(model.ledger.version.tag, len(model.weights))
+        self.source = ""
+        self._mesh: Mesh | None = None
+        self.has_caught_up = False
+        """Whether the copy has been the source's whole model. It has followed that since."""
+        self.num_restarts, self._has_received = 0, False
+        """How often the source has no longer had the rounds that followed what it had sent."""
+
+    @property
+    def is_connected(self) -> bool:
+        return self._mesh is not None and not self._mesh.has_failed
+
+    def is_at(self, tag: str) -> bool:
+        return self.has_caught_up and self.position.tag == self.model.ledger.version.tag == tag
+
+    def connect(self, source: str, mesh: Mesh) -> None:
+        """The mesh has the source as its first host."""
+        self.close()
+        self.source, self._mesh = source, mesh
+        self._awaited: deque[Transfer] = deque()
+        self._received, self._has_asked, self._has_received = bytearray(), False, False
+
+    def close(self) -> None:
+        if self._mesh is not None:
+            self._mesh.close()
+        self.source, self._mesh, self.has_caught_up = "", None, False
+
+    def advance(self) -> bool:
+        """Takes in the next slice, and returns whether one had arrived. Raises BadMessageError."""
+        if (mesh := self._mesh) is None or not mesh.is_connected:
+            return False
+        if not self._has_asked:
+            mesh.exchange([encode(self.position), b""])
+            self._awaited.extend(mesh.exchange([b"", b""]) for _ in range(_NUM_AWAITED))
+            self._has_asked = True
+        if (received := self._awaited[0].received) is None:
+            return False
+        self._awaited.popleft()
+        self._awaited.append(mesh.exchange([b"", b""]))
+        self._received += memoryview(received[0])[1:]
+        if len(self._received) > self.model.num_bytes + len(self.buffers) + MAX_MESSAGE_BYTES:
+            raise BadMessageError("a record that is longer than the model")
+        if received[0][:1] != _MORE:
+            data, self._received = self._received, bytearray()
+            self._take(decode(data, Record))
+        return True
+
+    def _take(self, record: Record) -> None:
+        model, end = self.model, record.after.num_weights
+        count, rest = divmod(len(record.piece), model.bytes_per_weight)
+        first, is_whole = end - count, end == len(model.weights)
+        if rest or end > len(model.weights) or first not in (0, self.position.num_weights):
+            raise BadMessageError("a piece that does not fit the model")
+        if record.buffers is not None and len(record.buffers) != len(self.buffers):
+            raise BadMessageError("buffers of another size")
+        if record.ledger is not None and not (is_whole and record.ledger.is_consistent):
+            raise BadMessageError("a ledger that does not fit")
+        if record.change is not None:
+            self._apply(record.change, model)
+        if count:
+            self.num_restarts += self._has_received and first < self.position.num_weights
+            self.has_caught_up = False
+            model.write(slice(first, end), memoryview(record.piece))
+        if record.ledger is not None:
+            model.ledger, self.has_caught_up = record.ledger, True
+        self.buffers = self.buffers if record.buffers is None else record.buffers
+        self.position, self._has_received = record.after, True
