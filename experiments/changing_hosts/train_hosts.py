@@ -1,0 +1,114 @@
+"""Runs `pushreduce train --join` on emulated hosts, and lets things happen to them."""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from typing import IO
+
+import psutil
+
+from experiments.changing_hosts.schedule import Event
+from experiments.harness.checkout import python_path
+from experiments.harness.emulated_cluster import Emulated, processes_in
+
+SECRET = "the secret of an emulated job"
+_INSIDE = "192.168.77.2"
+_RULES = (
+    "flush ruleset; add table ip router; "
+    "add chain ip router outward { type nat hook postrouting priority 100; }; "
+    f'add rule ip router outward oifname "eth0" ip saddr {_INSIDE} masquerade random; '
+    "add chain ip router inward { type filter hook input priority 0; }; "
+    'add rule ip router inward iifname "eth0" ct state != established drop'
+)
+
+
+def hide_behind_nat(cluster: Emulated, host: int) -> None:
+    """Gives a host the private address that all such hosts have. Only answers to its own calls reach it."""
+    (network,) = re.findall(r"^(\S+/\d+) dev eth0", cluster.output("ip", "route", host=host), re.MULTILINE)
+    script = f"ip address replace {_INSIDE}/32 dev lo && ip route replace {network} dev eth0 src {_INSIDE}"
+    cluster.output("sh", "-c", f'{script} && nft "$0"', _RULES, host=host)
+
+
+class TrainHosts:
+    """Each host has its options, and keeps its run in `run` on its own disk."""
+
+    def __init__(self, cluster: Emulated, options: Sequence[str]) -> None:
+        self.cluster, self._options = cluster, options
+        self._processes: dict[int, subprocess.Popen[str]] = {}
+        self._lines: list[tuple[float, str]] = []
+
+    def start(self, host: int) -> None:
+        variables = {
+            **python_path(),
+            "PUSHREDUCE_SECRET": SECRET,
+            "OMP_NUM_THREADS": "1",
+            "HF_HUB_OFFLINE": "1",
+        }
+        command = ["env", *map("=".join, variables.items()), sys.executable, "-m", "pushreduce", "train"]
+        command += [*self._options[host].split(), "--backend", "torch", "--run-dir", "run"]
+        self._processes[host] = process = self.cluster.start(
+            "run", "--host", str(host), "--", *command, cwd=self.cluster.disks
+        )
+        for stream in (process.stdout, process.stderr):
+            threading.Thread(target=self._read, args=(host, stream), daemon=True).start()
+
+    def _read(self, host: int, stream: IO[str]) -> None:
+        for line in stream:
+            self._lines.append((now := time.monotonic(), line))
+            print(f"{now:.1f} node{host}: {line}", end="", flush=True)
+
+    def watch(self, until: float) -> None:
+        while True:
+            for host, process in self._processes.items():
+                if process.poll():
+                    raise RuntimeError(f"node{host} has ended with exit code {process.returncode}")
+            if (left := until - time.monotonic()) <= 0:
+                return
+            time.sleep(min(left, 1.0))
+
+    def wait_for(self, pattern: str, seconds: float, after: float = 0.0, index: int = 0) -> float:
+        """Returns when a host has printed a line that matches, by default the first."""
+        deadline = time.monotonic() + seconds
+        while not (
+            times := [at for at, line in list(self._lines) if at > after and re.search(pattern, line)]
+        ):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"no host has printed {pattern!r}")
+            self.watch(time.monotonic() + 0.5)
+        return times[index]
+
+    def finish(self, seconds: float) -> list[int]:
+        """Waits for the hosts that are running, and returns them."""
+        for process in self._processes.values():
+            process.wait(seconds)
+        self.watch(0.0)
+        hosts, self._processes = sorted(self._processes), {}
+        return hosts
+
+    def suffer(self, event: Event) -> None:
+        print(f"{time.monotonic():.1f} {event}", flush=True)
+        if event.kind == "kill":
+            del self._processes[event.host]
+            self.cluster.kill(event.host, wipe_disk=True)
+        elif event.kind == "join":
+            self.cluster.revive(event.host)
+            self.start(event.host)
+        elif event.kind == "outage":
+            self.cluster.call("change", "--outage-seconds", str(event.seconds), "--host", str(event.host))
+        else:
+            (namespace,) = (
+                each for each in self.cluster.namespaces() if each.name.endswith(f"node{event.host}")
+            )
+            processes = map(psutil.Process, processes_in({namespace.stat().st_ino}))
+            frozen = [each for each in processes if "train" in each.cmdline()]
+            for each in frozen:
+                each.send_signal(signal.SIGSTOP)
+            self.watch(time.monotonic() + event.seconds)
+            for each in frozen:
+                each.send_signal(signal.SIGCONT)
