@@ -188,7 +188,8 @@ def resumed_from_own_pace():
         )
     assert distributed_optimizer_in(trainer.optimizer).algorithm.has_own_pace
     # The ranks' timing decides the choice and the rounds, so two runs are not alike.
-    assert len(model.pieces) == 6 * 26
+    assert trainer.state.global_step == 84
+    assert len(model.pieces) < 7 * 26, "it has begun anew"
     assert loss_of(model) < 0.2 * loss_of(Model())
 
 
