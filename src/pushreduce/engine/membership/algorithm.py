@@ -271,11 +271,12 @@ class ChangingRounds(Algorithm):
             self._wait_until(lambda: self.is_ready)
             return
         self._local_update()
-        self._record("step", step=self._num_steps, num_samples=num_samples, learning_rate=self._learning_rate)
+        rate = self._learning_rate
+        self._record("step", step=self._num_steps, num_samples=num_samples, learning_rate=rate)
         self._num_steps += 1
         self._num_samples += num_samples
         self._rule.count_step()
-        self._rates = [max(each, self._learning_rate) for each in self._rates]
+        self._rates = [max(each, rate) for each in self._rates]
         self._keep(num_samples)
         if self._handover.offer is not None:
             self._rule.catch_up(self._wait_for_acceptance)

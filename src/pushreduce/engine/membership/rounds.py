@@ -44,8 +44,8 @@ _RESERVE_ROUNDS, _RESERVE_SHARE = 3, 0.25
 _PATIENCE_SECONDS = 1.0, 30.0
 """The limits of the time for which a silent host stays a member. The others must have work for twice as long."""
 _SECONDS_FOR_SOURCE, _SECONDS_PER_NOTICE = 5.0, 30.0
-_LONG_ROUND = 4
-"""A round of this many times `max_staleness` steps gets a warning."""
+_LONG_ROUND, _LONG_ROUND_SECONDS = 4, 5.0
+"""A round gets a warning if it takes more than this many times `max_staleness` steps, and more than this time."""
 
 
 class _Pending(NamedTuple):
@@ -506,7 +506,7 @@ class Rounds:
             max(spare / 2, round_seconds, _PATIENCE_SECONDS[0]), _PATIENCE_SECONDS[1]
         )
         is_long = (
-            0 < _LONG_ROUND * longest < usual and self._settings.measure_link and usual > _SECONDS_FOR_SOURCE
+            0 < _LONG_ROUND * longest < usual and self._settings.measure_link and usual > _LONG_ROUND_SECONDS
         )
         if is_long and not self._has_warned_of_length:
             self._has_warned_of_length = True
