@@ -24,6 +24,7 @@ from safetensors.torch import load_file
 from transformers import AutoTokenizer
 
 from experiments.changing_hosts import schedule
+from experiments.changing_hosts.events import inflict
 from experiments.changing_hosts.train_hosts import SECRET, TrainHosts, hide_behind_nat
 from experiments.fine_tuning import data
 from experiments.harness.emulated_cluster import Emulated
@@ -113,7 +114,7 @@ def _train(hosts: TrainHosts, events: list[schedule.Event], texts: Path) -> dict
         hosts.watch(began + event.at)
         if event.kind == "join":
             shutil.copytree(texts, cluster.disk(event.host), dirs_exist_ok=True)
-        hosts.suffer(event)
+        inflict(event, hosts)
         if event.kind == "join" and event.host:
             hide_behind_nat(cluster, event.host)
     running = hosts.finish(_TIMEOUT_SECONDS)

@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import json
 import secrets
-import signal
 import subprocess
 import sys
 import tempfile
@@ -26,8 +25,8 @@ from typing import Any
 import psutil
 
 from experiments.changing_hosts import schedule
+from experiments.changing_hosts.events import inflict
 from experiments.changing_hosts.host import BATCH_SIZE, MARK
-from experiments.changing_hosts.schedule import Event
 from experiments.harness import peers, timing
 from experiments.harness.checkout import python_path
 from experiments.harness.emulated_cluster import Emulated
@@ -45,7 +44,7 @@ class Job:
     """The processes on the hosts, and all that they have reported."""
 
     def __init__(self, cluster: Emulated, system: str, seed: int) -> None:
-        self._cluster, self._system = cluster, system
+        self.cluster, self._system = cluster, system
         self._options = f"--seed {seed} --began-at {time.monotonic()} --seconds {_TORCHFT_SECONDS}".split()
         self._variables = {
             **python_path(),
@@ -62,7 +61,7 @@ class Job:
         words = [self._system, "--step-seconds", str(STEP_SECONDS[host])] if host < 3 else ["lighthouse"]
         command = [sys.executable, "-m", "experiments.changing_hosts.host", *words, *self._options]
         variables = [f"{name}={value}" for name, value in self._variables.items()]
-        process = self._cluster.start(
+        process = self.cluster.start(
             "run",
             "--host",
             str(host),
@@ -71,7 +70,7 @@ class Job:
             "GLOO_SOCKET_IFNAME=eth0",
             *variables,
             *command,
-            cwd=self._cluster.disks,
+            cwd=self.cluster.disks,
         )
         self.processes[host] = process
         for stream in (process.stdout, process.stderr):
@@ -115,24 +114,6 @@ class Job:
     def is_running(self) -> bool:
         return any(process.poll() != 0 for host, process in self.processes.items() if host < 3)
 
-    def suffer(self, event: Event) -> None:
-        print(f"{time.monotonic():.1f} {event}", flush=True)
-        if event.kind == "kill":
-            del self.processes[event.host]
-            self._cluster.kill(event.host, wipe_disk=True)
-        elif event.kind == "join":
-            self._cluster.revive(event.host)
-            self.start(event.host)
-        elif event.kind == "outage":
-            words = "--outage-seconds", str(event.seconds), "--host", str(event.host)
-            threading.Thread(target=self._cluster.call, args=("change", *words)).start()
-        else:
-            for each in (family := self.family(event.host)):
-                each.send_signal(signal.SIGSTOP)
-            self.watch(time.monotonic() + event.seconds)
-            for each in family:
-                each.send_signal(signal.SIGCONT)
-
     def read_to_end(self) -> None:
         self.processes.pop(3, None)
         for reader in self._readers:
@@ -161,7 +142,7 @@ def measure(name: str, seed: int) -> dict[str, Any]:
             began = min(each["time"] for each in job.of_kind("step"))
             for event in events:
                 job.watch(began + event.at)
-                job.suffer(event)
+                inflict(event, job)
             job.watch(deadline)
             if job.is_running():
                 raise RuntimeError("the job has not ended in time")
@@ -171,7 +152,7 @@ def measure(name: str, seed: int) -> dict[str, Any]:
     return {"run": name, "seed": seed, **_results_of(job, events, began), "commit": commit}
 
 
-def _results_of(job: Job, events: list[Event], began: float) -> dict[str, Any]:
+def _results_of(job: Job, events: list[schedule.Event], began: float) -> dict[str, Any]:
     ends = [
         [each["time"] - began for each in job.of_kind("step") if each["host"] == host] for host in range(3)
     ]

@@ -12,6 +12,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from experiments.changing_hosts.events import inflict
 from experiments.changing_hosts.schedule import Event
 from experiments.changing_hosts.train_hosts import TrainHosts
 from experiments.harness.emulated_cluster import Emulated
@@ -47,7 +48,7 @@ def measure() -> str:
             marks.append(count_steps())
             for seconds in _OUTAGES:
                 hosts.watch(began + seconds)
-                hosts.suffer(Event(seconds, "outage", 1, 20))
+                inflict(Event(seconds, "outage", 1, 20), hosts)
             hosts.wait_for("has received the model", 1200)
             marks.append(count_steps())
             hosts.watch(time.monotonic() + _SECONDS_AFTER)

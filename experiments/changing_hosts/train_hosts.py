@@ -1,9 +1,8 @@
-"""Runs `pushreduce train --join` on emulated hosts, and lets things happen to them."""
+"""Runs `pushreduce train --join` on emulated hosts."""
 
 from __future__ import annotations
 
 import re
-import signal
 import subprocess
 import sys
 import threading
@@ -13,7 +12,6 @@ from typing import IO
 
 import psutil
 
-from experiments.changing_hosts.schedule import Event
 from experiments.harness.checkout import python_path
 from experiments.harness.emulated_cluster import Emulated, processes_in
 
@@ -40,7 +38,7 @@ class TrainHosts:
 
     def __init__(self, cluster: Emulated, options: Sequence[str]) -> None:
         self.cluster, self._options = cluster, options
-        self._processes: dict[int, subprocess.Popen[str]] = {}
+        self.processes: dict[int, subprocess.Popen[str]] = {}
         self._lines: list[tuple[float, str]] = []
 
     def start(self, host: int) -> None:
@@ -52,7 +50,7 @@ class TrainHosts:
         }
         command = ["env", *map("=".join, variables.items()), sys.executable, "-m", "pushreduce", "train"]
         command += [*self._options[host].split(), "--backend", "torch", "--run-dir", "run"]
-        self._processes[host] = process = self.cluster.start(
+        self.processes[host] = process = self.cluster.start(
             "run", "--host", str(host), "--", *command, cwd=self.cluster.disks
         )
         for stream in (process.stdout, process.stderr):
@@ -65,7 +63,7 @@ class TrainHosts:
 
     def watch(self, until: float) -> None:
         while True:
-            for host, process in self._processes.items():
+            for host, process in self.processes.items():
                 if process.poll():
                     raise RuntimeError(f"node{host} has ended with exit code {process.returncode}")
             if (left := until - time.monotonic()) <= 0:
@@ -85,30 +83,13 @@ class TrainHosts:
 
     def finish(self, seconds: float) -> list[int]:
         """Waits for the hosts that are running, and returns them."""
-        for process in self._processes.values():
+        for process in self.processes.values():
             process.wait(seconds)
         self.watch(0.0)
-        hosts, self._processes = sorted(self._processes), {}
+        hosts, self.processes = sorted(self.processes), {}
         return hosts
 
-    def suffer(self, event: Event) -> None:
-        print(f"{time.monotonic():.1f} {event}", flush=True)
-        if event.kind == "kill":
-            del self._processes[event.host]
-            self.cluster.kill(event.host, wipe_disk=True)
-        elif event.kind == "join":
-            self.cluster.revive(event.host)
-            self.start(event.host)
-        elif event.kind == "outage":
-            self.cluster.call("change", "--outage-seconds", str(event.seconds), "--host", str(event.host))
-        else:
-            (namespace,) = (
-                each for each in self.cluster.namespaces() if each.name.endswith(f"node{event.host}")
-            )
-            processes = map(psutil.Process, processes_in({namespace.stat().st_ino}))
-            frozen = [each for each in processes if "train" in each.cmdline()]
-            for each in frozen:
-                each.send_signal(signal.SIGSTOP)
-            self.watch(time.monotonic() + event.seconds)
-            for each in frozen:
-                each.send_signal(signal.SIGCONT)
+    def family(self, host: int) -> list[psutil.Process]:
+        (namespace,) = (each for each in self.cluster.namespaces() if each.name.endswith(f"node{host}"))
+        processes = map(psutil.Process, processes_in({namespace.stat().st_ino}))
+        return [each for each in processes if "train" in each.cmdline()]

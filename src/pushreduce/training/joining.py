@@ -52,12 +52,7 @@ def summarise(leader: ChangingRounds) -> dict[str, Any]:
     return {
         "dropped_samples": leader.num_dropped_samples,
         "missing_samples": leader.num_skipped_samples,
-        "split": split
-        and {
-            "num_hosts": len(split.labels),
-            "at_samples": split.at_samples,
-            "samples_since": split.num_samples_since,
-        },
+        "split": split and {name: each for name, each in split._asdict().items() if name != "names"},
     }
 
 

@@ -18,6 +18,7 @@ from pushreduce.communication.simulated.cluster.transport import simulated_clust
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.membership.group import Group
 from pushreduce.engine.worker import build_algorithm
 
 STEP_SECONDS = 0.25
@@ -105,7 +106,7 @@ class VirtualLock:
     __enter__, __exit__ = acquire, release
 
 
-def run_joining(*, on_gpu, num_steps=9):
+def run_joining(*, on_gpu, num_steps=9, labels="ab"):
     def body(communicator, network, gpu=None):
         model, optimizer = new_model(gpu)
         settings = replace(AUTO, pace="own")
@@ -114,13 +115,15 @@ def run_joining(*, on_gpu, num_steps=9):
         train(host, gpu, world.hosts.index(network), num_steps, network.sleep)
         num_rounds = host.stats.messages
         host.finish()
-        network.sleep(5.0)  # The other host's last changes arrive.
+        network.sleep(5.0 * len(labels))  # The other host's last changes arrive.
         with host.consensus():
             weights = weights_of(host)
         host.close()
         return weights, num_rounds, gpu
 
-    world = SimulatedHosts("ab", "ab", round_trip_seconds=0.02, jitter=0.0)
+    world = SimulatedHosts(labels, labels, round_trip_seconds=0.02, jitter=0.0)
+    for each in world.hosts[2:]:
+        each.bytes_per_second = NUM_WEIGHTS / 15
     return run_on_fake_gpus(world, body, copy_seconds=0.0) if on_gpu else world.run(body)
 
 
@@ -198,6 +201,22 @@ def test_hosts_that_join_only_store_and_send_and_take_the_local_steps_of_a_cpu()
     assert_host_only_stores_and_sends(gpu)
     assert torch.equal(weights, others)
     assert on_gpu == on_cpu >= 7
+    assert torch.dist(weights, expected) < 0.05 * expected.norm()
+
+
+@pytest.mark.slow
+def test_the_rounds_of_a_group_run_on_a_gpu_beside_those_of_all(monkeypatch):
+    def counted(group, offered, take_round=Group.take_round):
+        take_round(group, offered)
+        steps.append(sum(row.num_steps for row in group.rows.values()))
+
+    steps = []
+    monkeypatch.setattr(Group, "take_round", counted)
+    (weights, _, gpu), (others, *_), _ = run_joining(on_gpu=True, num_steps=50, labels="abs")
+    assert sum(map(bool, steps)) > 20
+    assert [dict(each) for each in gpu.waits[4:] if each] == []
+    assert torch.equal(weights, others)
+    expected = run_joining(on_gpu=False, num_steps=50, labels="abs")[0][0]
     assert torch.dist(weights, expected) < 0.05 * expected.norm()
 
 

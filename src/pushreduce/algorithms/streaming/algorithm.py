@@ -88,6 +88,7 @@ class StreamingLocalSGD:
         num_workers: their number, or None if it may change. A worker then needs no y in order to take part in a round.
         offloads: whether everything but x is stored in host memory. It always is if x is a copy of a GPU's shards.
         late_reads: reports the drift, and a change that does not fit float16. The default is a new one.
+        staging: that of another rule for the same weights, so that a GPU does the work of both in order.
     """
 
     def __init__(
@@ -98,13 +99,14 @@ class StreamingLocalSGD:
         num_workers: int | None,
         offloads: bool,
         late_reads: LateReads | None = None,
+        staging: Staging | None = None,
     ) -> None:
         self._flat = flat = owner.parameters
         self._optimizer, self._gauges = owner.optimizer, owner.stats.gauges
         self.late_reads = late_reads or LateReads()
         self._is_x_stored, self._is_fixed = flat.device != flat.computes_on, num_workers is not None
         offloaded_elements = flat.num_elements if offloads or self._is_x_stored else None
-        self.staging = staging = Staging(flat.computes_on, offloaded_elements)
+        self.staging = staging = staging or Staging(flat.computes_on, offloaded_elements)
         compression = settings.chosen_compression
         self.format = None if compression.is_none or num_workers == 1 else format_named(compression.name)
         self.fragments = [
@@ -214,6 +216,16 @@ class StreamingLocalSGD:
             self._release(sent.mean)
             if follows:
                 self._note_move(fragment, move, is_offered=sent.offer is not None)
+
+    def pass_over(self, fragment: Fragment, sent: Round | None, *, takes_offer: bool) -> None:
+        """Ends a round without changing x. With `takes_offer`, the fragment's offer becomes its y."""
+        with self.staging.aside():
+            self._release(sent.mean if sent else None)
+            if takes_offer:
+                snapshot, weights = self._offers.pop(fragment).snapshot, self.outer.weights[fragment.elements]
+                for y, s in self.staging.pieces(weights, snapshot, writes=1, creates=1):
+                    y.copy_(s)
+                self._release(snapshot)
 
     def _note_move(self, fragment: Fragment, move: torch.Tensor | None, *, is_offered: bool) -> None:
         if is_offered:

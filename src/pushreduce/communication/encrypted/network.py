@@ -269,7 +269,7 @@ class _Mesh(Mesh):
         self._others = [each for each in names if each != network.name]
         self._routes: list[_Route | None] = []
         self._transfers: dict[int, Transfer] = {}
-        self._arrived: dict[int, dict[str, bytes]] = {}
+        self._arrived: dict[int, dict[str, tuple[bytes, float]]] = {}
         self._num_started = self._waiting_bytes = 0
         self._is_closed = False
 
@@ -308,11 +308,13 @@ class _Mesh(Mesh):
         if sender not in self._names or self._waiting_bytes > MAX_WAITING_BYTES:
             return
         arrived = self._arrived.setdefault(part.number, {})
-        arrived[sender] = part.data
+        arrived[sender] = part.data, time.monotonic()
         if len(arrived) == len(self._names) and part.number in self._transfers:
             del self._arrived[part.number]
-            self._waiting_bytes -= sum(map(len, arrived.values()))
-            self._transfers.pop(part.number).received = [arrived[each] for each in self._names]
+            transfer, (_, started_at) = self._transfers.pop(part.number), arrived[self._network.name]
+            self._waiting_bytes -= sum(len(data) for data, _ in arrived.values())
+            transfer.delays = [max(arrived[each][1] - started_at, 0.0) for each in self._names]
+            transfer.received = [arrived[each][0] for each in self._names]
             self._network.news.set()
 
     def close(self) -> None:

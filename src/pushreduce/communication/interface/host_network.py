@@ -30,6 +30,8 @@ class Transfer:
 
     received: list[bytes] | None = None
     """The message from each host, once all have arrived."""
+    delays: Sequence[float] = ()
+    """How many seconds after the start each of them has arrived."""
 
 
 class Mesh(ABC):

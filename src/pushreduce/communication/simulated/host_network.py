@@ -258,46 +258,49 @@ class _Mesh(Mesh):
         assert host.name not in ends, "a token was used twice"
         self._host, self._world, self._ends, self._names = host, host.world, ends, names
         self._is_closed = False
-        self._posted: dict[int, tuple[Sequence[bytes], Callable[[list[bytes]], None]]] = {}
+        self._posted: dict[int, tuple[Sequence[bytes], Transfer, float]] = {}
         self._num_posted = 0
         self._counts: dict[int, int] = next(iter(ends.values()))._counts if ends else defaultdict(int)
         """How many hosts have posted each transfer. All ends share it."""
         ends[host.name] = self
-        self._post([b""] * len(names), lambda _: setattr(self, "is_connected", True))
+        self.exchange([b""] * len(names))
 
     def exchange(self, messages: Sequence[bytes]) -> Transfer:
-        self._post(messages, partial(setattr, transfer := Transfer(), "received"))
+        number, self._num_posted, transfer = self._num_posted, self._num_posted + 1, Transfer()
+        self._posted[number] = messages, transfer, self._host.now()
+        self._counts[number] += 1
+        if self._counts[number] == len(self._names):
+            del self._counts[number]
+            self._send(number)
         return transfer
 
-    def _post(self, messages: Sequence[bytes], receive: Callable[[list[bytes]], None]) -> None:
-        number, self._num_posted = self._num_posted, self._num_posted + 1
-        self._posted[number] = messages, receive
-        self._counts[number] += 1
-        if self._counts[number] < len(self._names):
-            return
-        del self._counts[number]
+    def _send(self, number: int) -> None:
         ends, world = [self._ends[name] for name in self._names], self._world
-        sent, receivers = zip(*(each._posted.pop(number) for each in ends), strict=True)
-        by_receiver = [[each[rank] for each in sent] for rank in range(len(ends))]
+        sent, transfers, starts = zip(*(each._posted.pop(number) for each in ends), strict=True)
+        by_receiver, seconds = [[each[rank] for each in sent] for rank in range(len(ends))], []
         for rank, end in enumerate(ends):
             num_bytes = max(sum(map(len, each)) - len(each[rank]) for each in (by_receiver[rank], sent[rank]))
             host = end._host
-            host.busy_until = max(host.busy_until, world.scheduler.now) + num_bytes / host.bytes_per_second
+            seconds.append(num_bytes / host.bytes_per_second)
+            host.busy_until = max(host.busy_until, world.scheduler.now) + seconds[-1]
         trips = (1 if number else _TRIPS_TO_CONNECT) * (len(ends) > 1)
         sent_at = max(each._host.busy_until for each in ends)
-        for end, receive, received in zip(ends, receivers, by_receiver, strict=True):
-            world.scheduler.at(
-                sent_at + world.delay(trips), partial(end._deliver, ends, partial(receive, received))
-            )
+        for end, transfer, received, start, own in zip(
+            ends, transfers, by_receiver, starts, seconds, strict=True
+        ):
+            transfer.delays = [
+                max(at - start, 0.0) + max(its, own) for at, its in zip(starts, seconds, strict=True)
+            ]
+            world.scheduler.at(sent_at + world.delay(trips), partial(end._deliver, ends, transfer, received))
 
-    def _deliver(self, ends: Sequence[_Mesh], receive: Callable[[], None]) -> None:
+    def _deliver(self, ends: Sequence[_Mesh], transfer: Transfer, received: list[bytes]) -> None:
         if self._is_closed or self._host.is_dead:
             return
         if all(self._world.reaches(self._host, each._host) for each in ends):
-            receive()
+            transfer.received, self.is_connected = received, True
             self._host.news.set()
         else:
-            self._world.retry_after_change(partial(self._deliver, ends, receive))
+            self._world.retry_after_change(partial(self._deliver, ends, transfer, received))
 
     def close(self) -> None:
         self._is_closed = True

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import json
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
+from functools import partial
 from statistics import median_high, median_low
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -25,6 +26,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
+from pushreduce.algorithms.streaming.fragment import Offer
 from pushreduce.communication.interface.broadcast import digest_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import JoinError
@@ -36,6 +38,7 @@ from pushreduce.engine.membership.description import (
     shared_buffers,
     short_hash,
 )
+from pushreduce.engine.membership.group import Group
 from pushreduce.engine.membership.handover import Contribution, Handover
 from pushreduce.engine.membership.ledger import MAX_BATCHES_OF_HOST, Ledger, Row, Version
 from pushreduce.engine.membership.members import bytes_of, fill
@@ -114,6 +117,7 @@ class ChangingRounds(Algorithm):
             self._handover,
             rule,
             settings,
+            new_rule=self._new_rule,
             outage_seconds=outage.given_seconds() or outage.DEFAULT_SECONDS,
             record=self._record,
         )
@@ -130,6 +134,8 @@ class ChangingRounds(Algorithm):
         self._next_part = self._num_offered = 0
         self._rates = [0.0] * len(self._parts)
         """The highest learning rate since each fragment was offered."""
+        self._gained_steps = Counter[int]()
+        """How many more steps than its own each fragment's change stands for, after the rounds of a group."""
         self.skipped: frozenset[int] = frozenset()
         """The batches that have twice been in a change that was left out. They count as used."""
         self.num_left_out = self.num_skipped_samples = self._num_samples = self._num_failures = 0
@@ -141,6 +147,19 @@ class ChangingRounds(Algorithm):
         """The seconds of work and the speed of the last steps."""
         self._has_told_difference = self._has_told_split = False
         self._step_began_at, self._waited_seconds, self._seconds_alone = self._clock.now(), 0.0, 0.0
+
+    def _new_rule(self) -> StreamingLocalSGD:
+        rule = StreamingLocalSGD(
+            self, self.settings, num_workers=None, offloads=True, staging=self._rule.staging
+        )
+        for each, own in zip(rule.fragments, self._parts, strict=True):
+            each.floor.limit = own.floor.limit
+        return rule
+
+    @property
+    def _group(self) -> Group | None:
+        group = self.rounds.nearby.group
+        return group if group is not None and group.generation == self.generation else None
 
     @property
     def ledger(self) -> Ledger:
@@ -278,6 +297,8 @@ class ChangingRounds(Algorithm):
         self._rule.count_step()
         self._rates = [max(each, rate) for each in self._rates]
         self._keep(num_samples)
+        if (group := self._group) is not None:
+            group.count_step(num_samples, rate)
         if self._handover.offer is not None:
             self._rule.catch_up(self._wait_for_acceptance)
         self._time_step(num_samples)
@@ -343,7 +364,9 @@ class ChangingRounds(Algorithm):
 
     def _count_time_alone(self, seconds: float) -> None:
         roster, before = self.rounds.roster, self._seconds_alone
-        self._seconds_alone = 0.0 if roster.mesh is not None or self.rounds.is_fetching else before + seconds
+        self._seconds_alone = (
+            0.0 if roster.mesh is not None or self.rounds.fetcher.is_fetching else before + seconds
+        )
         is_news = self._seconds_alone and self._network.difference and not self._has_told_difference
         if is_news or before < _SECONDS_BEFORE_NOTICE <= self._seconds_alone:
             self._has_told_difference = bool(self._network.difference)
@@ -387,7 +410,7 @@ class ChangingRounds(Algorithm):
         if self.num_left_out != handover.num_left_out:
             self.num_left_out = handover.num_left_out
             self._skip_if_repeated(steps)
-        self._num_offered = self._num_steps
+        self._num_offered, self._gained_steps = self._num_steps, Counter()
         self._next_part = self.ledger.round % len(self._parts)
         if handover.is_ready:
             self._rule.adopt()
@@ -411,12 +434,14 @@ class ChangingRounds(Algorithm):
             self.announce(f"warning: {count:,} samples are skipped, because they were twice in such a change")
 
     def _exchange(self, *, is_stepping: bool) -> None:
-        handover = self._handover
-        for part in self._rule.follow():
-            self._record("follow", tag=self.ledger.version.tag, part=self._parts.index(part))
+        handover, moved = self._handover, list(map(self._parts.index, self._rule.follow()))
+        for index in moved:
+            self._record("follow", tag=self.ledger.version.tag, part=index)
         interval = self.settings.local_steps // len(self._parts) if is_stepping else 0
         if handover.offer is None and self._unsettled and self._num_steps - self._num_offered >= interval:
             handover.offer = self._offer()
+        if (group := self._group) is not None:
+            self._gained_steps.update(group.exchange(moved, partial(self._check, self._num_steps)))
         self.batches = frozenset(self.ledger.held.get(self._network.name, ())) - handover.returned
         self.end_of_deals, end = self.ledger.next_batch, self.data.end if self.data else 0
         self.has_last_deal = self.end_of_deals >= end and not (
@@ -446,12 +471,8 @@ class ChangingRounds(Algorithm):
         }
         counts["learning_rate"], self._rates[index] = self._rates[index], 0.0
         offer, self._num_offered = self._rule.offer(part) if unsent_steps[part] else None, step
-        total = None if offer is None else offer.total
-
-        def check() -> None:
-            if total is not None and not math.isfinite(total.wait()):
-                self._refuse_non_finite(step)
-
+        if offer is not None:
+            counts["num_steps"] += self._gained_steps.pop(index, 0)
         if any(each.num_samples for each in self._offered):
             self._num_failures = 0
         self._offered = settled = []
@@ -468,7 +489,11 @@ class ChangingRounds(Algorithm):
             self._handover.buffers = buffers
         self._record("offer", part=index, first=part.elements.start, end=part.elements.stop, **counts)
         self.stats.messages += offer is not None
-        return Contribution(index, offer, counts, check)
+        return Contribution(index, offer, counts, partial(self._check, step, offer))
+
+    def _check(self, step: int, offer: Offer | None) -> None:
+        if offer is not None and offer.total is not None and not math.isfinite(offer.total.wait()):
+            self._refuse_non_finite(step)
 
     def _estimate_progress(self, own_samples: int) -> None:
         progress, rows = self.progress, self._handover.rows

@@ -14,7 +14,7 @@ from typing import Annotated, Literal, NamedTuple
 from msgspec import Meta
 
 from pushreduce.algorithms.base.batch_queue import deal
-from pushreduce.communication.interface.peer_messages import Amount, Count, Label, Name
+from pushreduce.communication.interface.peer_messages import MAX_HOSTS, Amount, Count, Label, Name
 
 MAX_BATCHES_OF_HOST = 1 << 20
 Bits = Literal[0, 2, 4]
@@ -28,7 +28,7 @@ class Row(NamedTuple):
     label: Label
     num_steps: Count = 0
     num_samples: Count = 0
-    """These two describe the change that the host sends in this round."""
+    """These two describe the change that the host sends in this round. The steps include those gained in a group."""
     settled_samples: Count = 0
     settled_batches: Sequence[Count] = ()
     """These two describe the steps whose last fragment is sent in this round."""
@@ -50,6 +50,8 @@ class Row(NamedTuple):
     """The hosts that fetch the model from this one."""
     round_seconds: Amount = 0.0
     """How long rounds must last, so that hosts outside the membership can catch up."""
+    near: Annotated[Sequence[Count], Meta(max_length=MAX_HOSTS)] = ()
+    """The ranks with which the host could average far more often (`nearby.py`)."""
     is_absent: bool = False
     """Whether the host's training has stood still for so long that it gives up its batches."""
     is_done: bool = False

@@ -13,13 +13,13 @@ import torch
 from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
-from pushreduce.communication.interface.host_network import Transfer
+from pushreduce.communication.interface.host_network import Mesh, Transfer
 from pushreduce.communication.interface.peer_messages import MAX_HOSTS, BadMessageError, decode, encode
 from pushreduce.communication.interface.staging import Staging, synchronise_stream
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
 from pushreduce.communication.runtime.waiting import SingleRankHandle
 from pushreduce.compression.compressors import CombinedHandle
-from pushreduce.engine.membership.roster import Roster
+from pushreduce.engine.membership.roster import Membership
 
 T = TypeVar("T")
 _SMALL_BYTES = 1 << 14
@@ -78,29 +78,35 @@ class Members(_Averages):
     """The hosts of one membership.
 
     Args:
-        roster: it has just entered the membership.
+        exclude: is told the name of a host that has sent a bad message.
         wait: returns once a condition holds, or raises `MembershipLostError`.
         count_bytes: is told the size of everything that is sent.
     """
 
     def __init__(
         self,
-        roster: Roster,
+        membership: Membership,
+        mesh: Mesh,
         name: str,
+        exclude: Callable[[str, BadMessageError], None],
         wait: Callable[[Callable[[], bool]], object],
         count_bytes: Callable[[int], None],
     ) -> None:
-        assert roster.current is not None
-        assert roster.mesh is not None
-        self.membership, self._mesh, self._exclude = roster.current, roster.mesh, roster.exclude
+        self.membership, self._mesh, self._exclude = membership, mesh, exclude
         self._wait, self._count_bytes = wait, count_bytes
         self.rank, self.size = self.membership.hosts.index(name), len(self.membership.hosts)
         self.means: list[bytes] = []
         """The messages from which a `Replay` gets the same averages. The caller replaces the list."""
+        self.delays = [0.0] * self.size
+        """The longest time that each host's own part of an average has taken to arrive. The caller resets it."""
+
+    def post(self, value: object) -> Transfer:
+        """Gives the others this host's value of an `allgather`."""
+        return self._start([encode(value)] * self.size)
 
     def allgather(self, value: T, kind: type[T]) -> list[T]:
         values = []
-        for rank, data in enumerate(self._result(self._start([encode(value)] * self.size))):
+        for rank, data in enumerate(self._result(self.post(value))):
             with self._checking(rank):
                 values.append(value if rank == self.rank else decode(data, kind))
         return values
@@ -123,6 +129,7 @@ class Members(_Averages):
 
         def complete() -> torch.Tensor:
             self._receive_rows(transfer, rows := own.new_empty(self.size, len(own)), with_own=True)
+            self._note_delays(transfer)
             means[place] = bytes_of(mean := sum(rows[1:], rows[0]) / self.size)
             return out.copy_(mean)
 
@@ -140,7 +147,8 @@ class Members(_Averages):
                 parts.append(self._start([b"" if rank == self.rank else bytes_of(row) for rank, row in rows]))
         for batch in batches:
             for chunk in batch.chunks:
-                self._receive_rows(parts.popleft(), chunk.incoming)
+                self._receive_rows(transfer := parts.popleft(), chunk.incoming)
+                self._note_delays(transfer)
             batch.reduce()
             synchronise_stream(average.device)
             means.extend(self._start([bytes_of(each)] * self.size) for each in batch.write_means())
@@ -157,9 +165,12 @@ class Members(_Averages):
                     fill(row, data)
         return received
 
+    def _note_delays(self, transfer: Transfer) -> None:
+        self.delays = list(map(max, self.delays, transfer.delays))
+
     def _start(self, messages: Sequence[bytes]) -> Transfer:
         if self.size == 1:
-            return Transfer(list(messages))
+            return Transfer(list(messages), [0.0])
         self._count_bytes(sum(map(len, messages)) - len(messages[self.rank]))
         return self._mesh.exchange(messages)
 

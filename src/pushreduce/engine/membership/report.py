@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 
 from pushreduce.engine.membership.ledger import Ledger, Row, Version, indices_in, labels_in
 from pushreduce.engine.membership.roster import Membership
+from pushreduce.engine.membership.split import Split
 from pushreduce.settings.error_text import listed
 
 State = Literal["lost", "joining", "paused", "training"]
@@ -25,19 +26,6 @@ class HostState(NamedTuple):
     blocked_share: float
 
 
-class Split(NamedTuple):
-    labels: Sequence[str]
-    at_samples: int
-    num_samples_since: int
-
-    def __str__(self) -> str:
-        return (
-            f"the job has split or lost a host: {_some(self.labels)} fell silent at {self.at_samples:,} samples, and "
-            f"the last {self.num_samples_since:,} were trained without that side. If it has kept running, it ends with "
-            "another model, and none of its steps since then are in this one"
-        )
-
-
 class Report:
     """The background thread writes it, and training reads `lines` and `hosts`."""
 
@@ -50,6 +38,7 @@ class Report:
         """Those of the last membership that has taken up its rounds, by name."""
         self._silent_since: dict[str, int] = {}
         """The job's samples when each host that is still missing fell silent, by label."""
+        self._shown_groups: set[str] = set()
 
     def warn(self, text: str) -> None:
         self.lines.append(f"warning: {text}")
@@ -59,7 +48,7 @@ class Report:
     ) -> None:
         """Reports a membership. `silent` are the names of lost hosts that may still be running."""
         before, now = self.labels, dict(zip(membership.hosts, labels, strict=True))
-        self.labels = now
+        self.labels, self._shown_groups = now, set()
         missing = {before[name]: version.samples for name in silent} | self._silent_since
         self._silent_since = {label: each for label, each in missing.items() if label not in labels}
         text = f"membership {membership.number} has {_some(labels)}"
@@ -73,7 +62,8 @@ class Report:
     def split(self, version: Version) -> Split | None:
         """Returns the hosts that have fallen silent and have missed some of the training since."""
         since = {label: each for label, each in self._silent_since.items() if each < version.samples}
-        return Split(sorted(since), first := min(since.values()), version.samples - first) if since else None
+        first = min(since.values(), default=0)
+        return Split(len(since), first, version.samples - first, _some(list(since))) if since else None
 
     def begin_fetching(self, own: Version, best: Version, holder: str, *, has_trained: bool) -> None:
         if has_trained and own.origin != best.origin:
@@ -92,6 +82,13 @@ class Report:
             )
         doing = f"has {math.floor(100 * share)} % of the model" if share < 1 else "catches up with the rounds"
         self.lines.append(f"this host {doing}")
+
+    def show_groups(self, groups: Sequence[Sequence[str]]) -> None:
+        for names in sorted(set(map(_some, groups)) - self._shown_groups):
+            self._shown_groups.add(names)
+            self.lines.append(
+                f"{names} also average among themselves, while the rounds wait for a slower link"
+            )
 
     def leave_out(self, label: str, factor: float) -> None:
         self.warn(

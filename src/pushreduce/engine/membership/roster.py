@@ -135,11 +135,14 @@ class Roster:
         """Whether the next membership is connected."""
         return self._next_mesh is not None and self._next_mesh.is_connected and not self._next_mesh.has_failed
 
-    def switch(self) -> None:
+    def switch(self) -> tuple[Membership, Mesh]:
         """Enters the next membership."""
+        assert self._next is not None
+        assert self._next_mesh is not None
         self.abandon()
         self.current, self.mesh, self._next, self._next_mesh = self._next, self._next_mesh, None, None
         self._is_wary = False
+        return self.current, self.mesh
 
     def update(self) -> None:
         statuses, meshes = self._network.statuses(), (self.mesh, self._next_mesh)

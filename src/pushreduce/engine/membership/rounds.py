@@ -1,7 +1,7 @@
 """The background thread of a host's first rank, which takes part in every round even while training pauses.
 
 A membership begins with `ledger.elect`. Hosts that lack the elected model leave it again, fetch the model
-(`transfers.py`), and then come back. Round t has these stages:
+(`fetching.py`), and then come back. Round t has these stages:
 
 1. The hosts gather a `Row` each.
 2. They send fragment t mod F, as streaming Local SGD does (`algorithms/streaming`).
@@ -21,29 +21,30 @@ from typing import NamedTuple
 
 import torch
 
-from pushreduce import torch_private
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import Round, StreamingLocalSGD, gain_of
 from pushreduce.algorithms.streaming.fragment import Fragment, Gain
 from pushreduce.communication.interface.host_network import HostNetwork
-from pushreduce.communication.interface.peer_messages import BadMessageError, Label
+from pushreduce.communication.interface.peer_messages import Label
 from pushreduce.engine.membership import screening
+from pushreduce.engine.membership.fetching import Fetcher
+from pushreduce.engine.membership.group import Group
 from pushreduce.engine.membership.handover import Contribution, Handover
 from pushreduce.engine.membership.ledger import Claim, Ledger, Row, Version, elect
 from pushreduce.engine.membership.link_timer import LinkTimer
-from pushreduce.engine.membership.members import Members, MembershipLostError, Replay
+from pushreduce.engine.membership.members import Members, MembershipLostError
+from pushreduce.engine.membership.nearby import Nearby
 from pushreduce.engine.membership.outsiders import Outsiders
 from pushreduce.engine.membership.report import Report
 from pushreduce.engine.membership.roster import Roster
 from pushreduce.engine.membership.shared_model import SharedModel
-from pushreduce.engine.membership.transfers import Change, Download, Position
+from pushreduce.engine.membership.transfers import Change
 
 _POLL_SECONDS, _IDLE_SECONDS, _LATE_SECONDS = 0.5, 0.05, 0.25
 _RESERVE_ROUNDS, _RESERVE_SHARE = 3, 0.25
 """The hosts' reserve of batches is that of `streaming/own_pace.py`."""
 _PATIENCE_SECONDS = 1.0, 30.0
 """The limits of the time for which a silent host stays a member. The others must have work for twice as long."""
-_SECONDS_FOR_SOURCE, _SECONDS_PER_NOTICE = 5.0, 30.0
 _LONG_ROUND, _LONG_ROUND_SECONDS = 4, 5.0
 """A round gets a warning if it takes more than this many times `max_staleness` steps, and more than this time."""
 
@@ -70,6 +71,7 @@ class Rounds:
     """Runs the rounds of one host.
 
     Args:
+        new_rule: returns a further rule for the same weights.
         outage_seconds: after this time, a minority counts as the job, and a host that does not train is absent.
         record: receives the events that an oracle needs.
     """
@@ -81,6 +83,7 @@ class Rounds:
         rule: StreamingLocalSGD,
         settings: LocalSGDSettings,
         *,
+        new_rule: Callable[[], StreamingLocalSGD],
         outage_seconds: float,
         record: Callable[..., None],
     ) -> None:
@@ -95,12 +98,20 @@ class Rounds:
         """It is set whenever training may be able to go on."""
         self.is_closing = False
         self.bytes_sent = 0
-        self._download: Download | None = None
-        """It is also kept while the host runs in a minority, which may have to continue from there."""
-        self._download_used_at, self._num_downloads = 0.0, 0
-        self._elected: Version | None = None
-        """The version to which this host's has lost, while it fetches the model."""
-        self._has_run = False
+        self.fetcher = Fetcher(
+            network, self.roster, handover, rule, link=self._link, report=self.report, wait=self._wait
+        )
+        self.nearby = Nearby(
+            network,
+            self.roster,
+            handover,
+            new_rule,
+            interval=max(settings.local_steps // len(self._parts), 1),
+            report=self.report,
+            wait=self._wait,
+            count_bytes=self._count_bytes,
+            record=record,
+        )
         self._pending: _Pending | None = None
         self._num_harmless_suspensions = self._num_told_suspensions = 0
         self._minority_since: float | None = None
@@ -111,12 +122,6 @@ class Rounds:
         self._sizes = screening.ChangeSizes(rule.staging.device)
         self.mates: Sequence[str] = ()
         """The hosts of the last membership in which all had this host's model."""
-
-    @property
-    def is_fetching(self) -> bool:
-        return (
-            (download := self._download) is not None and download.is_connected and not download.has_caught_up
-        )
 
     @property
     def is_serving(self) -> bool:
@@ -148,7 +153,8 @@ class Rounds:
             self.roster.update()
             if self.is_closing:
                 raise _ClosedError
-            self._advance_transfers()
+            self.bytes_sent += self._outsiders.serve(self._handover.model, self._handover.buffers)
+            self.fetcher.advance()
             if condition():
                 return True
             if is_member and self.roster.mesh is None:
@@ -157,22 +163,18 @@ class Rounds:
                 return False
             self._network.news.wait(min(left, _POLL_SECONDS))
 
-    def _advance_transfers(self) -> None:
-        self.bytes_sent += self._outsiders.serve(self._handover.model, self._handover.buffers)
-        if (download := self._download) is not None:
-            if self.roster.is_download_refused():
-                download.close()
-            try:
-                if download.advance():
-                    self._network.news.set()
-            except BadMessageError as error:
-                self.roster.exclude(download.source, error)
-                download.close()
-                download.position = Position("", 0)
+    def _wait_in_group(self, condition: Callable[[], bool], seconds: float = math.inf) -> None:
+        """Waits as a member, and meanwhile takes the rounds of this host's group."""
+        deadline, nearby = self._clock.now() + seconds, self.nearby
+        while True:
+            self._wait(lambda: condition() or nearby.is_connected, deadline - self._clock.now())
+            if condition() or self._clock.now() >= deadline or not nearby.is_connected:
+                return
+            nearby.take_round(self._await_offer)
 
     def _await_others(self, condition: Callable[[], bool]) -> None:
         start = self._clock.now()
-        self._wait(condition)
+        self._wait_in_group(condition)
         self._waited_seconds += self._clock.now() - start
 
     def _count_bytes(self, count: int) -> None:
@@ -181,19 +183,22 @@ class Rounds:
     # -- the start of a membership ---------------------------------------------------------------------------------
 
     def _enter_membership(self) -> Members:
-        roster, handover = self.roster, self._handover
-        self._wait(lambda: roster.can_switch or self._elected is not None, is_member=False)
-        if self._elected is not None and not self._fetch(self._elected):
+        roster, handover, fetcher = self.roster, self._handover, self.fetcher
+        self._wait(lambda: roster.can_switch or fetcher.elected is not None, is_member=False)
+        if fetcher.elected is not None and not fetcher.fetch(fetcher.elected):
+            if fetcher.has_run:
+                self._restart(handover.model)
             raise MembershipLostError
-        roster.switch()
-        members = Members(roster, self._network.name, self._await_others, self._count_bytes)
+        members = Members(
+            *roster.switch(), self._network.name, roster.exclude, self._await_others, self._count_bytes
+        )
         own, pending = handover.model.ledger.version, self._pending
         own_samples = handover.model.ledger.samples_of(self._network.label)
         claim = Claim(
             own, pending and pending.ledger.version, roster.is_running, self._has_slept, own_samples
         )
         # A host that has fetched the model may still lack the last round.
-        entry = self._network.label, claim if self._elected is None else None
+        entry = self._network.label, claim if fetcher.elected is None else None
         labels, claims = zip(*members.allgather(entry, tuple[Label, Claim | None]), strict=True)
         if not any(claims):
             roster.stand_aside()
@@ -208,15 +213,19 @@ class Rounds:
         self._outsiders.expect(silent, median_low(self._round_seconds))
         if members.rank in holders:
             self._continue_from(best, keeps_copy=bool(silent) and len(holders) <= len(lost))
-        elif not self._catch_up(best, [members.membership.hosts[each] for each in holders]):
-            if self._elected is None:
+        elif model := fetcher.catch_up(best, [members.membership.hosts[each] for each in holders]):
+            self._outsiders.log.clear()
+            self._restart(model)
+            fetcher.forget_copy()
+        else:
+            if fetcher.elected is None:
                 self.report.begin_fetching(own, best, labels[holders[0]], has_trained=roster.is_running)
             self._stand_aside(best)
             raise MembershipLostError
         members.barrier()
         self.mates = members.membership.hosts
         if members.size > 1 and not silent and best.has_majority(members.size):
-            self._forget_download()
+            fetcher.forget_copy()
         if not handover.own.is_done:  # At the end of the run, all hosts leave.
             self.report.enter(members.membership, labels, silent, best)
         return members
@@ -224,7 +233,7 @@ class Rounds:
     def _continue_from(self, best: Version, *, keeps_copy: bool) -> None:
         handover, pending = self._handover, self._pending
         if keeps_copy:  # If the other side wins, this host needs only its rounds.
-            self._keep_copy()
+            self.fetcher.keep_copy()
         if pending is not None and pending.ledger.version.tag == best.tag:
             self._apply(pending)
         self._pending, self.roster.origin = None, best.origin
@@ -242,106 +251,10 @@ class Rounds:
             self._record("restart", tag=model.ledger.version.tag)
         self.applied.set()
 
-    # -- fetching the model ----------------------------------------------------------------------------------------
-
-    def _keep_copy(self) -> Download:
-        if self._download is None:
-            own, state = self._handover.model, self._rule.new_outer_state()
-            state.weights.copy_(own.weights)
-            state.momentum.copy_(own.momentum)
-            self._download = Download(SharedModel.of(state, own.ledger), self._handover.buffers, self._replay)
-        self._download_used_at = self._clock.now()
-        return self._download
-
-    def _forget_download(self) -> None:
-        if self._download is not None:
-            self._download.close()
-            self._download = self.roster.download = None
-            torch_private.free_cached_pinned_memory()
-
-    def _stand_aside(self, best: Version) -> None:
-        handover, roster = self._handover, self.roster
-        if self._elected is None:
-            self._has_run = roster.is_running
-        self._elected, self.report.hosts = best, []
+    def _stand_aside(self, best: Version, *, has_drifted: bool = False) -> None:
+        self._pending = None
         self._network.patience_seconds = _PATIENCE_SECONDS[1]  # It holds nobody up, and has more to lose.
-        roster.stand_aside()
-        roster.update()  # The others need not wait for the copy.
-        self._keep_copy().close()
-        with handover.lock:
-            handover.is_ready, handover.offer, self._pending = False, None, None
-            self._rule.forget_rounds()
-            handover.generation += 1
-
-    def _fetch(self, elected: Version) -> bool:
-        """Returns True once this host has the model and a membership to enter, or False if its sources are gone."""
-        roster, download, name = self.roster, self._keep_copy(), self._network.name
-        own, seen_at, shown_at = self._handover.model.ledger.version, self._clock.now(), self._clock.now()
-        num_restarts = download.num_restarts
-        while not roster.can_switch:
-            now, running = self._clock.now(), {k: v.origin for k, v in roster.friends.items() if v.is_running}
-            sources = [each for each, origin in running.items() if origin == elected.origin]
-            if download.source not in sources or not download.is_connected:
-                download.close()
-                roster.download = None
-                if sources:
-                    self._num_downloads += 1
-                    roster.download = sources[0], f"{name} model {self._num_downloads}"
-                    mesh = self._network.connect(roster.download[1], [sources[0], name], is_for_model=True)
-                    download.connect(sources[0], mesh)
-            seen_at = now if sources else seen_at
-            # A host without any training must not start the job from zero, only because it is cut off.
-            if now > seen_at + _SECONDS_FOR_SOURCE and (running or own.samples or not elected.samples):
-                self._elected, roster.is_aside, self._download_used_at = None, False, now
-                if self._has_run:
-                    self._restart(self._handover.model)
-                return False
-            if download.has_caught_up:
-                roster.is_aside = False
-            elif not roster.is_aside:
-                roster.stand_aside()
-            if self.is_fetching and now > shown_at + _SECONDS_PER_NOTICE:
-                shown_at, is_behind = now, download.num_restarts > num_restarts
-                self.report.show_fetched(
-                    download.position.num_weights / len(download.model.weights), is_behind
-                )
-                num_restarts = download.num_restarts
-            state = roster.friends, download.has_caught_up, download.is_connected
-            self._wait(
-                lambda state=state: (
-                    roster.can_switch  # type: ignore[misc]
-                    or state != (roster.friends, download.has_caught_up, download.is_connected)
-                ),
-                _POLL_SECONDS,
-                is_member=False,
-            )
-        return True
-
-    def _catch_up(self, best: Version, holders: Sequence[str]) -> bool:
-        """Takes over the fetched model if only the last rounds are missing, for which the members then wait."""
-        if (download := self._download) is None or download.source not in holders:
-            return False
-        self._wait(lambda: download.is_at(best.tag) or not (download.has_caught_up and download.is_connected))
-        if not download.is_at(best.tag):
-            return False
-        download.model.ledger = download.model.ledger._replace(version=best)
-        self._handover.buffers, self._elected = download.buffers, None
-        self._outsiders.log.clear()
-        self.report.lines.append("this host has received the model")
-        self._restart(download.model)
-        self._forget_download()
-        return True
-
-    def _replay(self, change: Change, model: SharedModel) -> None:
-        if change.part >= len(self._parts) or (change.bits and self._rule.format is None):
-            raise BadMessageError("a round of other settings")
-        self._link.use(change.bits)
-        peers = Replay(change.num_hosts, change.messages)
-        sent = self._rule.send(peers, "missed change", self._parts[change.part], None, 0.0)
-        with self._rule.staging.aside():
-            sent.handle.wait()
-        self._rule.apply(sent, Gain(change.gain, change.num_steps, change.floor), model)
-        self._rule.staging.wait()
+        self.fetcher.stand_aside(best, has_drifted=has_drifted)
 
     # -- a round ---------------------------------------------------------------------------------------------------
 
@@ -354,24 +267,27 @@ class Rounds:
             each.floor.limit = (
                 ledger.outer_floor if self._settings.measure_link else self._settings.outer_floor
             )
-        while self._take_round(members):
-            pass
+        try:
+            while self._take_round(members):
+                pass
+        finally:
+            self.nearby.reset()
 
     def _take_round(self, members: Members) -> bool:
         handover, roster, token = self._handover, self.roster, members.membership.token
         start, ledger = self._clock.now(), handover.model.ledger
         index = ledger.round % len(self._parts)
-        self._wait(lambda: handover.is_waiting or roster.can_switch, min(self._wanted_seconds))
-        part, offer = self._parts[index], self._await_offer(index)
+        self._wait_in_group(lambda: handover.is_waiting or roster.can_switch, min(self._wanted_seconds))
+        part, offer = self._parts[index], self._await_offer(handover, index)
         rows = members.allgather(self._link.completed(self._own_row(members, part, offer)), Row)
         if all(row.is_switching for row in rows):
             roster.abandon()  # If the next membership has failed meanwhile, this one is repaired.
             return False
         if drifted := screening.find_drifted(rows):
+            self.nearby.leave()
             if members.rank in drifted:
                 self.report.begin_fetching(ledger.version, ledger.version, "", has_trained=True)
-                self._stand_aside(ledger.version)
-                self._keep_copy().position = Position("", 0)
+                self._stand_aside(ledger.version, has_drifted=True)
             self._wait(lambda: False)  # The others go on once those hosts have left.
         for rank, factor in (huge := screening.find_huge(rows)).items():
             self.report.leave_out(rows[rank].label, factor)
@@ -382,7 +298,8 @@ class Rounds:
         self._record("send", token=token, round=ledger.round, has_offer=offer is not None)
         members.means, members.rounds_alone = [], self._outsiders.are_expected
         self._link.follow(rows, rounds_alone=members.rounds_alone)
-        self._waited_seconds = 0.0
+        self.nearby.follow(members, rows, ledger.round)
+        self._waited_seconds, members.delays = 0.0, [0.0] * members.size
         samples = [row.num_samples for row in rows]
         gain, sent, change = gain_of(samples, [row.num_steps for row in rows], max(samples)), None, None
         if gain.factor:
@@ -402,23 +319,24 @@ class Rounds:
         members.barrier()
         if gain.factor:
             self._link.add(rows, message_seconds, self._waited_seconds - message_seconds, part.num_bytes)
+            self.nearby.add(max(self._waited_seconds, min(self._wanted_seconds)), members.delays)
         self._round_seconds.append(self._clock.now() - start)
         self._apply(self._pending)
         return True
 
-    def _await_offer(self, index: int) -> Contribution | None:
+    def _await_offer(self, source: Handover | Group, index: int) -> Contribution | None:
         """Returns the offer for a fragment, after waiting for about a step. So the rounds follow the slowest host."""
-        handover, settings, rows = self._handover, self._settings, self._handover.rows.values()
+        handover, settings, rows = self._handover, self._settings, source.rows.values()
         if handover.is_stepping and handover.is_ready:
             seconds = 2 * handover.own.step_seconds * settings.local_steps / len(self._parts)
             # A host that is very much slower than the others sends in some of the rounds only.
             fastest = min((row.step_seconds for row in rows if row.step_seconds), default=math.inf)
             seconds = min(seconds, settings.max_staleness / 4 * fastest) + _LATE_SECONDS
-            if not self._wait(lambda: handover.offer is not None or not handover.is_stepping, seconds):
+            if not self._wait(lambda: source.offer is not None or not handover.is_stepping, seconds):
                 handover.is_stepping = False
         elif not any(row.num_steps for row in rows):
-            self._wait(lambda: handover.offer is not None and handover.offer.offer is not None, _IDLE_SECONDS)
-        offer = handover.offer
+            self._wait(lambda: source.offer is not None and source.offer.offer is not None, _IDLE_SECONDS)
+        offer = source.offer
         return offer if offer is not None and offer.part == index and not self._is_absent() else None
 
     def _is_absent(self) -> bool:
@@ -438,6 +356,7 @@ class Rounds:
             fingerprint=handover.model.fingerprint(part.elements),
             joining=self._outsiders.joining(),
             round_seconds=self._outsiders.round_seconds(members.membership.hosts),
+            near=() if self._is_absent() else self.nearby.near_ranks(members.rank),
             is_absent=offer is None and self._is_absent(),
             is_switching=self.roster.can_switch,
             has_slept=self._has_slept,
@@ -473,8 +392,8 @@ class Rounds:
             self._minority_since, self._num_harmless_suspensions = None, self._num_told_suspensions
         elif self._minority_since is None:
             self._minority_since = self._clock.now()
-        if self._clock.now() > self._download_used_at + self._outage_seconds:
-            self._forget_download()
+        if self._clock.now() > self.fetcher.used_at + self._outage_seconds:
+            self.fetcher.forget_copy()
         if own.is_absent or pending.is_left_out:
             handover.num_left_out += pending.is_left_out
             self._restart(model)
@@ -501,7 +420,8 @@ class Rounds:
         self._wanted_seconds.append(wanted if self._settings.measure_link else min(wanted, longest / 2))
         usual = median_low(self._round_seconds)
         round_seconds = max(usual, self._wanted_seconds[-1], *(row.step_seconds for row in rows.values()))
-        self._handover.reserve_seconds = _RESERVE_ROUNDS * round_seconds, spare
+        # A link that has just got slow must not starve the hosts until that shows in the usual round.
+        self._handover.reserve_seconds = max(_RESERVE_ROUNDS * round_seconds, 2 * self._waited_seconds), spare
         self._network.patience_seconds = min(
             max(spare / 2, round_seconds, _PATIENCE_SECONDS[0]), _PATIENCE_SECONDS[1]
         )

@@ -15,6 +15,7 @@ from typing import Any, TextIO
 import numpy as np
 
 from pushreduce.communication.runtime.accounting import TITLE_WIDTH, Costs
+from pushreduce.engine.membership.split import Split
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.format_version import with_format
 from pushreduce.training.reporting.metrics import Record, RunMetadata
@@ -299,13 +300,7 @@ def _verdict(summary: Summary) -> list[str]:
 
 
 def _split(summary: Summary) -> list[str]:
-    if not (split := summary.get("split")):
-        return []
-    return [
-        "",
-        f"warning: the job split or lost a host at {split['at_samples']:,} samples. This model has the last "
-        f"{split['samples_since']:,} from this side alone, and lacks all that the other side has trained since",
-    ]
+    return ["", f"warning: {Split(**split)}"] if (split := summary.get("split")) else []
 
 
 def shown_rows(summary: Summary, run_metadata: RunMetadata) -> list[tuple[str, float | None]]:

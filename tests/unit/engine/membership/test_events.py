@@ -99,6 +99,20 @@ def test_a_host_with_a_slow_link_costs_the_others_no_speed(run, healthy):
     for each in starts[:-1]:
         assert min(each.speed(20, joined), each.speed(joined, joined + 100)) > 0.95
     assert slow.speed(joined + 20, joined + 100) > 0.9
+    times = starts[0].said(
+        "a and b also average among themselves"
+    )  # Once during the transfer, and once after it.
+    assert [each > joined for each in times] == [False, True] * (healthy == "ab")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("factor", [1e4, 1e30])
+def test_a_huge_change_does_not_spread_in_a_group(run, factor):
+    huge = Start("b", factor=lambda step, _: factor if step == 250 else 1.0)
+    run(starts := [Start("a"), huge, Start("s", bytes_per_second=SLOW)], 1800, "abs")
+    assert_one_good_model(starts, 1800)
+    assert starts[0].said("also average among themselves")[0] < huge.times[250]
+    assert [each.leader.num_left_out for each in starts] == [0, 1, 0]
 
 
 @pytest.mark.slow
@@ -140,7 +154,7 @@ def test_two_sides_that_never_meet_again_both_say_so(run):
         assert own.said(f"the job has split or lost a host: {other.label} fell silent at")
         split = own.leader.rounds.report.split(own.leader.ledger.version)
         assert 50 < split.at_samples < 110
-        assert split.at_samples + split.num_samples_since == 200
+        assert split.at_samples + split.samples_since == 200
 
 
 @pytest.mark.parametrize("factor", [1e4, 1e30])

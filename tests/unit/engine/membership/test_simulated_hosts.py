@@ -31,6 +31,9 @@ WHITENED = LocalSGDSettings(
     pace="own",
     max_staleness=32,
 )
+PATIENT = replace(WHITENED, max_staleness=200)
+SLOW = 60.0
+"""With that many bytes per second, a round of three hosts takes about six seconds."""
 
 
 @pytest.fixture(autouse=True)
@@ -136,8 +139,10 @@ class Job:
         assert all(np.array_equal(first, each) for each in others)
 
     def restarts_of(self, index):
-        name = self.hosts[index].name
-        return sum(host == name and event["event"] == "adopt" for host, event in self.events) - 1
+        return self.count("adopt", index) - 1
+
+    def count(self, kind, index):
+        return sum(host == self.hosts[index].name and event["event"] == kind for host, event in self.events)
 
     def longest_stop_of(self, index):
         times = self.step_times[self.hosts[index].name]
@@ -294,6 +299,36 @@ def test_two_hosts_that_cannot_reach_each_other_do_not_stop_the_third():
     assert job.longest_stop_of(2) < 2
 
 
+@pytest.mark.slow_except("0.45")
+@pytest.mark.parametrize("step_seconds", [0.25, 0.1, 0.45])
+def test_a_host_with_a_slow_link_takes_part_less_often(step_seconds):
+    starts = [Start("a"), Start("b", step_seconds=step_seconds), Start("c", bytes_per_second=SLOW)]
+    job = Job(starts, num_batches=round(80 * (8 + 1 / step_seconds)), settings=PATIENT).run()
+    job.assert_one_model()
+    assert min(job.count("group round", index) for index in (0, 1)) > 3 * job.count("offer", 2)
+    assert not job.count("group offer", 2)
+    assert [label for label, line in job.lines if line.startswith("a and b also average")].count("c") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("speeds", [(SLOW, SLOW, SLOW), (math.inf, SLOW, SLOW), (math.inf,) * 3])
+def test_a_group_needs_two_fast_links_and_a_slow_one(speeds):
+    job = Job([Start(label, bytes_per_second=each) for label, each in zip("abc", speeds, strict=True)]).run()
+    assert not any(job.count("group offer", index) for index in range(3))
+
+
+@pytest.mark.slow
+def test_a_group_follows_a_link_that_gets_slow_and_recovers():
+    job, counts = three(1, 1, 1, num_batches=1700, settings=PATIENT), []
+    job.at(15, setattr, job.hosts[2], "bytes_per_second", SLOW)
+    job.at(90, setattr, job.hosts[2], "bytes_per_second", math.inf)
+    for time in (15, 115, 135):
+        job.at(time, lambda: counts.append(job.count("group round", 0)))
+    job.run().assert_one_model()
+    assert counts[0] == 0
+    assert 50 < counts[1] == counts[2]
+
+
 def test_a_host_whose_weights_have_drifted_fetches_them_again(monkeypatch):
     job, apply = three(1, 1, 1), rounds.Rounds._apply
 
@@ -337,6 +372,9 @@ def test_random_schedules_equal_the_oracle(seed):
                 actions.append((now, "cut", label, {"seconds": seconds}))
     for each in starts:  # On the slowest link, a round takes about a second, and the model several.
         each.bytes_per_second = chance.choice([math.inf, 20e3, 3e3])
+    if seed % 4 == 1:  # The other hosts form a group.
+        for each in starts:
+            each.bytes_per_second = 1.5 * SLOW if each.label == labels[-1] else math.inf
     speed = sum(1 / min(each.step_seconds for each in starts if each.label == label) for label in labels)
     job = Job(starts, num_batches=round((now + 25) * speed), seed=seed, listed=labels)
     for time, kind, whom, keywords in actions:

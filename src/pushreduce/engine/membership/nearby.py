@@ -1,0 +1,146 @@
+"""Finds the hosts whose links to each other are far faster than the rounds, and lets them average among themselves.
+
+Every member needs every round, so the slowest link sets their length. While the members wait for it, each such group
+takes rounds of its own (`group.py`). A host with a slow link thus takes part less often than the others.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+
+from pushreduce import torch_private
+from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
+from pushreduce.communication.interface.host_network import HostNetwork, Mesh
+from pushreduce.engine.membership.fetching import Wait
+from pushreduce.engine.membership.group import Group, HugeChangeError
+from pushreduce.engine.membership.handover import Contribution, Handover
+from pushreduce.engine.membership.ledger import Row
+from pushreduce.engine.membership.members import Members, MembershipLostError
+from pushreduce.engine.membership.report import Report
+from pushreduce.engine.membership.roster import Membership, Roster
+
+_LONG_SECONDS, _LONG_OFFERS = 2.0, 8
+"""A group is worth its memory only if the link holds up a round for this time, and for this many of a host's offers."""
+_SHARES_OF_ROUND = 1 / 12, 1 / 3
+"""A host becomes near if its message arrives within the first share of a round, and stays so within the second."""
+
+
+def groups_in(rows: Sequence[Row]) -> list[tuple[int, ...]]:
+    """Returns the sets of ranks that are all near each other. All members are one only while they slow the rounds."""
+    near, groups = [set(row.near) for row in rows], list[list[int]]()
+    for rank in (rank for rank, its in enumerate(near) if its):
+        fitting = (
+            each for each in groups if all(other in near[rank] and rank in near[other] for other in each)
+        )
+        if (group := next(fitting, None)) is None:
+            groups.append(group := [])
+        group.append(rank)
+    is_slowed = max(row.round_seconds for row in rows) > _LONG_SECONDS
+    return [tuple(each) for each in groups if 1 < len(each) < len(rows) + is_slowed]
+
+
+class Nearby:
+    """One host's side. The background thread uses it.
+
+    Args:
+        new_rule: returns a further y and u for the host's weights.
+        interval: the least number of steps between two offers.
+    """
+
+    def __init__(
+        self,
+        network: HostNetwork,
+        roster: Roster,
+        handover: Handover,
+        new_rule: Callable[[], StreamingLocalSGD],
+        *,
+        interval: int,
+        report: Report,
+        wait: Wait,
+        count_bytes: Callable[[int], None],
+        record: Callable[..., None],
+    ) -> None:
+        self._network, self._roster, self._handover, self._new_rule = network, roster, handover, new_rule
+        self._interval, self._report, self._wait = interval, report, wait
+        self._count_bytes, self._record = count_bytes, record
+        self.group: Group | None = None
+        self._mesh: Mesh | None = None
+        self.reset()
+
+    def reset(self) -> None:
+        """Call it at the end of a membership."""
+        self.leave()
+        self._ranks: tuple[int, ...] = ()
+        self._times: deque[tuple[float, Sequence[float]]] = deque(maxlen=2)
+        self._num_rounds_to_rest = 0
+
+    def add(self, seconds: float, delays: Sequence[float]) -> None:
+        """Notes how long the links have made a round of all, and when each host's first message in it arrived."""
+        self._times.append((seconds, delays))
+
+    @property
+    def _round_seconds(self) -> float:
+        return min(seconds for seconds, _ in self._times) if len(self._times) > 1 else 0.0
+
+    def near_ranks(self, own_rank: int) -> list[int]:
+        """Returns the entry of this host's row. If its group has broken up, it is empty, so that all start anew."""
+        own, seconds = self._handover.own, self._round_seconds
+        if self.group is not None and self.group.generation != self._handover.generation:
+            self.leave()
+        is_ready = self._num_rounds_to_rest <= 0 and (self.group is not None or not self._ranks)
+        is_long = seconds > max(_LONG_SECONDS, _LONG_OFFERS * self._interval * own.step_seconds)
+        if not (is_ready and is_long and own.step_seconds):
+            return []
+        delays = map(min, zip(*(each for _, each in self._times), strict=True))
+        return [
+            rank
+            for rank, delay in enumerate(delays)
+            if rank != own_rank and delay < seconds * _SHARES_OF_ROUND[rank in self._ranks]
+        ]
+
+    def follow(self, members: Members, rows: Sequence[Row], round_number: int) -> None:
+        """Enters the group that the rows of a round give this host."""
+        groups, whole = groups_in(rows), members.membership
+        self._report.show_groups([[rows[rank].label for rank in each] for each in groups])
+        self._num_rounds_to_rest -= 1
+        if (ranks := next((each for each in groups if members.rank in each), ())) == self._ranks:
+            return
+        self.leave()
+        self._ranks = ranks
+        if not ranks:
+            return
+        hosts = tuple(whole.hosts[rank] for rank in ranks)
+        own = Membership(whole.number, f"{whole.token} group {round_number} {ranks[0]}", hosts)
+        self._mesh = mesh = self._network.connect(own.token, hosts)
+
+        def wait(condition: Callable[[], bool]) -> None:
+            self._wait(lambda: condition() or mesh.has_failed)
+            if not condition():
+                raise MembershipLostError
+
+        mates = Members(own, mesh, self._network.name, self._roster.exclude, wait, self._count_bytes)
+        self.group = Group(mates, self._new_rule(), self._handover, self._interval, self._record)
+
+    @property
+    def is_connected(self) -> bool:
+        return self._mesh is not None and self._mesh.is_connected
+
+    def take_round(self, await_offer: Callable[[Group, int], Contribution | None]) -> None:
+        assert self.group is not None
+        try:
+            if self.group.generation != self._handover.generation:
+                raise MembershipLostError
+            self.group.take_round(await_offer(self.group, self.group.part))
+        except HugeChangeError:  # The rounds of all must first have judged every fragment of that host.
+            self._num_rounds_to_rest = self.group.num_parts + 1
+            self.leave()
+        except MembershipLostError:
+            self.leave()
+
+    def leave(self) -> None:
+        if self.group is not None and self._mesh is not None:
+            self.group.members.post(Row("", is_switching=True))  # The others may be waiting for a row.
+            self._mesh.close()
+            self.group = self._mesh = None
+            torch_private.free_cached_pinned_memory()
