@@ -14,6 +14,7 @@ from launch import ROOT, TRAIN, launched, python, start_command
 from slow_cases import slow
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from pushreduce.engine.membership.ledger import Ledger
 from pushreduce.training.reporting.metrics import read_records
 
 SECRET, NUM_IMAGES = "a secret for tests", 1433
@@ -295,10 +296,10 @@ def test_hosts_without_a_run_directory_continue_where_they_have_stopped(hosts):
         "mlp",
         *ENDLESS,
     ]
-    for text in ("validation loss", "resumed at epoch"):
+    for pattern in (r"epoch [1-9]\d*\.\d\d: top-1", r"resumed at epoch [1-9]"):
         jobs = [hosts.start(command) for _ in range(2)]
         for job in jobs:
-            until_shown(job, text)
+            job.wait_until(lambda job=job, pattern=pattern: re.search(pattern, job.output))
             until_shown(job, "membership")
         stop(*jobs)
     assert len(list((hosts.folder / "runs").iterdir())) == 2
@@ -327,7 +328,9 @@ def test_the_manuals_script_resumes_after_all_hosts_were_killed(hosts):
     for job in jobs:
         job.kill()
     (hosts.folder / "b").unlink(missing_ok=True)
-    before = torch.load(saved)["samples"]
+    # A round may end between `finish()` and `state_dict()`, so the script's own count can be lower.
+    ledger, _ = json.loads(torch.load(saved)["optimizer"]["pushreduce"]["own"]["ledger"])
+    before = Ledger.from_list(ledger).version.samples
     counting = "optimizer.step(num_samples=len(x))"
     (hosts.folder / "script.py").write_text(script.replace(counting, f"{counting}; print('used', len(x))"))
     outputs = [

@@ -39,6 +39,7 @@ class Offer:
     """The serial number, the samples and the batch of each step in the change."""
     num_steps: int
     """It includes those that the host has gained in a group."""
+    is_grouped: bool = False
 
 
 @dataclass
@@ -95,8 +96,9 @@ class Oracle:
                 case {"event": "offer", "part": part, "first": first, "end": end}:
                     self.elements[part] = own = slice(first, end)
                     steps = host.unsent[part]
+                    is_grouped = part in host.gained
                     num_steps = len(steps) + (host.gained.pop(part, 0) if steps else 0)
-                    host.offer = Offer(name, own, host.x[own] - host.base[own], steps, num_steps)
+                    host.offer = Offer(name, own, host.x[own] - host.base[own], steps, num_steps, is_grouped)
                     host.base[own], host.unsent[part] = host.x[own], []
                 case {"event": "send", "token": token, "round": number, "has_offer": True}:
                     self.sent[f"{token} {number}"].append(host.offer)
@@ -170,6 +172,8 @@ class Oracle:
             [each.change / each.num_steps for each in offers], 0, np.multiply(samples, steps)
         )
         d[own] = plain = -mean_step * max(steps)
+        if np.average([each.is_grouped for each in offers], weights=samples) > 0.5:
+            return -plain
         before, changes[own.start] = changes.get(own.start, None if is_first else 0 * plain), plain
         floor = self.settings.outer_floor * _share_of_floor(plain, before, max(steps))
         first = 0

@@ -46,6 +46,8 @@ class Gain(NamedTuple):
     """The steps of the fastest worker."""
     floor: float | None = None
     """f, for a worker that has not seen the earlier rounds."""
+    is_plain: bool = False
+    """Whether y moves by g times the mean, because the changes are already those of an outer optimizer."""
 
 
 class _Group(NamedTuple):
@@ -221,10 +223,10 @@ class Fragment:
             its place.
         """
         staging, factors, distances = self._staging, dict(zip(self.decaying, decay, strict=True)), []
-        floor = None
+        floor, whitens = None, self._whitens and not gain.is_plain
         if gain.floor is not None:
             floor = mean.new_tensor(gain.floor)
-        elif gain.factor and self.floor.limit:
+        elif gain.factor and self.floor.limit and not gain.is_plain:
             floor = self.floor.after(mean, gain.factor, gain.num_steps)
         self.last_floor = floor
 
@@ -236,14 +238,14 @@ class Fragment:
                 y, u, s, d = copies or vectors
                 assert y is not None and u is not None and d is not None  # noqa: PT018
                 if gain.factor:
-                    if not self._whitens:
+                    if not whitens:
                         self._add_decay(group, d, y, factors, sign=1)
                     distances.extend(self._to_gradient(d, y, s, group.elements.start, floor, late_reads))
-                    for matrix in group.step.matrices:
+                    for matrix in group.step.matrices if whitens else ():
                         whiten(matrix.view_of(d), matrix.view_of(u), staging)
-                    if self._whitens:  # Whitening would spread the decay over all directions.
+                    if whitens:  # Whitening would spread the decay over all directions.
                         self._add_decay(group, d, y, factors, sign=-1)
-                    self._descend(group, y, u, d, gain.factor)
+                    self._descend(group, y, u, d, gain)
                 for move, new in () if s is None else staging.pieces(s, y, writes=1):
                     torch.sub(new, move, out=move)
 
@@ -293,12 +295,16 @@ class Fragment:
             first += len(z)
         return distances
 
-    def _descend(self, group: _Group, y: torch.Tensor, u: torch.Tensor, d: torch.Tensor, gain: float) -> None:
+    def _descend(self, group: _Group, y: torch.Tensor, u: torch.Tensor, d: torch.Tensor, gain: Gain) -> None:
+        if gain.is_plain:
+            for weights, gradient in self._staging.pieces(y, d, writes=1):
+                weights.sub_(gradient.mul_(gain.factor))
+            return
         has_changed = None
         if group.is_large:
             has_changed = reduce(torch.logical_or, [each.any() for (each,) in self._staging.pieces(d)])[None]
         for weights, momentum, gradient in self._staging.pieces(y, u, d, writes=2):
-            scaled = gradient if gain == 1.0 else gradient.mul_(gain)
+            scaled = gradient if gain.factor == 1.0 else gradient.mul_(gain.factor)
             group.step.apply(weights, momentum, scaled, have_changed=has_changed)
 
 

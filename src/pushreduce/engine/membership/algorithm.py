@@ -472,6 +472,7 @@ class ChangingRounds(Algorithm):
         counts["learning_rate"], self._rates[index] = self._rates[index], 0.0
         offer, self._num_offered = self._rule.offer(part) if unsent_steps[part] else None, step
         if offer is not None:
+            counts["is_grouped"] = index in self._gained_steps
             counts["num_steps"] += self._gained_steps.pop(index, 0)
         if any(each.num_samples for each in self._offered):
             self._num_failures = 0

@@ -165,5 +165,5 @@ class Fetcher:
         sent = rule.send(peers, "missed change", rule.fragments[change.part], None, 0.0)
         with rule.staging.aside():
             sent.handle.wait()
-        rule.apply(sent, Gain(change.gain, change.num_steps, change.floor), model)
+        rule.apply(sent, Gain(change.gain, change.num_steps, change.floor, change.is_plain), model)
         rule.staging.wait()

@@ -52,6 +52,8 @@ class Row(NamedTuple):
     """How long rounds must last, so that hosts outside the membership can catch up."""
     near: Annotated[Sequence[Count], Meta(max_length=MAX_HOSTS)] = ()
     """The ranks with which the host could average far more often (`nearby.py`)."""
+    is_grouped: bool = False
+    """Whether its change contains rounds of a group."""
     is_absent: bool = False
     """Whether the host's training has stood still for so long that it gives up its batches."""
     is_done: bool = False

@@ -302,6 +302,10 @@ class Rounds:
         self._waited_seconds, members.delays = 0.0, [0.0] * members.size
         samples = [row.num_samples for row in rows]
         gain, sent, change = gain_of(samples, [row.num_steps for row in rows], max(samples)), None, None
+        # Momentum on top of the groups' momentum would overshoot.
+        gain = gain._replace(
+            is_plain=2 * sum(row.num_samples for row in rows if row.is_grouped) > sum(samples)
+        )
         if gain.factor:
             own = offer.offer if offer and rows[members.rank].num_steps else None
             name = f"change of membership {members.membership.number}"
@@ -310,7 +314,14 @@ class Rounds:
                 sent.handle.wait()
             if members.size > 1 or members.rounds_alone:
                 change = Change(
-                    index, self._link.bits, gain.factor, gain.num_steps, 0.0, members.size, members.means
+                    index,
+                    self._link.bits,
+                    gain.factor,
+                    gain.num_steps,
+                    0.0,
+                    members.size,
+                    members.means,
+                    gain.is_plain,
                 )
         by_name = dict(zip(members.membership.hosts, rows, strict=True))
         after = ledger.after(token, by_name)

@@ -45,6 +45,7 @@ class Change(NamedTuple):
     floor: Amount
     num_hosts: Count
     messages: Sequence[bytes]
+    is_plain: bool = False
 
     @property
     def num_bytes(self) -> int:
