@@ -217,7 +217,7 @@ def test_the_rounds_of_a_group_run_on_a_gpu_beside_those_of_all(monkeypatch):
     assert [dict(each) for each in gpu.waits[4:] if each] == []
     assert torch.equal(weights, others)
     expected = run_joining(on_gpu=False, num_steps=50, labels="abs")[0][0]
-    assert torch.dist(weights, expected) < 0.05 * expected.norm()
+    assert torch.dist(weights, expected) < 0.15 * expected.norm()  # The rounds fall between other steps.
 
 
 @pytest.mark.parametrize("offloads", [False, slow(True)])

@@ -126,12 +126,12 @@ class Nearby:
     def is_connected(self) -> bool:
         return self._mesh is not None and self._mesh.is_connected
 
-    def take_round(self, await_offer: Callable[[Group, int], Contribution | None]) -> None:
+    def take_round(self, offer: Contribution | None) -> None:
         assert self.group is not None
         try:
             if self.group.generation != self._handover.generation:
                 raise MembershipLostError
-            self.group.take_round(await_offer(self.group, self.group.part))
+            self.group.take_round(offer)
         except HugeChangeError:  # The rounds of all must first have judged every fragment of that host.
             self._num_rounds_to_rest = self.group.num_parts + 1
             self.leave()

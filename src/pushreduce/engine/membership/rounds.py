@@ -170,7 +170,10 @@ class Rounds:
             self._wait(lambda: condition() or nearby.is_connected, deadline - self._clock.now())
             if condition() or self._clock.now() >= deadline or not nearby.is_connected:
                 return
-            nearby.take_round(self._await_offer)
+            group = nearby.group
+            assert group is not None
+            self._await_offer(group)
+            nearby.take_round(self._offer_of(group, group.part))
 
     def _await_others(self, condition: Callable[[], bool]) -> None:
         start = self._clock.now()
@@ -277,8 +280,9 @@ class Rounds:
         handover, roster, token = self._handover, self.roster, members.membership.token
         start, ledger = self._clock.now(), handover.model.ledger
         index = ledger.round % len(self._parts)
+        self._await_offer(handover)
         self._wait_in_group(lambda: handover.is_waiting or roster.can_switch, min(self._wanted_seconds))
-        part, offer = self._parts[index], self._await_offer(handover, index)
+        part, offer = self._parts[index], self._offer_of(handover, index)
         rows = members.allgather(self._link.completed(self._own_row(members, part, offer)), Row)
         if all(row.is_switching for row in rows):
             roster.abandon()  # If the next membership has failed meanwhile, this one is repaired.
@@ -331,13 +335,14 @@ class Rounds:
         if gain.factor:
             self._link.add(rows, message_seconds, self._waited_seconds - message_seconds, part.num_bytes)
             self.nearby.add(max(self._waited_seconds, min(self._wanted_seconds)), members.delays)
-        self._round_seconds.append(self._clock.now() - start)
+            self._round_seconds.append(self._clock.now() - start)
         self._apply(self._pending)
         return True
 
-    def _await_offer(self, source: Handover | Group, index: int) -> Contribution | None:
-        """Returns the offer for a fragment, after waiting for about a step. So the rounds follow the slowest host."""
+    def _await_offer(self, source: Handover | Group) -> None:
+        """Waits for about a step, so the rounds follow the slowest host. A late offer must wait for its next turn."""
         handover, settings, rows = self._handover, self._settings, source.rows.values()
+        own = source.rows.get(self._network.name)
         if handover.is_stepping and handover.is_ready:
             seconds = 2 * handover.own.step_seconds * settings.local_steps / len(self._parts)
             # A host that is very much slower than the others sends in some of the rounds only.
@@ -345,8 +350,12 @@ class Rounds:
             seconds = min(seconds, settings.max_staleness / 4 * fastest) + _LATE_SECONDS
             if not self._wait(lambda: source.offer is not None or not handover.is_stepping, seconds):
                 handover.is_stepping = False
+        elif handover.is_waiting and own is not None and own.num_steps and own.unsettled_samples:
+            self._wait(lambda: source.offer is not None, _POLL_SECONDS)  # Training has yet to see that round.
         elif not any(row.num_steps for row in rows):
             self._wait(lambda: source.offer is not None and source.offer.offer is not None, _IDLE_SECONDS)
+
+    def _offer_of(self, source: Handover | Group, index: int) -> Contribution | None:
         offer = source.offer
         return offer if offer is not None and offer.part == index and not self._is_absent() else None
 

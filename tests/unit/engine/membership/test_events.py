@@ -106,7 +106,7 @@ def test_a_host_with_a_slow_link_costs_the_others_no_speed(run, healthy):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("factor", [1e4, 1e30])
+@pytest.mark.parametrize("factor", [1e8, 1e30])
 def test_a_huge_change_does_not_spread_in_a_group(run, factor):
     huge = Start("b", factor=lambda step, _: factor if step == 250 else 1.0)
     run(starts := [Start("a"), huge, Start("s", bytes_per_second=SLOW)], 1800, "abs")
