@@ -3,7 +3,7 @@
     python -m experiments.changing_hosts.slow_link
     python -m experiments.changing_hosts.slow_link --tasks convolutional --num-seeds 1
 
-The hosts train tasks of the suite with the real protocol. All runs take about 25 minutes on one core.
+The hosts train tasks of the suite with the real protocol. All runs take about 20 minutes on one core.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.host_network import SimulatedHosts, SimulatedNetwork
 from pushreduce.engine.membership import host, nearby
 
-_TASKS = "convolutional", "recurrent", "perceptron", "denoising"
-_NUM_BATCHES, _STEP_SECONDS, _ROUND_TRIP_SECONDS = 2400, 0.15, 0.005
+_TASKS = "convolutional", "recurrent", "perceptron"
+_NUM_BATCHES, _STEP_SECONDS, _ROUND_TRIP_SECONDS = 6000, 0.15, 0.005
 _SLOW_BYTES_PER_WEIGHT = 300e3 / 8 / 2e6
 """In each second. That is 300 kbit/s for 2 M weights, or 20 Mbit/s for 135 M."""
 
@@ -39,18 +39,21 @@ class Fleet(NamedTuple):
     labels: str
     """The host `s` has the slow link."""
     has_groups: bool = True
+    share_of_batches: float = 1.0
 
 
 FLEETS = {
     "Two hosts": Fleet("ab"),
+    "Two hosts, a shorter job": Fleet("ab", share_of_batches=0.75),
     "With a slow third": Fleet("abs"),
     "The same, without groups": Fleet("abs", has_groups=False),
 }
 
 
-def train(name: str, fleet: Fleet, seed: int, num_batches: int = _NUM_BATCHES) -> tuple[float, float]:
+def train(name: str, fleet: Fleet, seed: int) -> tuple[float, float]:
     """Returns the validation loss and the virtual seconds."""
     task, problem = TASKS[name], TASKS[name].problem()
+    num_batches = round(_NUM_BATCHES * fleet.share_of_batches)
     torch.manual_seed(seed)
     initial = problem.build_model().train()
     batches = list(islice(problem.shards(1, task.batch_size, seed)[0], num_batches))
@@ -100,7 +103,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--tasks", nargs="+", choices=list(TASKS), default=_TASKS)
-    parser.add_argument("--num-seeds", type=int, default=3)
+    parser.add_argument("--num-seeds", type=int, default=2)
     arguments = parser.parse_args()
     data.prepare()
     torch.set_num_threads(1)

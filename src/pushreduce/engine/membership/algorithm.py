@@ -153,7 +153,8 @@ class ChangingRounds(Algorithm):
             self, self.settings, num_workers=None, offloads=True, staging=self._rule.staging
         )
         for each, own in zip(rule.fragments, self._parts, strict=True):
-            each.floor.limit = own.floor.limit
+            # The hosts have agreed on these, whatever the optimizer's settings are now.
+            each.floor.limit, each.decaying = own.floor.limit, own.decaying
         return rule
 
     @property

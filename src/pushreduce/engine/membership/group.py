@@ -18,6 +18,9 @@ from pushreduce.engine.membership.handover import Contribution, Handover
 from pushreduce.engine.membership.ledger import Row
 from pushreduce.engine.membership.members import Members, MembershipLostError
 
+_MAX_GAINED_STEPS = 1 << 20
+"""Another host's count must not make this host's rows invalid."""
+
 
 class HugeChangeError(Exception):
     """One host's change must not reach the others. All hosts of the group raise it."""
@@ -52,6 +55,7 @@ class Group:
         self._samples, self._rates = [0] * len(self._parts), [0.0] * len(self._parts)
         self._moved = set(range(len(self._parts)))
         self._gained_steps: dict[int, int] = {}
+        self._is_in_round = False
 
     @property
     def part(self) -> int:
@@ -104,6 +108,7 @@ class Group:
         if offer is not None:
             self._sizes.measure(offer, rule.outer.weights[part.elements])
         own = Row("", step_seconds=self._handover.own.step_seconds, **(offered.counts if offered else {}))
+        self._is_in_round = True
         rows = members.allgather(self._sizes.completed(own, is_alone=False), Row)
         if any(row.is_switching for row in rows):
             raise MembershipLostError
@@ -115,10 +120,11 @@ class Group:
             sent = rule.send(members, "change of a group", part, offer, own.num_samples / max(samples))
             with rule.staging.aside():
                 sent.handle.wait()
+        self._is_in_round = False
         with lock:
             if sent is not None and offer is not None:
                 rule.apply(sent, gain)
-                self._gained_steps[index] = gain.num_steps - offer.num_steps
+                self._gained_steps[index] = min(gain.num_steps - offer.num_steps, _MAX_GAINED_STEPS)
                 self._record("group round", round=self.round, part=index)
             else:  # The membership's rounds will bring this host the others' steps.
                 rule.pass_over(part, sent, takes_offer=offered is not None)
@@ -127,3 +133,8 @@ class Group:
         rule.late_reads.read_all()
         self._sizes.count(rows, own, is_left_out=False)
         self.round, self.rows = self.round + 1, dict(zip(members.membership.hosts, rows, strict=True))
+
+    def say_goodbye(self) -> None:
+        """The others may be waiting for a row. Whatever has ended this host's round early also ends theirs."""
+        if not self._is_in_round:
+            self.members.post(Row("", is_switching=True))

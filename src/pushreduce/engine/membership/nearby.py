@@ -86,7 +86,7 @@ class Nearby:
     def near_ranks(self, own_rank: int) -> list[int]:
         """Returns the entry of this host's row. If its group has broken up, it is empty, so that all start anew."""
         own, seconds = self._handover.own, self._round_seconds
-        if self.group is not None and self.group.generation != self._handover.generation:
+        if self._is_void or (self._mesh is not None and self._mesh.has_failed):
             self.leave()
         is_ready = self._num_rounds_to_rest <= 0 and (self.group is not None or not self._ranks)
         is_long = seconds > max(_LONG_SECONDS, _LONG_OFFERS * self._interval * own.step_seconds)
@@ -123,24 +123,28 @@ class Nearby:
         self.group = Group(mates, self._new_rule(), self._handover, self._interval, self._record)
 
     @property
+    def _is_void(self) -> bool:
+        return self.group is not None and self.group.generation != self._handover.generation
+
+    @property
     def is_connected(self) -> bool:
         return self._mesh is not None and self._mesh.is_connected
 
-    def take_round(self, offer: Contribution | None) -> None:
+    def take_round(self, next_offer: Callable[[Group], Contribution | None]) -> None:
         assert self.group is not None
         try:
-            if self.group.generation != self._handover.generation:
-                raise MembershipLostError
-            self.group.take_round(offer)
+            if not self._is_void:
+                self.group.take_round(next_offer(self.group))
+                return
         except HugeChangeError:  # The rounds of all must first have judged every fragment of that host.
             self._num_rounds_to_rest = self.group.num_parts + 1
-            self.leave()
         except MembershipLostError:
-            self.leave()
+            pass  # If it is not only the group's, the caller's next wait raises it too.
+        self.leave()
 
     def leave(self) -> None:
         if self.group is not None and self._mesh is not None:
-            self.group.members.post(Row("", is_switching=True))  # The others may be waiting for a row.
+            self.group.say_goodbye()
             self._mesh.close()
             self.group = self._mesh = None
             torch_private.free_cached_pinned_memory()

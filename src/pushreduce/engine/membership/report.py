@@ -87,7 +87,7 @@ class Report:
         for names in sorted(set(map(_some, groups)) - self._shown_groups):
             self._shown_groups.add(names)
             self.lines.append(
-                f"{names} also average among themselves, while the rounds wait for a slower link"
+                f"{names} also average among themselves, because the rounds of all hosts are long"
             )
 
     def leave_out(self, label: str, factor: float) -> None:

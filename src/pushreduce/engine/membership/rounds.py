@@ -170,10 +170,11 @@ class Rounds:
             self._wait(lambda: condition() or nearby.is_connected, deadline - self._clock.now())
             if condition() or self._clock.now() >= deadline or not nearby.is_connected:
                 return
-            group = nearby.group
-            assert group is not None
-            self._await_offer(group)
-            nearby.take_round(self._offer_of(group, group.part))
+            nearby.take_round(self._next_offer_of)
+
+    def _next_offer_of(self, group: Group) -> Contribution | None:
+        self._await_offer(group)
+        return self._offer_of(group, group.part)
 
     def _await_others(self, condition: Callable[[], bool]) -> None:
         start = self._clock.now()

@@ -13,7 +13,7 @@ from live_oracle import Oracle
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.simulated.host_network import SimulatedHosts
-from pushreduce.engine.membership import rounds, transfers
+from pushreduce.engine.membership import members, rounds, transfers
 from pushreduce.engine.membership.algorithm import Data
 from pushreduce.engine.membership.roster import Roster
 from pushreduce.engine.worker import Worker, build_algorithm
@@ -327,6 +327,27 @@ def test_a_group_follows_a_link_that_gets_slow_and_recovers():
     job.run().assert_one_model()
     assert counts[0] == 0
     assert 50 < counts[1] == counts[2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_waits", range(1, 6))
+def test_a_host_that_leaves_its_group_at_any_stage_of_a_round_is_not_blamed(monkeypatch, num_waits):
+    monkeypatch.setattr(members, "_SMALL_BYTES", 0)  # An average then has two stages.
+    starts = [Start("a"), Start("b"), Start("c", bytes_per_second=SLOW)]
+    job, result, waits = Job(starts, num_batches=700, settings=PATIENT), members.Members._result, []
+
+    def interrupted(self, transfer):
+        if "group" in self.membership.token and self.rank == 1 and job.count("group round", 1) >= 3:
+            waits.append(transfer)
+            if len(waits) == num_waits:
+                job.world.kill(job.hosts[2], is_silent=False)
+                raise members.MembershipLostError
+        return result(self, transfer)
+
+    monkeypatch.setattr(members.Members, "_result", interrupted)
+    job.run().assert_one_model()
+    assert len(waits) >= num_waits
+    assert not [line for _, line in job.lines if "left out" in line]
 
 
 def test_a_host_whose_weights_have_drifted_fetches_them_again(monkeypatch):
