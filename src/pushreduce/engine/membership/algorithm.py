@@ -145,7 +145,7 @@ class ChangingRounds(Algorithm):
         self._num_left: tuple[Ledger | None, int] = None, 0
         self._recent: deque[tuple[float, float]] = deque(maxlen=_NUM_TIMED_STEPS)
         """The seconds of work and the speed of the last steps."""
-        self._has_told_difference = self._has_told_split = False
+        self._has_told_difference = self._has_told_split = self._has_told_end = False
         self._step_began_at, self._waited_seconds, self._seconds_alone = self._clock.now(), 0.0, 0.0
 
     def _new_rule(self) -> StreamingLocalSGD:
@@ -360,8 +360,15 @@ class ChangingRounds(Algorithm):
             seconds = min(self._clock.now() - before, 1.0)  # A longer time was spent suspended.
             self._count_time(seconds * self.is_ready, is_blocked=True)
             self._count_time_alone(seconds)
+            self._tell_of_end()
         self._handover.is_waiting = False
         self._waited_seconds += self._clock.now() - start
+
+    def _tell_of_end(self) -> None:
+        is_late = self._clock.now() > self._step_began_at + _SECONDS_BEFORE_NOTICE and self._num_steps
+        if is_late and self.data and self.end_of_deals >= self.data.end and not self._has_told_end:
+            self._has_told_end = True
+            self.announce("this host has no batch left, and waits for the last steps and rounds of the job")
 
     def _count_time_alone(self, seconds: float) -> None:
         roster, before = self.rounds.roster, self._seconds_alone

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from pushreduce import torch_private
@@ -20,6 +20,8 @@ from pushreduce.engine.membership.shared_model import SharedModel
 from pushreduce.engine.membership.transfers import Change, Download, Position
 
 _POLL_SECONDS, _SECONDS_FOR_SOURCE, _SECONDS_PER_NOTICE = 0.5, 5.0, 30.0
+_SECONDS_PER_TRIAL, _NUM_TRIALS, _TRIALS_OF_LONG_TRANSFER = 4.0, 4, 4
+"""A long transfer tries a few sources for that time each, because the slow link may be a source's."""
 
 
 class Wait(Protocol):
@@ -106,18 +108,24 @@ class Fetcher:
         """Returns True once this host has the model and a membership to enter, or False if its sources are gone."""
         roster, download, name = self._roster, self.keep_copy(), self._network.name
         own, seen_at, shown_at = self._handover.model.ledger.version, self._clock.now(), self._clock.now()
-        num_restarts = download.num_restarts
+        num_restarts, connected_at, speeds = download.num_restarts, seen_at, dict[str, float]()
         while not roster.can_switch:
             now, running = self._clock.now(), {k: v.origin for k, v in roster.friends.items() if v.is_running}
             sources = [each for each, origin in running.items() if origin == elected.origin]
-            if download.source not in sources or not download.is_connected:
+            is_usable = download.source in sources and download.is_connected
+            is_timed = self.is_fetching and now > connected_at + _SECONDS_PER_TRIAL
+            if is_usable and is_timed and download.source not in speeds:
+                speeds[download.source] = download.num_bytes / (now - connected_at)
+                is_usable = download.source == _best_source(download, sources, speeds)
+            if not is_usable:
+                source = _best_source(download, sources, speeds) if sources else None
                 download.close()
                 roster.download = None
-                if sources:
-                    self._num_downloads += 1
-                    roster.download = sources[0], f"{name} model {self._num_downloads}"
-                    mesh = self._network.connect(roster.download[1], [sources[0], name], is_for_model=True)
-                    download.connect(sources[0], mesh)
+                if source:
+                    self._num_downloads, connected_at = self._num_downloads + 1, now
+                    roster.download = source, f"{name} model {self._num_downloads}"
+                    mesh = self._network.connect(roster.download[1], [source, name], is_for_model=True)
+                    download.connect(source, mesh)
             seen_at = now if sources else seen_at
             # A host without any training must not start the job from zero, only because it is cut off.
             if now > seen_at + _SECONDS_FOR_SOURCE and (running or own.samples or not elected.samples):
@@ -167,3 +175,15 @@ class Fetcher:
             sent.handle.wait()
         rule.apply(sent, Gain(change.gain, change.num_steps, change.floor, change.is_plain), model)
         rule.staging.wait()
+
+
+def _best_source(download: Download, sources: Sequence[str], speeds: Mapping[str, float]) -> str:
+    """Returns a source to try, or else the fastest. A change loses what is on its way, so it must pay."""
+    best = max(sources, key=lambda each: speeds.get(each, 0.0) * (1 + (each == download.source)))
+    model, untried = download.model, [each for each in sources if each not in speeds]
+    num_bytes = model.num_bytes - download.position.num_weights * model.bytes_per_weight
+    # With no weight left, the host lacks an unknown number of rounds.
+    is_long = (
+        not num_bytes or num_bytes > speeds.get(best, 0.0) * _TRIALS_OF_LONG_TRANSFER * _SECONDS_PER_TRIAL
+    )
+    return untried[0] if untried and is_long and len(speeds) < _NUM_TRIALS else best

@@ -200,7 +200,8 @@ class Download:
     ) -> None:
         self.model, self.buffers, self._apply = model, buffers, apply
         self.position = Position(model.ledger.version.tag, len(model.weights))
-        self.source = ""
+        self.source, self.num_bytes = "", 0
+        """The bytes are those that this source has sent."""
         self._mesh: Mesh | None = None
         self.has_caught_up = False
         """Whether the copy has been the source's whole model. It has followed that since."""
@@ -217,7 +218,7 @@ class Download:
     def connect(self, source: str, mesh: Mesh) -> None:
         """The mesh has the source as its first host."""
         self.close()
-        self.source, self._mesh = source, mesh
+        self.source, self._mesh, self.num_bytes = source, mesh, 0
         self._awaited: deque[Transfer] = deque()
         self._received, self._has_asked, self._has_received = bytearray(), False, False
 
@@ -238,6 +239,7 @@ class Download:
             return False
         self._awaited.popleft()
         self._awaited.append(mesh.exchange([b"", b""]))
+        self.num_bytes += len(received[0])
         self._received += memoryview(received[0])[1:]
         if len(self._received) > self.model.num_bytes + len(self.buffers) + MAX_MESSAGE_BYTES:
             raise BadMessageError("a record that is longer than the model")

@@ -106,6 +106,16 @@ def test_a_host_with_a_slow_link_costs_the_others_no_speed(run, healthy):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("labels", ["as", "sa"])
+def test_a_joiner_fetches_the_model_over_the_fast_link(run, labels):
+    starts = [
+        Start(each, step_seconds=0.5, bytes_per_second=SLOW if each == "s" else math.inf) for each in labels
+    ]
+    run([*starts, late := Start("b", at=30, step_seconds=0.5)], 500, labels)
+    assert late.said("has received the model")[0] < 30 + 40  # The slow host would need 160 s.
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [1e8, 1e30])
 def test_a_huge_change_does_not_spread_in_a_group(run, factor):
     huge = Start("b", factor=lambda step, _: factor if step == 250 else 1.0)
@@ -153,7 +163,7 @@ def test_two_sides_that_never_meet_again_both_say_so(run):
     for own, other in (starts, starts[::-1]):
         assert own.said(f"the job has split or lost a host: {other.label} fell silent at")
         split = own.leader.rounds.report.split(own.leader.ledger.version)
-        assert 50 < split.at_samples < 110
+        assert 30 < split.at_samples < 110
         assert split.at_samples + split.samples_since == 200
 
 

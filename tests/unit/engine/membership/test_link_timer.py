@@ -25,7 +25,13 @@ def train(monkeypatch):
     """Returns a function that gives the format with which the hosts end, and the first host's number of rounds."""
 
     def run(
-        steps_per_round, options_by_host, *, late_seconds=0.0, warm_up_seconds=0.0, round_trip_seconds=0.02
+        steps_per_round,
+        options_by_host,
+        *,
+        late_seconds=0.0,
+        warm_up_seconds=0.0,
+        round_trip_seconds=0.02,
+        num_copies=1,
     ):
         speed = BYTES_PER_ROUND / (steps_per_round * STEP_SECONDS)
         labels = "abc"[: len(options_by_host)]
@@ -38,9 +44,10 @@ def train(monkeypatch):
             model, options = nn.Linear(WIDTH, WIDTH, bias=False), options_by_host[labels.index(network.label)]
             plain = torch.optim.AdamW(model.parameters(), 0.003)
             optimizer = DistributedOptimizer(plain, model, join="a,b", communicator=communicator, **options)
-            for number, indices in enumerate(SharedBatchSampler(DATA, 16, optimizer, epochs=1)):
+            data = DATA.repeat(num_copies, 1)
+            for number, indices in enumerate(SharedBatchSampler(data, 16, optimizer, epochs=1)):
                 optimizer.zero_grad()
-                model(DATA[indices]).square().mean().backward()
+                model(data[indices]).square().mean().backward()
                 network.sleep(STEP_SECONDS + warm_up_seconds * (number == 0 and network.label == "b"))
                 optimizer.step()
             leader = optimizer.part_keeper.worker.live_leader
@@ -77,7 +84,7 @@ def test_four_bits_stay_unless_the_bandwidth_lengthens_the_rounds(train, steps_p
 
 @pytest.mark.slow
 def test_a_host_that_resumes_with_named_settings_follows_the_choice(train):
-    assert train(4, [AUTO, AUTO, NAMED], late_seconds=9.0)[0] == "2bit:hadamard"
+    assert train(4, [AUTO, AUTO, NAMED], late_seconds=9.0, num_copies=9)[0] == "2bit:hadamard"
 
 
 def test_the_setting_is_refused_without_join_unless_it_was_stored(tmp_path):
