@@ -20,11 +20,11 @@ from unittest.mock import patch
 
 import torch
 
+import pushreduce
 from experiments.harness.table_files import markdown_table, write_table
 from experiments.task_suite import data
 from experiments.task_suite.plan import TASKS
 from experiments.task_suite.training import rate_factor, validate
-from pushreduce import DistributedOptimizer, SharedBatchSampler
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.host_network import SimulatedHosts, SimulatedNetwork
 from pushreduce.engine.membership import host, nearby
@@ -65,7 +65,7 @@ def train(name: str, fleet: Fleet, seed: int) -> tuple[float, float]:
             network.bytes_per_second = _SLOW_BYTES_PER_WEIGHT * sum(
                 each.numel() for each in model.parameters()
             )
-        optimizer = DistributedOptimizer(
+        optimizer = pushreduce.DistributedOptimizer(
             task.optimizer(model),
             model,
             "auto",
@@ -73,7 +73,9 @@ def train(name: str, fleet: Fleet, seed: int) -> tuple[float, float]:
             communicator=communicator,
             max_grad_norm=1.0,
         )
-        for (number,) in SharedBatchSampler(range(num_batches), 1, optimizer, epochs=1, shuffle=False):
+        for (number,) in pushreduce.SharedBatchSampler(
+            range(num_batches), 1, optimizer, epochs=1, shuffle=False
+        ):
             for group in optimizer.param_groups:
                 group["lr"] = task.first_rate * max(rate_factor(optimizer.global_samples, num_batches), 0.0)
             optimizer.zero_grad()

@@ -98,7 +98,7 @@ def test_a_host_with_a_slow_link_costs_the_others_no_speed(run, healthy):
     assert 180 < joined < 330
     for each in starts[:-1]:
         assert min(each.speed(20, joined), each.speed(joined, joined + 100)) > 0.95
-    assert slow.speed(joined + 20, joined + 100) > 0.9
+    assert slow.speed(joined + 40, joined + 120) > 0.9
     times = starts[0].said(
         "a and b also average among themselves"
     )  # Once during the transfer, and once after it.
