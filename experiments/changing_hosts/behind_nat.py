@@ -2,7 +2,7 @@
 
     python -m experiments.changing_hosts.behind_nat
 
-It needs root, nft and tcpdump, and takes about 25 minutes.
+It needs root, nft and tcpdump, and takes about 30 minutes.
 """
 
 from __future__ import annotations
