@@ -198,6 +198,7 @@ class EncryptedNetwork(HostNetwork):
         self._is_update_due = False
         heard, before = self._neighbours.heard(), self._routes
         self._routes = routes = self._find_routes(heard)
+        self.is_relayed = len(routes) > len(heard)
         cards = {name: self._cards[name] for name in routes if name in self._cards}
         if (
             len(self._cards) > 2 * len(cards) + _HOSTS_PER_BEAT

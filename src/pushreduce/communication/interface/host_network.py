@@ -67,6 +67,8 @@ class HostNetwork(ABC):
     """It is set whenever `statuses()`, a mesh or a transfer has changed."""
     patience_seconds = 1.0
     """How long a host may be silent, beyond its usual delay, before `statuses` leaves it out."""
+    is_relayed = False
+    """Whether this host reaches some of the others only through a third."""
     num_suspensions = 0
     """How often this host has stood still for more than a moment, as a laptop or a virtual machine may."""
     difference = ""

@@ -31,6 +31,7 @@ class SimulatedHosts:
         listed: the labels that the user lists.
         bytes_per_second: the speed of each host's link, unless its network is given another.
         jitter: each delay is longer by this share, times an exponential random number.
+        relay: the label of the only host that takes calls. The others then need it to reach each other.
     """
 
     def __init__(
@@ -42,8 +43,9 @@ class SimulatedHosts:
         round_trip_seconds: float = 0.05,
         bytes_per_second: float = math.inf,
         jitter: float = 0.5,
+        relay: str | None = None,
     ) -> None:
-        self.scheduler = Scheduler(2 * len(labels), seed)
+        self.scheduler, self.relay = Scheduler(2 * len(labels), seed), relay
         self._round_trip_seconds, self.bytes_per_second, self._jitter = (
             round_trip_seconds,
             bytes_per_second,
@@ -117,6 +119,10 @@ class SimulatedHosts:
     def reaches(self, first: SimulatedNetwork, second: SimulatedNetwork) -> bool:
         if not (first.is_awake and second.is_awake):
             return False
+        if self.relay not in (None, first.label, second.label) and first is not second:
+            relays = (each for each in self.hosts if each.label == self.relay and each.status is not None)
+            if not any(self.reaches(first, each) and self.reaches(each, second) for each in relays):
+                return False
         pairs = (first.label, second.label), (second.label, first.label)
         return not any(
             one in inside and (other not in inside if outside is None else other in outside)
@@ -207,6 +213,7 @@ class SimulatedNetwork(HostNetwork):
         self._silent_since = silent_since
         if statuses != self._statuses:
             self._statuses = statuses
+            self.is_relayed = world.relay not in (None, self.label) and len(statuses) > 1
             self.news.set()
 
     def has_departed(self, name: str) -> bool:

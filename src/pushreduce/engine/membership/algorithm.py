@@ -188,7 +188,10 @@ class ChangingRounds(Algorithm):
 
     @property
     def _max_steps(self) -> float:
-        return self.settings.max_staleness + self.steps_of_deal * self.settings.measure_link
+        if not self.settings.measure_link:
+            return self.settings.max_staleness
+        spare = self._handover.reserve_seconds[1] / (self._handover.own.step_seconds or math.inf)
+        return max(self.settings.max_staleness, spare) + self.steps_of_deal
 
     @property
     def fair_share(self) -> float:

@@ -73,7 +73,7 @@ class LiveQueue(BatchQueue):
         """
         wanted, returned = self.num_wanted(num_steps), list[int]()
         if share < len(self.numbers) + wanted:
-            num_kept = math.ceil(share + self.batches_in(steps_of_deal))
+            num_kept = math.ceil(max(share, self.batches_in(steps_of_deal)))
             if len(self.numbers) > num_kept + 1 and self.numbers[num_kept + 1] < self.end_of_run:
                 returned = [self.numbers.pop() for _ in range(len(self.numbers) - num_kept)]
             wanted = max(math.ceil(share) - len(self.numbers), self.num_wanted(0))

@@ -54,6 +54,10 @@ class Row(NamedTuple):
     """The ranks with which the host could average far more often (`nearby.py`)."""
     is_grouped: bool = False
     """Whether its change contains rounds of a group."""
+    is_relayed: bool = False
+    """Whether the host reaches some of the others only through a third."""
+    puts_off: bool = False
+    """Whether the round must not take place, because other such hosts may soon be back with the same model."""
     is_absent: bool = False
     """Whether the host's training has stood still for so long that it gives up its batches."""
     is_done: bool = False

@@ -39,6 +39,7 @@ class Report:
         self._silent_since: dict[str, int] = {}
         """The job's samples when each host that is still missing fell silent, by label."""
         self._shown_groups: set[str] = set()
+        self._is_minority = False
 
     def warn(self, text: str) -> None:
         self.lines.append(f"warning: {text}")
@@ -54,10 +55,15 @@ class Report:
         text = f"membership {membership.number} has {_some(labels)}"
         if lost := [label for name, label in before.items() if name not in now]:
             text += f" and goes on without {_some(lost)}"
-        if silent and len(now) <= len(lost):
-            text += ". If the others still train elsewhere, only one side's steps will be kept"
         if now.keys() != before.keys():
             self.lines.append(text)
+            self._is_minority = len(now) <= len(lost) if silent else self._is_minority and len(now) == 1
+
+    def warn_of_minority(self) -> None:
+        """Call it when a round takes place."""
+        if self._is_minority:
+            self._is_minority = False
+            self.lines.append("if the others still train elsewhere, only one side's steps will be kept")
 
     def split(self, version: Version) -> Split | None:
         """Returns the hosts that have fallen silent and have missed some of the training since."""

@@ -7,7 +7,8 @@ A membership begins with `ledger.elect`. Hosts that lack the elected model leave
 2. They send fragment t mod F, as streaming Local SGD does (`algorithms/streaming`).
 3. They confirm that they have the mean, and only then apply it.
 
-If the membership breaks, the round leaves no trace, and the change is offered again in the next membership.
+If the membership breaks, the round leaves no trace, and the change is offered again in the next membership. A host
+that has lost its relay puts off the next round, so that all such hosts still have the same model when they meet again.
 """
 
 from __future__ import annotations
@@ -45,6 +46,8 @@ _RESERVE_ROUNDS, _RESERVE_SHARE = 3, 0.25
 """The hosts' reserve of batches is that of `streaming/own_pace.py`."""
 _PATIENCE_SECONDS = 1.0, 30.0
 """The limits of the time for which a silent host stays a member. The others must have work for twice as long."""
+_SECONDS_FOR_CALLERS = 10.0
+"""When a relay is back, the other hosts get this time to reach it too."""
 _LONG_ROUND, _LONG_ROUND_SECONDS = 4, 5.0
 """A round gets a warning if it takes more than this many times `max_staleness` steps, and more than this time."""
 
@@ -115,6 +118,7 @@ class Rounds:
         self._pending: _Pending | None = None
         self._num_harmless_suspensions = self._num_told_suspensions = 0
         self._minority_since: float | None = None
+        self._resumes_at = 0.0
         self._round_seconds: deque[float] = deque([0.0], maxlen=5)
         self._wanted_seconds: deque[float] = deque([0.0, 0.0], maxlen=2)
         """The least length of a round that the last rounds have asked for. Batches for it arrive a round later."""
@@ -232,7 +236,23 @@ class Rounds:
             fetcher.forget_copy()
         if not handover.own.is_done:  # At the end of the run, all hosts leave.
             self.report.enter(members.membership, labels, silent, best)
+        self._resumes_at = self._clock.now() + self._seconds_for_relayed(members)
         return members
+
+    def _seconds_for_relayed(self, members: Members) -> float:
+        """Returns for how long the rounds are put off, because the relay may be all that this host has lost."""
+        now, relayed = (
+            self._clock.now(),
+            {name for name, row in self._handover.rows.items() if row.is_relayed},
+        )
+        missing = relayed.difference(members.membership.hosts)
+        if self._network.name not in relayed or all(map(self._network.has_departed, missing)):
+            return 0.0
+        if members.size == 1 and self._minority_since is None and not self._handover.own.is_done:
+            self._minority_since = now
+            self.report.lines.append("this host trains on, and keeps its steps for when the others are back")
+        seconds = 0.0 if self._minority_since is None else self._minority_since + self._outage_seconds - now
+        return seconds if members.size == 1 else min(seconds, _SECONDS_FOR_CALLERS)
 
     def _continue_from(self, best: Version, *, keeps_copy: bool) -> None:
         handover, pending = self._handover, self._pending
@@ -279,15 +299,25 @@ class Rounds:
 
     def _take_round(self, members: Members) -> bool:
         handover, roster, token = self._handover, self.roster, members.membership.token
+        if (left := self._resumes_at - self._clock.now()) > 0:
+            self._wait(lambda: handover.is_waiting or roster.can_switch, left)
+            self._resumes_at = 0.0 if handover.is_waiting else self._resumes_at
         start, ledger = self._clock.now(), handover.model.ledger
         index = ledger.round % len(self._parts)
         self._await_offer(handover)
-        self._wait_in_group(lambda: handover.is_waiting or roster.can_switch, min(self._wanted_seconds))
+        own_seconds = self._clock.now() - start
+        self._wait_in_group(
+            lambda: handover.is_waiting or roster.can_switch, min(self._wanted_seconds) - own_seconds
+        )
+        start = self._clock.now() - own_seconds  # Otherwise, each lost host would make the rounds longer.
         part, offer = self._parts[index], self._offer_of(handover, index)
         rows = members.allgather(self._link.completed(self._own_row(members, part, offer)), Row)
         if all(row.is_switching for row in rows):
             roster.abandon()  # If the next membership has failed meanwhile, this one is repaired.
             return False
+        if any(row.puts_off for row in rows):
+            return True
+        self.report.warn_of_minority()
         if drifted := screening.find_drifted(rows):
             self.nearby.leave()
             if members.rank in drifted:
@@ -378,6 +408,8 @@ class Rounds:
             joining=self._outsiders.joining(),
             round_seconds=self._outsiders.round_seconds(members.membership.hosts),
             near=() if self._is_absent() else self.nearby.near_ranks(members.rank),
+            is_relayed=self._network.is_relayed,
+            puts_off=self._clock.now() < self._resumes_at,
             is_absent=offer is None and self._is_absent(),
             is_switching=self.roster.can_switch,
             has_slept=self._has_slept,
@@ -437,6 +469,8 @@ class Rounds:
         )
         longest = self._settings.max_staleness * fastest
         spare = min(longest, _RESERVE_SHARE * seconds_so_far)
+        if self._settings.measure_link and any(row.is_relayed for row in rows.values()):
+            spare = max(spare, min(_LONG_ROUND * longest, seconds_so_far, self._outage_seconds))
         wanted = max(row.round_seconds for row in rows.values())
         self._wanted_seconds.append(wanted if self._settings.measure_link else min(wanted, longest / 2))
         usual = median_low(self._round_seconds)
@@ -444,7 +478,7 @@ class Rounds:
         # A link that has just got slow must not starve the hosts until that shows in the usual round.
         self._handover.reserve_seconds = max(_RESERVE_ROUNDS * round_seconds, 2 * self._waited_seconds), spare
         self._network.patience_seconds = min(
-            max(spare / 2, round_seconds, _PATIENCE_SECONDS[0]), _PATIENCE_SECONDS[1]
+            max(min(spare, longest) / 2, round_seconds, _PATIENCE_SECONDS[0]), _PATIENCE_SECONDS[1]
         )
         is_long = (
             0 < _LONG_ROUND * longest < usual and self._settings.measure_link and usual > _LONG_ROUND_SECONDS

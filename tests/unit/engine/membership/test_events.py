@@ -43,11 +43,14 @@ class Start:
 def run(monkeypatch):
     monkeypatch.setattr(transfers, "_SLICE_BYTES", (1 << 10, 1 << 22))
 
-    def train(starts, num_batches, listed, events=(), width=WIDTH):
-        world = SimulatedHosts([each.label for each in starts], list(listed))
+    def train(starts, num_batches, listed, events=(), width=WIDTH, relay=None):
+        world = SimulatedHosts([each.label for each in starts], list(listed), relay=relay)
         monkeypatch.setattr(host, "connect", lambda _: world.hosts[world.scheduler.running_rank()])
         for time, kind, whom, seconds in events:
-            world.scheduler.at(time, partial(getattr(world, kind), whom, seconds))
+            if kind == "kill":
+                world.scheduler.at(time, partial(world.kill, world.hosts[whom], is_silent=seconds))
+            else:
+                world.scheduler.at(time, partial(getattr(world, kind), whom, seconds))
         targets = torch.randn(7, width, width, generator=torch.Generator().manual_seed(0)) / 10 + 1
 
         def script(communicator, network):
@@ -146,6 +149,39 @@ def test_a_host_that_was_cut_off_fetches_only_the_rounds_that_it_has_missed(run,
     assert starts[1].said("has received the model")[0] < 30 + 160 / 6 / 2
     assert [each.leader.num_dropped_samples > 0 for each in starts] == [each == "b" for each in listed]
     assert not any(each.said("has split") for each in starts)
+
+
+@pytest.mark.slow_except("True-0")
+@pytest.mark.parametrize("lateness", [0, 6])
+@pytest.mark.parametrize("is_silent", [True, False])
+def test_hosts_behind_routers_keep_their_steps_while_the_relay_starts_again(run, is_silent, lateness):
+    starts = [Start(each, step_seconds=seconds) for each, seconds in zip("abc", (2, 1.5, 3), strict=True)]
+    starts.append(Start("a", at=350, step_seconds=2))
+    events = [(200, "kill", 0, is_silent), (340, "cut", "c", 10 + lateness)]
+    run(starts, 600, "a", events, width=8, relay="a")
+    assert_one_good_model(starts[1:], 600)
+    for each in starts[1:3]:
+        assert each.leader.num_dropped_samples == 0
+        assert each.speed(200, 380) > 0.95
+        assert len(each.said("keeps its steps")) == 1
+        assert not each.said("only one side's steps")
+
+
+@pytest.mark.slow
+def test_hosts_behind_routers_finish_alone_if_the_relay_never_returns(run):
+    starts = [Start(each, step_seconds=1) for each in "abc"]
+    run(starts, 600, "a", [(60, "kill", 0, True)], width=8, relay="a")
+    for each in starts[1:]:
+        assert_one_good_model([each], 600)
+        assert each.speed(60, 400) > 0.95
+        assert len(each.said("only one side's steps")) == len(each.said("the job has split")) == 1
+
+
+@pytest.mark.slow
+def test_the_rounds_do_not_get_longer_with_every_host_that_is_lost(run):
+    starts = [Start(each, step_seconds=2) for each in "abcde"]
+    run(starts, 600, "abcde", [(40 * index, "kill", index, True) for index in (2, 3, 4)], width=8)
+    assert starts[0].leader.ledger.round > 0.7 * starts[0].ended_at / 2
 
 
 def test_a_host_that_comes_near_the_end_takes_over_batches(run):

@@ -69,6 +69,7 @@ class Job:
     seed: int = 0
     listed: str = "abc"
     round_trip: float = 0.05
+    relay: str | None = None
     events: list = field(default_factory=list)
     lines: list = field(default_factory=list)
     step_times: dict = field(default_factory=dict)
@@ -79,6 +80,7 @@ class Job:
             list(self.listed),
             seed=self.seed,
             round_trip_seconds=self.round_trip,
+            relay=self.relay,
         )
         self.hosts = self.world.hosts
         for host, start in zip(self.hosts, self.starts, strict=True):
@@ -252,6 +254,14 @@ def test_of_two_hosts_that_were_cut_apart_the_faster_keeps_its_steps():
     assert (job.restarts_of(0), job.restarts_of(1)) == (1, 0)
 
 
+def test_hosts_that_have_lost_their_relay_for_a_while_keep_their_steps():
+    job = three(1, 1, 1, num_batches=900, relay="a")
+    job.at(40, job.world.suspend, job.hosts[0], 6)
+    job.run().assert_one_model()
+    assert [line for label, line in job.lines if label == "b" and "keeps its steps" in line]
+    assert (job.restarts_of(1), job.restarts_of(2)) == (0, 0)
+
+
 def test_a_short_outage_costs_no_step():
     job = three(1, 1, 1, num_batches=600)
     job.at(35, job.world.cut, "b", 2.5)
@@ -397,7 +407,8 @@ def test_random_schedules_equal_the_oracle(seed):
         for each in starts:
             each.bytes_per_second = 1.5 * SLOW if each.label == labels[-1] else math.inf
     speed = sum(1 / min(each.step_seconds for each in starts if each.label == label) for label in labels)
-    job = Job(starts, num_batches=round((now + 25) * speed), seed=seed, listed=labels)
+    relay = labels[0] if seed % 4 == 2 else None
+    job = Job(starts, num_batches=round((now + 25) * speed), seed=seed, listed=labels, relay=relay)
     for time, kind, whom, keywords in actions:
         job.at(time, getattr(job.world, kind), whom if kind == "cut" else job.hosts[whom], **keywords)
     job.run().assert_one_model()
