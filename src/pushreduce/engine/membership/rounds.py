@@ -8,7 +8,7 @@ A membership begins with `ledger.elect`. Hosts that lack the elected model leave
 3. They confirm that they have the mean, and only then apply it.
 
 If the membership breaks, the round leaves no trace, and the change is offered again in the next membership. A host
-that has lost its relay puts off the next round, so that all such hosts still have the same model when they meet again.
+that is left alone by the loss of a relay puts off the next round, so that all still have one model when they meet.
 """
 
 from __future__ import annotations
@@ -240,19 +240,23 @@ class Rounds:
         return members
 
     def _seconds_for_relayed(self, members: Members) -> float:
-        """Returns for how long the rounds are put off, because the relay may be all that this host has lost."""
+        """Returns for how long the rounds are put off, because the missing hosts may only have lost their relay."""
         now, relayed = (
             self._clock.now(),
             {name for name, row in self._handover.rows.items() if row.is_relayed},
         )
         missing = relayed.difference(members.membership.hosts)
-        if self._network.name not in relayed or all(map(self._network.has_departed, missing)):
+        if all(map(self._network.has_departed, missing)):
             return 0.0
         if members.size == 1 and self._minority_since is None and not self._handover.own.is_done:
             self._minority_since = now
-            self.report.lines.append("this host trains on, and keeps its steps for when the others are back")
+            self.report.lines.append(
+                "this host trains on, but puts off its rounds while its batches last, in case the others do the same. "
+                "Until then, its evaluations and checkpoints lack the new steps"
+            )
         seconds = 0.0 if self._minority_since is None else self._minority_since + self._outage_seconds - now
-        return seconds if members.size == 1 else min(seconds, _SECONDS_FOR_CALLERS)
+        has_majority = self._handover.model.ledger.version.has_majority(members.size)
+        return min(seconds, _SECONDS_FOR_CALLERS) if has_majority else seconds
 
     def _continue_from(self, best: Version, *, keeps_copy: bool) -> None:
         handover, pending = self._handover, self._pending

@@ -163,8 +163,18 @@ def test_hosts_behind_routers_keep_their_steps_while_the_relay_starts_again(run,
     for each in starts[1:3]:
         assert each.leader.num_dropped_samples == 0
         assert each.speed(200, 380) > 0.95
-        assert len(each.said("keeps its steps")) == 1
+        assert len(each.said("puts off its rounds")) == 1
         assert not each.said("only one side's steps")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("labels", "lateness"), [("abc", 3), ("abcde", 20)])
+def test_nobody_loses_steps_if_the_relay_is_cut_off_and_the_others_return_one_by_one(run, labels, lateness):
+    starts = [Start(each, step_seconds=1) for each in labels]
+    events = [(150, "cut", "a", 70), *((200, "cut", each, 20 + lateness) for each in labels[2:])]
+    run(starts, 320 * len(labels), "a", events, width=8, relay="a")
+    assert_one_good_model(starts, 320 * len(labels))
+    assert not any(each.leader.num_dropped_samples for each in starts)
 
 
 @pytest.mark.slow

@@ -258,7 +258,7 @@ def test_hosts_that_have_lost_their_relay_for_a_while_keep_their_steps():
     job = three(1, 1, 1, num_batches=900, relay="a")
     job.at(40, job.world.suspend, job.hosts[0], 6)
     job.run().assert_one_model()
-    assert [line for label, line in job.lines if label == "b" and "keeps its steps" in line]
+    assert [line for label, line in job.lines if label == "b" and "puts off its rounds" in line]
     assert (job.restarts_of(1), job.restarts_of(2)) == (0, 0)
 
 
