@@ -23,7 +23,6 @@ TARGETS = (
     "torch.distributed.checkpoint.state_dict:_init_optim_state",
     "torch.distributed.checkpoint.state_dict:_get_optim_state_dict",
     "torch.distributed.checkpoint.state_dict:_load_optim_state_dict",
-    "torch.distributed.checkpoint.state_dict:_broadcast_state_dict",
     "torch.distributed.checkpoint:async_save",
     "torch.distributed.checkpoint.default_planner:DefaultSavePlanner.set_up_planner",
     "torch.distributed.checkpoint.default_planner:DefaultLoadPlanner.set_up_planner",

@@ -501,7 +501,7 @@ def test_invalid_uses_are_refused(ranks):
             (lambda: DistributedOptimizer(optimizer, model, communicator=communicator), "already"),
             (
                 lambda: DistributedOptimizer(optimizer.wrapped, nn.Linear(1, 1), communicator=communicator),
-                "not a parameter of the model",
+                "trains no parameter of the model",
             ),
             (
                 lambda: DistributedOptimizer(

@@ -152,17 +152,13 @@ def test_a_resumed_run_continues_like_the_original(settings, order, is_saved_bef
     SimulatedCluster(2).run(body)
 
 
-@pytest.mark.parametrize(
-    "message", ["different parameters", "not a parameter of the model", "after unfreezing"]
-)
+@pytest.mark.parametrize("message", ["different parameters", "after unfreezing"])
 def test_changes_that_cannot_be_followed_stop_all_ranks(message):
     def body(communicator):
         model, optimizer = build(communicator, SETTINGS["lasgd"], has_all=True)
         train(model, optimizer, range(2))
         if message == "different parameters":
             list(model.parameters())[communicator.rank].requires_grad_()
-        elif message == "not a parameter of the model":
-            optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))]})
         elif communicator.rank == 0:
             unfreeze(model, optimizer)
         with pytest.raises((ValueError, RuntimeError), match=message):

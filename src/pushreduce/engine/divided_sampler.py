@@ -20,6 +20,7 @@ from torch.utils.data import Sampler
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
+from pushreduce.engine.batch_use import BatchUse
 from pushreduce.engine.division import required
 from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.membership.description import describe_samples
@@ -107,6 +108,7 @@ class DividedBatchSampler(Sampler[list[int]]):
         self._ended_at = 0
         """The numbers of the batches after those of the open iterators, and of the last one that was completed."""
         self._num_passes, self._passes_per_step, self._samples_per_row = 0, 1, 0.0
+        self._use = BatchUse(worker, type(self).__name__)
         self._trainable = [each for each in worker.parameters if each.requires_grad]
         self._norms: dict[nn.Parameter, torch.Tensor] = {}
         """Those of the gradients after the last backward pass, in the steps that are checked for edits."""
@@ -133,9 +135,8 @@ class DividedBatchSampler(Sampler[list[int]]):
         # All ranks begin an epoch after the same step, whatever other iterations some of them have made.
         num_steps, self._step_began_at = self._shares.num_steps, self._now()
         epoch = self._epoch + ((num_steps - self._steps_at_epoch) << 32)
-        return self._parts(
-            order_of_epoch(self._num_samples, epoch, self._seed, self._shuffle), num_steps * self._length
-        )
+        order = order_of_epoch(self._num_samples, epoch, self._seed, self._shuffle)
+        return self._use.watch(self._parts(order, num_steps * self._length))
 
     def _parts(self, order: np.ndarray, first: int) -> Iterator[list[int]]:
         key, ended_at = object(), self._ended_at

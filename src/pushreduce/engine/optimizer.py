@@ -29,6 +29,7 @@ from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.division import Division
 from pushreduce.engine.guards.parameters import layout_of
+from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.guards.worker import GuardedWorker, refuse_unsupported_sharding
 from pushreduce.engine.keywords import (
     check_automatic,
@@ -72,7 +73,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         ```
 
     Args:
-        optimizer: A torch optimizer over parameters of `model`, or a list of optimizers with disjoint parameters.
+        optimizer: A torch optimizer over parameters of `model`, or a list of optimizers with disjoint parameters. As
+            under DDP, each rank keeps its own copy of any other tensor that it trains.
         model: The model whose trainable parameters are synchronised. Do not wrap it in DDP. It may be sharded
             with `fully_shard` over `host_mesh()`, which makes each host one worker.
         algorithm: The name of the algorithm, as for `pushreduce train --algorithm`. "auto" measures the link and
@@ -210,6 +212,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Set by a trainer that has entered `consensus()` for a script's hooks, which may go on training."""
         self.division: Division | None = None
         """It is None without `divide_batches`."""
+        self.schedule_check: ScheduleCheck | None = None
+        """It is None without a `SharedBatchSampler`."""
         self.trainer_unscales = False
         """Set by a trainer while it unscales the gradients itself, so that this optimizer does not claim to do so."""
 
@@ -239,6 +243,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         def at_drain() -> None:
             notice.at_drain(self._worker)
+            if self.schedule_check is not None:
+                self.schedule_check.allow_change()
             if self.division is not None:
                 self.division.at_drain()
             if automatic is not None:
@@ -275,6 +281,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         It is exact after `finish()`, and otherwise an estimate that may fall slightly. Use it for schedules and for the
         end of training if the ranks take different numbers of steps.
         """
+        if self.schedule_check is not None:
+            self.schedule_check.note_reading()
         loaded = self._worker.loaded
         return self.algorithm.progress.samples if loaded is None or loaded.samples is None else loaded.samples
 
@@ -383,6 +391,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             torch_private.mark_as_stepped(each)
         scaling = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
         is_usable = self.algorithm.updater.unscale(*scaling)
+        if self.schedule_check is not None:
+            self.schedule_check.before_step()
         if self.division is not None:
             self.division.take_step(num_samples, is_usable)
         else:
@@ -392,6 +402,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         joining.warn_of_same_data(self._worker)
         if self._automatic is not None:
             self._automatic.after_step(self._worker)
+        if self.schedule_check is not None:
+            self.schedule_check.after_step()
 
     @uncompiled
     def no_sync(self) -> AbstractContextManager[None]:

@@ -5,16 +5,24 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sized
 from functools import lru_cache
+from typing import NoReturn
 
 import numpy as np
 from torch.utils.data import Sampler
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.batch_use import BatchUse
+from pushreduce.engine.collectives.coordinator import USE_DIVIDED_BATCHES
+from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.membership.algorithm import Data
 from pushreduce.engine.membership.description import describe_samples
 from pushreduce.engine.membership.host import LiveHost, rows_per_unit, units_of_rank
 from pushreduce.engine.optimizer import DistributedOptimizer
+
+
+class NoLengthError(UsageError, TypeError):
+    """`list`, progress bars and trainers take a TypeError as the answer that there is no length."""
 
 
 class SharedBatchSampler(Sampler[list[int]]):
@@ -23,8 +31,9 @@ class SharedBatchSampler(Sampler[list[int]]):
     Pass it to a `DataLoader` as `batch_sampler`. With `pace="own"`, a faster rank gets more batches, and all ranks
     reach the end of an epoch at about the same time. Otherwise the ranks take turns. Every rank needs all the data.
 
-    Each iteration yields this rank's batches up to the end of an epoch, and the next continues from there. Their number
-    is not known in advance, so the sampler has no length. Create one for each optimizer, on all ranks.
+    Each iteration yields this rank's batches up to the end of an epoch, and the next continues from there. Batches that
+    were only looked at, or that the loader had drawn ahead of a `break`, come again. Their number is not known in
+    advance, so the sampler has no length. Create one for each optimizer, on all ranks.
 
     Example:
         ```python
@@ -87,6 +96,8 @@ class SharedBatchSampler(Sampler[list[int]]):
         """The number of batches in an epoch, for all ranks together."""
         self._offset = first_epoch * self.num_batches
         """The batches of the run that come before the queue's number 0."""
+        self._use = BatchUse(self._worker, type(self).__name__)
+        self._schedule = optimizer.schedule_check = ScheduleCheck(self._worker)
         if (host := self._worker.live) is not None:
             self._share_out(host, dataset)
 
@@ -104,7 +115,24 @@ class SharedBatchSampler(Sampler[list[int]]):
         host.share_out(Data(description, end, lambda _: first, samples_before, describe_samples(dataset)), {})
         self._offset = 0  # The hosts may have resumed from different epochs.
 
+    def set_epoch(self, epoch: int) -> None:
+        """Does nothing, because every epoch has its own order anyway. A resumed run passes `first_epoch`."""
+
+    def __len__(self) -> NoReturn:
+        other = "" if self._worker.live else f", or {USE_DIVIDED_BATCHES}"
+        raise NoLengthError(
+            "a loader with a SharedBatchSampler has no length, because a faster rank gets more batches: count your own "
+            f"batches, and measure the progress by optimizer.global_samples{other}"
+        )
+
+    def __bool__(self) -> bool:
+        return True
+
     def __iter__(self) -> Iterator[list[int]]:
+        self._schedule.allow_change()
+        return self._use.continue_with(self._new_batches())
+
+    def _new_batches(self) -> Iterator[list[int]]:
         epoch = self._epoch
         order_of = lru_cache(2)(
             lambda each: order_of_epoch(self._num_samples, each, self._seed, self._shuffle)

@@ -28,6 +28,7 @@ from pushreduce.communication.runtime.devices import gpus
 from pushreduce.engine import trainers
 from pushreduce.engine.divided_sampler import DividedBatchSampler
 from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.engine.sampler import SharedBatchSampler
 from pushreduce.integrations.unsupported import refuse_in_trainer
 
 _SHARDING = {"FSDP": "FSDP", "DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM"}
@@ -100,10 +101,12 @@ def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: A
 def _check_loader(
     original: Callable[..., Any], self: Any, data_loader: Any, *arguments: Any, **keywords: Any
 ) -> Any:
-    if isinstance(getattr(data_loader, "batch_sampler", None), DividedBatchSampler):
+    samplers = (getattr(data_loader, name, None) for name in ("batch_sampler", "sampler"))
+    kinds = (DividedBatchSampler, SharedBatchSampler) if self.num_processes > 1 else DividedBatchSampler
+    if ours := [type(each).__name__ for each in samplers if isinstance(each, kinds)]:
         raise UsageError(
-            "Accelerate would shard the parts of a DividedBatchSampler again: leave that loader and the optimizer out "
-            "of prepare(), and move the batches to the device yourself"
+            f"Accelerate would shard the parts of a {ours[0]} again: leave that loader and the optimizer out of "
+            "prepare(), and move the batches to the device yourself"
         )
     return original(self, data_loader, *arguments, **keywords)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import ast
-import difflib
 import inspect
 import re
 import shlex
@@ -23,7 +22,7 @@ from typing import Any, Literal, NoReturn, TypeVar, get_args, get_origin
 
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import BAD_INPUT, SettingsError, is_hidden, option, types_of
-from pushreduce.settings.spelling import meant_name, meant_value, number_advice, without_none
+from pushreduce.settings.spelling import meant_name, meant_value, number_advice, similar_options, without_none
 
 T = TypeVar("T")
 
@@ -44,6 +43,8 @@ class Parser(argparse.ArgumentParser):
         super().__init__(prog, **{"allow_abbrev": False, "formatter_class": _Formatter, **options})
         self.advice: Mapping[str, str] = {}
         """The remedy for each option that users know from other programs."""
+        self.topics: dict[str, dict[str, list[argparse.Action]]] = {}
+        """The options of each section of the settings, by its name and then by its title."""
         # By default argparse takes values such as -1e-3, -inf and ---- for unknown options.
         self._negative_number_matcher = re.compile(
             r"-+$|-+[^A-Za-z-]|---|-(inf|infinity|nan)$", re.IGNORECASE
@@ -68,6 +69,33 @@ class Parser(argparse.ArgumentParser):
     def print_help(self, file: Any = None) -> None:
         """Prints the help. Unlike argparse, it lets the error of a closed pipe reach the caller."""
         print(self.format_help(), end="", file=file)
+
+    def add_topic(self, name: str, title: str) -> Any:
+        """Returns a new group of options, which is also one of `topics`."""
+        group = self.add_argument_group(title)
+        self.topics.setdefault(name.replace("_", "-"), {})[title] = group._group_actions
+        return group
+
+    def action_of(self, flag: str) -> argparse.Action:
+        """Raises KeyError if there is no such option."""
+        return self._option_string_actions[meant_name(flag, self._option_string_actions)]
+
+    def help_on(
+        self,
+        groups: Mapping[str, Sequence[argparse.Action]],
+        above: str | None = None,
+        below: str | None = None,
+    ) -> str:
+        """Returns the help of some options, by their groups' titles."""
+        formatter = self._get_formatter()
+        formatter.add_usage(self.usage, (), ())
+        formatter.add_text(above)
+        for title, actions in groups.items():
+            formatter.start_section(title)
+            formatter.add_arguments(actions)
+            formatter.end_section()
+        formatter.add_text(below)
+        return formatter.format_help()
 
     def parse_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
         """Returns the parsed arguments. After a mistake, it prints one line and exits with code 2."""
@@ -103,7 +131,7 @@ class Parser(argparse.ArgumentParser):
         shown = [
             flag for each in self._actions if each.help != argparse.SUPPRESS for flag in each.option_strings
         ]
-        similar = _similar_options(word, shown)
+        similar = similar_options(word, shown)
         remedy = f": did you mean {listed(similar, 'or')}?" if similar else f"; see `{self.prog} --help`"
         return f"unknown option {word}{remedy}"
 
@@ -127,18 +155,6 @@ class Parser(argparse.ArgumentParser):
             else:
                 words.append(flag + equals + value)
         return vars(self.parse_or_raise(words))
-
-
-def _similar_options(unknown: str, options: Sequence[str]) -> list[str]:
-    """Returns up to three options that are spelt like `unknown`, or that contain its words or its initials."""
-    if misspelt := difflib.get_close_matches(unknown, options, n=1, cutoff=0.85):
-        return misspelt
-    words = re.findall(r"[^-_]+", unknown)
-    initials = "".join(word[0] for word in words)  # They lead from --learning-rate to --base-lr.
-    words_of = {each: set(each.split("-")) for each in options if each[:2] == "--" and each[:5] != "--no-"}
-    containing = [each for each, own in words_of.items() if words and own.issuperset(words)]
-    abbreviating = [each for each, own in words_of.items() if len(words) > 1 and initials in own]
-    return (containing or abbreviating)[:3] or difflib.get_close_matches(unknown, options, n=1, cutoff=0.7)
 
 
 class _Formatter(argparse.RawDescriptionHelpFormatter):
@@ -166,7 +182,9 @@ class _StoreTuple(argparse.Action):
         setattr(namespace, self.dest, value)
 
 
-def add_settings(parser: Parser, settings: Any, *, title: str = "", positional: str = "") -> None:
+def add_settings(
+    parser: Parser, settings: Any, *, title: str = "", positional: str = "", topic: str = "run"
+) -> None:
     """Adds a group with an option for each field of a dataclass, and a further group for each nested dataclass.
 
     An option that is not given is absent from the parsed arguments, so a caller can tell it from a default.
@@ -175,13 +193,14 @@ def add_settings(parser: Parser, settings: Any, *, title: str = "", positional: 
         settings: an instance, whose values the help shows as the defaults.
         title: the heading of the group. The default is the first paragraph of the class's docstring.
         positional: the name of a field that becomes a positional argument.
+        topic: the group's name in `parser.topics`. A nested dataclass has that of its field.
     """
-    group = parser.add_argument_group(title or title_of(type(settings)))
+    group = parser.add_topic(topic, title or title_of(type(settings)))
     annotations = types_of(type(settings))
     for item in fields(settings):
         name, value = item.name, getattr(settings, item.name)
         if is_dataclass(value):
-            add_settings(parser, value)
+            add_settings(parser, value, topic=name)
             continue
         how = _how_to_read(annotations[name])
         if name == positional:

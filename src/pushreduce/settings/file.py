@@ -6,7 +6,7 @@ in another way than the program would write them.
 
 from __future__ import annotations
 
-import difflib
+import re
 import reprlib
 import types
 from collections.abc import Callable, Iterator
@@ -20,8 +20,8 @@ import yaml
 from pushreduce.settings import yaml_text
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.format_version import FORMAT_KEY, FormatError, with_format
-from pushreduce.settings.section import Alias, SettingsError, types_of
-from pushreduce.settings.spelling import meant_name, meant_value, number_advice, without_none
+from pushreduce.settings.section import Alias, SettingsError, option, types_of
+from pushreduce.settings.spelling import meant_name, meant_value, number_advice, similar_options, without_none
 from pushreduce.settings.text_file import read_small_text
 
 T = TypeVar("T")
@@ -233,12 +233,14 @@ def _suggestion(name: str, root: type) -> str:
     users = [own_name for own_name, annotation in types_by_name.items() if name in _aliases(annotation)]
     if users:
         return f": it belongs in the section {listed(users, 'or')}"
-    matches = difflib.get_close_matches(name, full_names, n=1)
-    if not matches and len(full_names) > _MAX_LISTED:
-        return ": see --help for the names"
-    if not matches:
-        return f": the settings are {', '.join(types_by_name)}"
-    return f": did you mean {full_names[matches[0]]}?"
+    by_option = {option(each): full for each, full in full_names.items()}
+    if advice := getattr(root, "ADVICE", {}).get(option(name)):
+        return ": " + re.sub("--[a-z-]+", lambda flag: by_option.get(flag[0], flag[0]), advice)
+    if similar := similar_options(option(name), list(by_option)):
+        return f": did you mean {listed([by_option[each] for each in similar], 'or')}?"
+    if len(full_names) > _MAX_LISTED:
+        return ": see --help all for the names"
+    return f": the settings are {', '.join(types_by_name)}"
 
 
 def _convert(value: Any, annotation: Any) -> Any:

@@ -6,8 +6,9 @@ Anything else is returned unchanged, so that the strict checks of the caller rep
 
 from __future__ import annotations
 
+import difflib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from configparser import ConfigParser
 from contextlib import suppress
 from types import NoneType, UnionType
@@ -40,6 +41,18 @@ def meant_name(word: Any, names: Iterable[Any]) -> Any:
     folded = _folded(word)
     matches = {name for name in names if isinstance(name, str) and _folded(name) == folded}
     return matches.pop() if len(matches) == 1 else word
+
+
+def similar_options(unknown: str, options: Sequence[str]) -> list[str]:
+    """Returns up to three options that are spelt like `unknown`, or that contain its words or its initials."""
+    if misspelt := difflib.get_close_matches(unknown, options, n=1, cutoff=0.85):
+        return misspelt
+    words = re.findall(r"[^-_]+", unknown)
+    initials = "".join(word[0] for word in words)  # They lead from --learning-rate to --base-lr.
+    words_of = {each: set(each.split("-")) for each in options if each[:2] == "--" and each[:5] != "--no-"}
+    containing = [each for each, own in words_of.items() if words and own.issuperset(words)]
+    abbreviating = [each for each, own in words_of.items() if len(words) > 1 and initials in own]
+    return (containing or abbreviating)[:3] or difflib.get_close_matches(unknown, options, n=1, cutoff=0.7)
 
 
 def meant_value(value: Any, annotation: Any) -> Any:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import json
 import logging
+import os
 import shlex
 import sys
 from pathlib import Path
@@ -279,7 +280,7 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
         logger.warning("skipped %d corrupt files", facts["num_skipped_files"])
     assert run.view is not None
     run.view.close(summary)
-    resume = f"{start_command} {resume_options(run)}"
+    resume = resume_command(start_command, run)
     if not ended:
         logger.info("the run stopped before its end and saved a checkpoint. To resume:\n  %s", resume)
         return
@@ -316,6 +317,16 @@ def _write_to_log_file(summary: Summary) -> None:
 def launcher_command(communicator: Communicator) -> str:
     """Returns the command, without options, that starts this program on the same number of ranks."""
     return launchers.start_command(communicator.size, communicator.local_size)
+
+
+def resume_command(start_command: str, run: Run) -> str:
+    """Returns a command that resumes the run from any directory, which may be needed for its relative paths."""
+    command, data = f"{start_command} {resume_options(run)}", run.settings.data
+    paths = [each for name, each in leaves(run.settings) if isinstance(each, str) and name != "run_dir"]
+    paths += [*command.replace("'", " ").split(), data.data_dir or f"data/{data.dataset}"]
+    if any(not os.path.isabs(each) and os.path.exists(each) for each in paths):
+        return f"env -C {shlex.quote(os.getcwd())} {command}"
+    return command
 
 
 def resume_options(run: Run) -> str:

@@ -234,7 +234,7 @@ def run_rank(
     if ended:
         return 0
     if is_torchrun() and communicator.local_rank == 0 < communicator.rank:  # Each host has its own terminal.
-        resume = f"{start_command} {console.resume_options(loop)}"
+        resume = console.resume_command(start_command, loop)
         shutdown.say(
             f"the run was stopped and has saved a checkpoint. To resume, run this on this host:\n  {resume}"
         )
@@ -313,12 +313,14 @@ def choose_algorithm(
     """
     optimizer = build_on_all(communicator, lambda: build_optimizer(settings.optimizer, model))
     batch_size, piece_size = settings.optimizer.global_batch_size, workload.batch_size_per_rank
+    whole_size = batch_size or settings.optimizer.samples_of_step(piece_size, 1)
+    batch_size = None if settings.wants_own_pace else batch_size  # Each rank then takes whole batches.
     may_share = settings.may_share_data and workload.whole_stream() is not None and batch_size is None
     automatic = AutomaticChoice(
         communicator,
         model,
         optimizer,
-        "any" if may_share else "equal",
+        "own" if settings.wants_own_pace else "any" if may_share else "equal",
         joins=settings.join is not None,
         divides_batches=batch_size is not None,
     )
@@ -331,7 +333,7 @@ def choose_algorithm(
         )
 
     if batch_size is None:
-        return automatic.by_trial(trial_on(settings.optimizer.samples_of_step(piece_size, 1)))
+        return automatic.by_trial(trial_on(whole_size))
     # All ranks wait for the slowest one's trial, so that should be no larger than its part of a step.
     part = min(
         max(batch_size // communicator.size, workload.min_batch_size_per_rank or piece_size), batch_size

@@ -57,7 +57,7 @@ class BatchQueue:
         self.numbers = deque(range(rank, self.end, size))
         self._lowest: float = 0
         """This rank has moved past all lower numbers, so it must not be given one."""
-        self._num_drawn = 0  # Since the last step.
+        self.num_steps = self._num_drawn = 0  # The second is since the last step.
         self._drawn_by_step: deque[int] = deque([1], maxlen=_NUM_RECENT_STEPS)
 
     @property
@@ -100,7 +100,7 @@ class BatchQueue:
     def count_step(self) -> None:
         """Records a step, which may have accumulated the gradients of several batches."""
         self._drawn_by_step.append(self._num_drawn)
-        self._num_drawn = 0
+        self.num_steps, self._num_drawn = self.num_steps + 1, 0
 
     def batches_in(self, num_steps: float) -> float:
         return num_steps * max(median_low(self._drawn_by_step), 1)

@@ -1,26 +1,33 @@
 """Finds the parameters and buffers that a model keeps apart on each rank, such as a rank's own experts.
 
-A model names them in `_ddp_params_and_buffers_to_ignore`, as it does for DDP. They are never sent or overwritten.
+A model names them in `_ddp_params_and_buffers_to_ignore`, as it does for DDP. They are never sent or overwritten. The
+same holds for the tensors that a script trains outside its model, such as the weights of a loss.
 """
 
 from __future__ import annotations
+
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 IGNORED = "_ddp_params_and_buffers_to_ignore"
+trained_outside = WeakKeyDictionary[nn.Module, set[torch.Tensor]]()
+"""By the unwrapped model."""
 
 
 def rank_local_tensors(model: nn.Module) -> set[torch.Tensor]:
     """Returns the tensors that the model's list names. As under DDP, the lists of submodules do not count."""
     model = unwrapped(model)
     names = set(map(_plain, getattr(model, IGNORED, ())))
+    outside = trained_outside.get(model, set())
+    outside = outside.difference(model.parameters()) if outside else set()
     if not names:
-        return set()
+        return outside
     named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
     # DDP still synchronises a tied tensor if one of its names is missing from the list.
-    return {each for _, each in named} - {each for name, each in named if _plain(name) not in names}
+    return outside | {each for _, each in named} - {each for name, each in named if _plain(name) not in names}
 
 
 def shared_tensors(model: nn.Module) -> list[torch.Tensor]:

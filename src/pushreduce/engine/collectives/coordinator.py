@@ -48,6 +48,11 @@ _LIBRARIES = tuple(
 _SAME_CALLS = (
     "every rank must make the same calls in the same order, so move the call out of any `if rank == 0`"
 )
+USE_DIVIDED_BATCHES = 'replace pace="own" by divide_batches=True, with a DividedBatchSampler'
+_AT_OWN_PACE = (
+    "at their own pace, the ranks take different numbers of steps, so they cannot make a call every so many steps. "
+    f"Make it between epochs and on all ranks, or {USE_DIVIDED_BATCHES}"
+)
 
 
 class Position(NamedTuple):
@@ -109,27 +114,29 @@ def call_site() -> str:
     return ""
 
 
-def different_calls(headers: Sequence[Header]) -> CoordinationError:
+def different_calls(headers: Sequence[Header], remedy: str = _SAME_CALLS) -> CoordinationError:
     """Returns the error for calls that do not match. It names the first rank that made each call."""
     first_ranks = {header.name: rank for rank, header in reversed(list(enumerate(headers)))}
     calls = "; ".join(f"rank {rank}: {headers[rank].description}" for rank in sorted(first_ranks.values()))
-    return CoordinationError(f"the ranks have made different collective calls ({calls}): {_remedy(calls)}")
+    return CoordinationError(
+        f"the ranks have made different collective calls ({calls}): {_for(calls, remedy)}"
+    )
 
 
-def left_alone(rank: int, call: str, what_others_did: str) -> CoordinationError:
+def left_alone(rank: int, call: str, what_others_did: str, remedy: str = _SAME_CALLS) -> CoordinationError:
     """Returns the error for a call that the other ranks will never make."""
-    return CoordinationError(f"rank {rank} waits in {call}, but {what_others_did}: {_remedy(call)}")
+    return CoordinationError(f"rank {rank} waits in {call}, but {what_others_did}: {_for(call, remedy)}")
 
 
-def ended_without(rank: int, call: str) -> str:
+def ended_without(rank: int, call: str, remedy: str = _SAME_CALLS) -> str:
     """Returns the message of a rank that exits while `rank` is waiting for it in `call`."""
-    return f"has ended, but rank {rank} waits for it in {call}: {_remedy(call)}"
+    return f"has ended, but rank {rank} waits for it in {call}: {_for(call, remedy)}"
 
 
-def _remedy(calls: str) -> str:
-    if "dist." not in calls:
-        return _SAME_CALLS
-    return f"{_SAME_CALLS}; to keep a library such as torchmetrics on one rank, use init(process_group=False)"
+def _for(calls: str, remedy: str) -> str:
+    if "dist." not in calls or remedy != _SAME_CALLS:
+        return remedy
+    return f"{remedy}; to keep a library such as torchmetrics on one rank, use init(process_group=False)"
 
 
 @contextmanager
@@ -145,6 +152,10 @@ class Member(Protocol):
 
     algorithm: Algorithm
     is_in_consensus: bool
+
+    @property
+    def counts_own_steps(self) -> bool:
+        """Whether the ranks of the communicator take unequal numbers of steps by design."""
 
     def draining(self, *, may_defer: bool) -> AbstractContextManager[None]:
         """Returns a context for the drain. If `may_defer` is set, `after_drain` may be asked to defer its changes."""
@@ -246,6 +257,11 @@ class Coordinator:
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
+    @property
+    def _remedy(self) -> str:
+        has_own_pace = any(each.counts_own_steps for each in self.members.values())
+        return _AT_OWN_PACE if has_own_pace else _SAME_CALLS
+
     def meet(
         self, name: str, value: Any = None, *, drains: Collection[int] = (), detail: str = ""
     ) -> list[Any]:
@@ -273,7 +289,7 @@ class Coordinator:
                 if len(names) == 1 or name == RESTART:
                     break
                 if RESTART not in names:
-                    raise different_calls(headers)
+                    raise different_calls(headers, self._remedy)
             if name == RESTART:
                 return []
             if any(header.value is None for header in headers):
@@ -298,7 +314,7 @@ class Coordinator:
                     self._drain(gathering, own)
         except RankEndedError as error:
             rank = self.communicator.rank
-            raise left_alone(rank, own.description, "another rank has ended") from error
+            raise left_alone(rank, own.description, "another rank has ended", self._remedy) from error
         finally:
             self._activity = None
         headers = self._headers(gathering)
@@ -460,7 +476,7 @@ class Coordinator:
     def _missed_call(self) -> str:
         for rank, status in self._channel.statuses().items():
             if status.call and status.position.num_calls > self._position.num_calls:
-                return ended_without(rank, status.call)
+                return ended_without(rank, status.call, self._remedy)
         return ""
 
 

@@ -36,7 +36,7 @@ _Base: Any = dist.ProcessGroup  # its type hints describe the C++ overloads, whi
 class ProcessGroupOverMPI(_Base):
     """A group of all ranks. The methods have the names and arguments that torch.distributed calls."""
 
-    _device_types: Sequence[torch.device] = ()  # Torch's property is empty too, but it cannot be set.
+    _device_types = (torch.device("cpu"),)  # Like gloo, it sends any tensor from host memory.
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -46,6 +46,9 @@ class ProcessGroupOverMPI(_Base):
     def getBackendName(self) -> str:  # noqa: N802
         return BACKEND
 
+    def _get_backend(self, device: torch.device) -> ProcessGroupOverMPI:
+        return self
+
     @property
     def group_name(self) -> Any:
         return torch_private.name_of_group(self)
@@ -53,6 +56,9 @@ class ProcessGroupOverMPI(_Base):
     def barrier(self, opts: Any = None) -> Any:
         self._coordinator.meet("dist.barrier()")
         return torch_private.completed_work([])
+
+    def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+        self._coordinator.meet("dist.monitored_barrier()")
 
     def allreduce(self, inputs: _Tensors, opts: Any = None) -> Any:
         return _fill(inputs, [self._reduce("dist.all_reduce()", each, opts) for each in inputs])

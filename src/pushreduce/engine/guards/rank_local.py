@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -11,7 +12,7 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.finite import sum_of
-from pushreduce.algorithms.base.rank_local import IGNORED, rank_local_tensors
+from pushreduce.algorithms.base.rank_local import IGNORED, rank_local_tensors, trained_outside, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.worker import without_gradients
@@ -44,6 +45,30 @@ class LocalParameters:
 
     def _gradients(self) -> list[torch.Tensor]:
         return [each.grad for each in self._parameters if each.grad is not None]
+
+
+def keep_outside_local(model: nn.Module, optimizer: torch.optim.Optimizer, *, has_others: bool) -> None:
+    """Makes the optimizer's tensors that the model lacks rank-local, as they are under DDP.
+
+    Raises:
+        UsageError: If it has none of the model's.
+    """
+    inside, trained = set(model.parameters()), parameters_of(optimizer)
+    if inside.isdisjoint(trained):
+        raise UsageError(
+            "the optimizer trains no parameter of the model: create it from model.parameters(), after any copy of the "
+            "model"
+        )
+    known = inside | rank_local_tensors(model)
+    if outside := [each for each in trained if each not in known]:
+        trained_outside.setdefault(unwrapped(model), set()).update(outside)
+    if has_others and (unfrozen := [each for each in outside if each.requires_grad]):
+        warnings.warn(
+            f"the optimizer trains a tensor of shape {tuple(unfrozen[0].shape)} that is not a parameter of the model "
+            f"({len(unfrozen)} in all), so each rank keeps its own, as under DDP: to share such weights, pass "
+            "DistributedOptimizer a module that has them too, such as nn.ModuleList([model, loss])",
+            stacklevel=1,
+        )
 
 
 def refuse_only_local(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:

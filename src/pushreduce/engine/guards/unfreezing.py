@@ -22,6 +22,7 @@ from pushreduce.engine.collectives.coordinator import RESTART, Coordinator, with
 from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.engine.guards.carry_over import carry_over, places_in
 from pushreduce.engine.guards.guard import Guard
+from pushreduce.engine.guards.rank_local import keep_outside_local
 
 if TYPE_CHECKING:
     from pushreduce.engine.guards.worker import GuardedWorker
@@ -54,13 +55,14 @@ class KnownParameters(Guard):
     def has_foreign(self) -> bool:
         """Returns whether the optimizer has gained a trainable tensor that is not in the model."""
         known = {*self._model.parameters(), *self._algorithm.parameters.parameters}
+        known |= rank_local_tensors(self._model)
         return any(each.requires_grad and each not in known for each in parameters_of(self._optimizer))
 
     def agree_on(self, wanted: list[nn.Parameter], coordinator: Coordinator) -> None:
         """Drains the algorithm, and checks the change. It is collective.
 
         Raises:
-            UsageError: On all ranks, if they have made different changes, or if a new tensor cannot be synchronised.
+            UsageError: On all ranks, if they have made different changes, or if two optimizers now share a tensor.
         """
         algorithm, index_of = self._algorithm, {each: index for index, each in enumerate(wanted)}
         layout = (
@@ -79,13 +81,8 @@ class KnownParameters(Guard):
             index_of.keys() & each.parameters.parameters & set(parameters_of(each.optimizer))
             for each in others
         )
-        own = hashlib.sha256(repr(layout).encode()).hexdigest(), self.has_foreign(), is_shared
-        layouts, foreign, shared = zip(*coordinator.meet(_CALL, own, drains=[algorithm.number]), strict=True)
-        if any(foreign):
-            raise UsageError(
-                "the optimizer has gained a tensor that is not a parameter of the model, so it would not be "
-                "synchronised: add it to the model"
-            )
+        own = hashlib.sha256(repr(layout).encode()).hexdigest(), is_shared
+        layouts, shared = zip(*coordinator.meet(_CALL, own, drains=[algorithm.number]), strict=True)
         if any(shared):
             raise UsageError(
                 "two wrapped optimizers now train the same parameter: give each parameter to one"
@@ -136,6 +133,7 @@ def follow_optimizer(worker: GuardedWorker, *, in_step: bool) -> None:
 
 
 def _replace_algorithm(worker: GuardedWorker) -> None:
+    keep_outside_local(worker.model, worker.optimizer, has_others=worker.coordinator.communicator.size > 1)
     previous, wanted = worker.algorithm, worker.known.wanted()
     # A state that was saved after such a change waits for the new algorithm.
     its_places = worker.other_loaded_places

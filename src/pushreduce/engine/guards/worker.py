@@ -21,7 +21,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.engine.collectives.coordinator import RESTART, Coordinator
 from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
-from pushreduce.engine.guards import ddp
+from pushreduce.engine.guards import ddp, final_consensus
 from pushreduce.engine.guards.carry_over import Places, places_in
 from pushreduce.engine.guards.clipping import DeferredClipping
 from pushreduce.engine.guards.consensus import adapters_unmerged
@@ -30,7 +30,7 @@ from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.early_average import AverageInBackward
 from pushreduce.engine.guards.guard import Drain
 from pushreduce.engine.guards.parameters import refuse_sharded, warn_of_uncovered
-from pushreduce.engine.guards.rank_local import refuse_only_local, without_local
+from pushreduce.engine.guards.rank_local import keep_outside_local, refuse_only_local, without_local
 from pushreduce.engine.guards.replicated import ReplicaGuard
 from pushreduce.engine.guards.restart import Report, broadcast_optimizer_state
 from pushreduce.engine.guards.sharded import ShardGuard
@@ -79,6 +79,8 @@ class GuardedWorker(Worker):
         """Called on all ranks when training continues with further parameters."""
         self.loaded_places: Places | None = None
         """The parameters for which `loaded` was saved, if it says so."""
+        if not is_sharded(model):
+            keep_outside_local(model, optimizer, has_others=coordinator.communicator.size > 1)
         refuse_only_local(model, optimizer)
         self.conventions = Conventions(model)
         self._weights = ShardGuard(self) if is_sharded(model) else ReplicaGuard(self)
@@ -119,6 +121,10 @@ class GuardedWorker(Worker):
     @property
     def syncs_after_backward(self) -> bool:
         return not self._is_accumulating and self.conventions.requires_gradient_sync()
+
+    @property
+    def counts_own_steps(self) -> bool:
+        return self.algorithm.has_own_pace and self.has_stepped and self.live is None
 
     def of_same_model(self) -> list[GuardedWorker]:
         """Returns this worker and the others that were created for the same model."""
@@ -239,6 +245,8 @@ class GuardedWorker(Worker):
                 super().step(num_samples, loss_divisor=loss_divisor)
             for guard in reversed(self._guards):
                 guard.after_step()
+            if self.algorithm.progress.size > 1 or self.live is not None:
+                final_consensus.note_step(self.model, self.algorithm)
 
     def average_gradients(self) -> None:
         """Averages the gradients now, if the algorithm can and has not done so yet."""
@@ -275,6 +283,10 @@ class GuardedWorker(Worker):
         algorithms = [each.algorithm for each in workers_of(self.coordinator)]
         with self._weights.finishing(), adapters_unmerged(self), training_weights(algorithms):
             self.coordinator.meet("finish()", drains=[self.algorithm.number])
+        if getattr(
+            getattr(self.algorithm, "settings", None), "is_lean", False
+        ):  # Its drain makes all weights equal.
+            final_consensus.note_consensus(self.model)
 
     def request_restart(self) -> None:
         """Makes the algorithm restart at the next step or drain, from the parameters as they are then."""
@@ -304,6 +316,7 @@ class GuardedWorker(Worker):
     def consensus(self, *averages: object) -> AbstractContextManager[None]:
         """Returns a context in which the model is the consensus model. All ranks enter it, and it may be nested."""
         self.refuse_closed()
+        final_consensus.note_consensus(self.model)
         return self._weights.consensus(averages)
 
 

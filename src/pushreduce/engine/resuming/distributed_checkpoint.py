@@ -11,7 +11,6 @@ import re
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import wait
-from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -22,7 +21,6 @@ from torch.optim import Optimizer
 from pushreduce import patches, torch_private
 from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
-from pushreduce.engine.collectives.process_group import ProcessGroupOverMPI
 from pushreduce.engine.restoring import SIZES_KEY
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import STATE_KEY, is_key, outline_of, split
@@ -38,7 +36,6 @@ def install() -> None:
     patches.install(f"{helpers}:_init_optim_state", _create_state)
     patches.install(f"{helpers}:_get_optim_state_dict", _get_state)
     patches.install(f"{helpers}:_load_optim_state_dict", _set_state)
-    patches.install(f"{helpers}:_broadcast_state_dict", _broadcast)
     patches.install("torch.distributed.checkpoint:async_save", _save_and_wait)
     patches.install(f"{planners}:DefaultSavePlanner.set_up_planner", _plan_saving)
     patches.install(f"{planners}:DefaultLoadPlanner.set_up_planner", _plan_loading)
@@ -95,23 +92,6 @@ def _set_state(
             plain_optimizer.load_part(optimizer, part)
 
 
-def _broadcast(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
-    with _declaring_cpu(keywords.get("pg")):
-        original(*arguments, **keywords)
-
-
-@contextmanager
-def _declaring_cpu(group: Any) -> Iterator[None]:
-    """Makes our group name a device. It cannot always do so, because torch would look for a C++ backend for it."""
-    group = group or torch.distributed.group.WORLD
-    attributes: Any = vars(group) if isinstance(group, ProcessGroupOverMPI) else {}
-    attributes["_device_types"] = [torch.device("cpu")]
-    try:
-        yield
-    finally:
-        del attributes["_device_types"]
-
-
 def _unwrapped(optimizer: Optimizer) -> Optimizer:
     keeper = plain_optimizer.keeper_of(optimizer)
     if keeper is None or len(keeper.optimizer.param_groups) != len(optimizer.param_groups):
@@ -133,8 +113,7 @@ def _save_and_wait(original: Callable[..., Any], *arguments: Any, **keywords: An
     # Another process may do the writing, and it has no patches.
     keywords["planner"] = keywords.get("planner") or DefaultSavePlanner()
     _prefer_rank_0(keywords["planner"])
-    with _declaring_cpu(keywords.get("process_group")):
-        result = original(*arguments, **keywords)
+    result = original(*arguments, **keywords)
     if not keywords.get("no_dist"):
         warnings.warn(
             "async_save() waits until the checkpoint is written, because its collective calls must not overlap with "

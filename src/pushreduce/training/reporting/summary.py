@@ -229,6 +229,7 @@ _ROWS = (
     ("memory_model_sizes", "extra memory", "{:g} x the model size"),
     ("validation_loss", "validation loss", "{:.4f}"),
     ("validation_loss_before", "  before training", "{:.4f}"),
+    ("first_training_loss", "  training loss of the first step", "{:.4f}"),
     ("consensus_distance_updates", "consensus distance", "{:.3g} updates"),
     ("epochs", "epochs", "{:.2f}"),
     ("wall_seconds", "training time", "{:.1f} s"),
@@ -237,35 +238,87 @@ _ROWS = (
 )
 
 
+_OF_SEVERAL_WORKERS = {
+    "num_workers",
+    "payload_model_sizes",
+    "memory_model_sizes",
+    "consensus_distance_updates",
+}
+_OF_ONE_RANK = {"algorithm", "num_ranks", "checkpoint_seconds"}
+"""A run on one rank leaves out these too."""
+
+
 def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
-    """Prints the summary as a table to `stream`, which defaults to standard output."""
-    stream = stream or sys.stdout
-    run_metadata = RunMetadata.from_json(summary["declared"])
-    rows = [(label, _format(form, summary.get(key))) for key, label, form in _ROWS if key in summary]
-    after = next(index for index, (label, _) in enumerate(rows) if label == "validation loss")
-    measured = "consensus model" if summary.get("ema_decay") is None else "moving average"
-    rows[after:after] = [
-        (f"{metric.title} of the {measured}", metric.show(summary[metric.name]))
-        for metric in run_metadata.metrics
+    """Prints the part of the summary that applies to the run, to `stream` or else to standard output."""
+    stream, run_metadata = stream or sys.stdout, RunMetadata.from_json(summary["declared"])
+    has_others = summary.get("num_workers") != 1
+    is_alone = not has_others and summary.get("num_ranks") == 1
+    rows = _results(summary, run_metadata, has_others=has_others, is_alone=is_alone)
+    width = max(TITLE_WIDTH, *(len(label) for label, _ in rows))
+    lines = ["", *(f"  {label:<{width}}  {value}" for label, value in rows)]
+    lines += [] if is_alone else _costs(summary, width)
+    if any(label == "consensus distance" for label, _ in rows):
+        lines.append(
+            "  The consensus distance is that of the workers' models from their mean, in steps of the mean."
+        )
+    # Write the table in one call, because horovodrun prefixes every piece of output with the rank.
+    stream.write("\n".join([*lines, *_verdict(summary), *_split(summary), "", ""]))
+    stream.flush()
+
+
+def _results(
+    summary: Summary, run_metadata: RunMetadata, *, has_others: bool, is_alone: bool
+) -> list[tuple[str, str]]:
+    left_out = {*(() if has_others else _OF_SEVERAL_WORKERS), *(_OF_ONE_RANK if is_alone else ())}
+    values = {key: each for key, each in summary.items() if each is not None and key not in left_out}
+    if "validation_loss_before" in summary:
+        values.pop("first_training_loss", None)
+    rows = [
+        (label, _format(form, values.get(key)))
+        for key, label, form in _ROWS
+        if key in values or key == "validation_loss"
     ]
-    form = f"{{:,.0f}} {run_metadata.sample_noun}/s"
-    rows.append(("throughput", _format(form, summary.get("samples_per_second"))))
+    after = next(index for index, (label, _) in enumerate(rows) if label == "validation loss")
+    measured = (
+        " of the consensus model" * has_others
+        if summary.get("ema_decay") is None
+        else " of the moving average"
+    )
+    rows[after:after] = [
+        (metric.title + measured, metric.show(summary[metric.name])) for metric in run_metadata.metrics
+    ]
+    form = f"{{}} {run_metadata.sample_noun}/s"
+    if speed := summary.get("samples_per_second"):
+        rows.append(("throughput", form.format(_speed(speed))))
     by_epoch = [summary.get(f"samples_per_second_{when}") for when in ("first_epoch", "later")]
-    if None not in by_epoch:
-        rows.append(("  first epoch, later epochs", ", ".join(map(form.format, by_epoch))))
+    if all(by_epoch) and not is_alone:
+        rows.append(
+            ("  first epoch, later epochs", ", ".join(form.format(_speed(each or 0)) for each in by_epoch))
+        )
     if "speed_up_in_training" in summary:
         rows.append(("  over the fastest host alone", f"{summary['speed_up_in_training']:.2f} x (estimated)"))
         rows.append(("  the same, counting all but start-up", f"{summary['speed_up_after_start_up']:.2f} x"))
-    rows.append(("waiting for data", _format("{:.1f} %", summary.get("loading_percent"))))
-    rows += [(label, _format("{:.4g}", value)) for label, value in shown_rows(summary, run_metadata)]
+    if "loading_percent" in values:
+        rows.append(("waiting for data", f"{values['loading_percent']:.1f} %"))
+    if has_others:
+        rows += [(label, _format("{:.4g}", value)) for label, value in shown_rows(summary, run_metadata)]
     if summary.get("time") == "virtual":
         rows = [(f"{label} (virtual)" if label == "training time" else label, cell) for label, cell in rows]
-    width = max(TITLE_WIDTH, *(len(label) for label, _ in rows))
-    lines = ["", *(f"  {label:<{width}}  {value}" for label, value in rows)]
+    return rows
+
+
+def _speed(per_second: float) -> str:
+    return f"{per_second:,.0f}" if per_second >= 10 else f"{per_second:.2g}"
+
+
+def _costs(summary: Summary, width: int) -> list[str]:
+    lines = []
     if "whole_job" in summary:
         lines += ["", *(f"  {line}" for line in Costs.from_json(summary["whole_job"]).lines(width))]
         if "speed_up_in_training" in summary:
             lines.append("  These are the time and the traffic of rank 0's host.")
+    if summary.get("iteration_ms_mean") is None:
+        return lines
     lines += ["", f"  {'time per iteration, ms':<{width}}  {'median':>9} {'mean':>9}"]
     for name in ("iteration", *PHASES):
         label = "total" if name == "iteration" else "  " + name.replace("_", " ")
@@ -273,19 +326,11 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
         lines.append(f"  {label:<{width}}  {median:>9} {mean:>9}")
     num_warm_up = summary["warm_up_steps"]
     warm_up = {0: "", 1: " and the first step"}.get(num_warm_up, f" and the first {num_warm_up} steps")
-    lines += [
+    return [
+        *lines,
         f"  These times exclude evaluations{warm_up}.",
         '  "blocked" is the time spent waiting for other workers.',
-        "  The consensus distance is how far the workers' models were from the consensus model, as a multiple",
-        "  of the last step. An outer step adds to it, and so does a learning rate that ends near 0.",
-        *_verdict(summary),
-        *_split(summary),
-        "",
-        "",
     ]
-    # Write the table in one call, because horovodrun prefixes every piece of output with the rank.
-    stream.write("\n".join(lines))
-    stream.flush()
 
 
 def _verdict(summary: Summary) -> list[str]:

@@ -27,6 +27,7 @@ from pushreduce.settings.section import (
     types_of,
 )
 from pushreduce.training.settings import many_ranks
+from pushreduce.training.settings.help import TopicHelp
 from pushreduce.training.settings.known_elsewhere import ADVICE
 from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.run import (
@@ -38,13 +39,18 @@ from pushreduce.training.settings.run import (
 )
 
 DESCRIPTION = f"""\
-Trains a model with decentralised SGD, in one process or under mpirun, horovodrun or torchrun.
-Without options, it trains a small CNN on scikit-learn's digits with {algorithms.spec(algorithms.DEFAULT).title}.
+Trains a model in one process, or under torchrun, mpirun or horovodrun.
+Without options, it trains a small CNN on digits with {algorithms.spec(algorithms.DEFAULT).title}.
 
-    mpirun -np 4 pushreduce train --dataset fashion-mnist --download
-    mpirun -np 4 pushreduce train --run-dir runs/first --resume
+    # Fine-tune a language model. Run it on two hosts, with N=0 and N=1.
+    torchrun --nnodes 2 --node-rank $N --master-addr node0 -m pushreduce \\
+        train --recipe lora --data-dir chats.jsonl --algorithm auto
+    # Train with an algorithm of the papers, and then for longer.
+    mpirun -np 4 pushreduce train --algorithm sgp --run-dir runs/sgp
+    mpirun -np 4 pushreduce train --run-dir runs/sgp --resume --epochs 30
 
-In a checkout, `python src/train.py` is the same command. The value None resets an optional setting.
+In a checkout, `python src/train.py` is the same command. The value None
+resets an optional setting.
 """
 HOLDS_A_RUN = "{} already holds a run: add --resume to continue it, or change --run-dir"
 _OVERRIDES = {
@@ -57,28 +63,38 @@ _OVERRIDES = {
 
 def build_parser() -> Parser:
     """Returns the parser for the settings of a run, with the algorithms and workloads that are registered."""
-    parser = Parser("pushreduce train", usage="%(prog)s [OPTIONS]", description=DESCRIPTION)
+    parser = Parser("pushreduce train", usage="%(prog)s [OPTIONS]", description=DESCRIPTION, add_help=False)
     parser.advice = ADVICE
-    parser.add_argument(
+    group = parser.add_topic("run", "Where the settings come from")
+    group.add_argument(
+        "-h",
+        "--help",
+        action=TopicHelp,
+        nargs="?",
+        default=argparse.SUPPRESS,
+        metavar="TOPIC",
+        help="Show the usual options, or those of a topic, or all.",
+    )
+    group.add_argument(
         "--settings",
         type=lambda word: from_word(str | None, word),
         metavar="FILE",
         help="Read the settings from this YAML file. Options override it. Every run saves its settings in "
         "RUN_DIR/settings.yaml.",
     )
-    parser.add_argument(
+    group.add_argument(
         "--recipe",
         metavar="NAME",
-        help=f"Read the settings from a ready-made file instead: {', '.join(recipes.names())}. Options override "
+        help=f"Start from ready-made settings: {', '.join(recipes.names())}. Options override "
         "it. `pushreduce recipes NAME` prints the file.",
     )
-    parser.add_argument(
+    group.add_argument(
         "--auto-resume",
         action="store_true",
         help="Resume the run in --run-dir if any host has it, and start it otherwise. The same command line then "
         "serves for every start.",
     )
-    group = parser.add_argument_group("Options that several algorithms share")
+    group = parser.add_topic("algorithms", "Options that several algorithms share")
     for shared, users in _shared_names().items():
         lines = [shared.help]
         for name, alias in users.items():
@@ -165,7 +181,9 @@ class Request:
         if self.unresumed.algorithm == algorithms.AUTO:  # The run has saved its choice, and keeps it.
             chosen = {"algorithm", "worker", *names_of_algorithm_settings()}
             from_file = {name: value for name, value in from_file.items() if name not in chosen}
-            given = {name: value for name, value in given.items() if name not in ("algorithm", "worker")}
+            given = {
+                name: value for name, value in given.items() if name not in ("algorithm", "worker", "pace")
+            }
         before = saved.load()
         kept = many_ranks.kept_on_resume(before, self.unresumed)
         from_file = {name: value for name, value in from_file.items() if name not in kept}
@@ -280,7 +298,7 @@ def _refuse_options_of_algorithms(settings: Settings, given: Mapping[str, Any]) 
         for (name, value), (_, default) in zip(leaves(settings), leaves(run_settings()), strict=True)
         if value != default
     }
-    if names := sorted(changed & given.keys() & names_of_algorithm_settings()):
+    if names := sorted(changed & given.keys() & names_of_algorithm_settings() - {"pace"}):
         raise SettingsError(
             f"--algorithm auto chooses its own settings: remove {documented_option(settings, names[0])}, or copy the "
             "options that auto prints and change those"

@@ -16,6 +16,7 @@ from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.settings import file as settings_file
 from pushreduce.settings import section
 from pushreduce.settings.section import OnlyWith, Section, SettingsError, SharedSection, leaves
+from pushreduce.training.settings import known_elsewhere
 from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
@@ -53,6 +54,7 @@ class Settings(Section):
     emulation: EmulationSettings = field(default_factory=EmulationSettings)
 
     INTERVALS: ClassVar[dict[str, str]] = {"seed": "[0, 4294967296)"}
+    ADVICE: ClassVar[dict[str, str]] = known_elsewhere.ADVICE
     CHOICES: ClassVar[dict[str, str]] = {"dataset": "choose the kind of data with --recipe or --dataset"}
 
     @property
@@ -68,6 +70,11 @@ class Settings(Section):
     def of_workload(self) -> Any:
         """The section of the data set's workload, or None if it has no settings."""
         return getattr(self, workloads.spec(self.data.dataset).name, None)
+
+    @property
+    def wants_own_pace(self) -> bool:
+        """Whether --pace own is given, which is the only option of an algorithm that `auto` takes."""
+        return dict(leaves(self))["pace"] == "own"
 
     @property
     def may_share_data(self) -> bool:
@@ -209,6 +216,7 @@ def only_with() -> list[OnlyWith]:
     for each in algorithms.specs().values():
         for name in _names_of(each.settings) if each.settings is not None else ():
             algorithms_of.setdefault(name, []).append(each.name)
+    algorithms_of["pace"].append(algorithms.AUTO)
     rules = [OnlyWith((name,), "algorithm", tuple(names)) for name, names in algorithms_of.items()]
     among_hosts = tuple(each.name for each in algorithms.specs().values() if each.among_hosts)
     rules.append(OnlyWith(("worker",), "algorithm", (*among_hosts, algorithms.AUTO)))
@@ -248,8 +256,8 @@ def _settings_class(
     names = (*(spec.name for spec in algorithm_specs), algorithms.AUTO)
     described = ["The training algorithm.", *(f"- {spec.name}: {spec.summary}" for spec in algorithm_specs)]
     described.append(
-        f"- {algorithms.AUTO}: measures the link and the step time, and chooses the least lossy validated setting "
-        "that hides the communication"
+        f"- {algorithms.AUTO}: measures the link and the steps, and takes what it expects to finish soonest: "
+        "all-reduce SGD if the link can carry the gradients, and otherwise a variant of DiLoCo"
     )
     datasets = tuple(name for spec in workload_specs for name in spec.datasets)
     listed = [f"The data set: {', '.join(datasets)}.", *(f"- {spec.summary}" for spec in workload_specs)]

@@ -13,7 +13,7 @@ from pushreduce.workloads.components.data_file import plain_name, read_text
 _MAX_TITLE_LINES = 10
 _MAX_CELL_CHARACTERS = 2**31 - 1
 _NUM_SHOWN_COLUMNS = 12
-_OPENING_QUOTE = re.compile('(^|[,;\t|])"')
+_OPENING_QUOTE = re.compile('(^|[,;\t|]) *"')
 
 
 class MissingColumnError(ValueError):
@@ -48,7 +48,10 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
     if not "".join(first_lines).strip():
         return
     num_titles, delimiter = _find_header(path, first_lines, columns)
-    rows = csv.reader(chain(first_lines[num_titles:], lines), delimiter=delimiter, strict=True)
+    # A space that follows every delimiter of the header belongs to the delimiter.
+    is_spaced = 0 < first_lines[num_titles].count(delimiter) == first_lines[num_titles].count(f"{delimiter} ")
+    lines = _without_padding(chain(first_lines[num_titles:], lines), delimiter)
+    rows = csv.reader(lines, delimiter=delimiter, strict=True, skipinitialspace=is_spaced)
     remedy = "put cells with delimiters, quotes or line breaks into quotes, and double the quotes in them"
     number = num_titles + 1
     try:
@@ -65,6 +68,25 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
             number = num_titles + rows.line_num + 1
     except csv.Error as error:
         raise ValueError(f"{path}, line {number}, is not valid CSV ({error}): {remedy}") from error
+
+
+def _without_padding(lines: Iterable[str], delimiter: str) -> Iterator[str]:
+    """Removes the spaces around quoted cells, whose quotes would otherwise be read as text."""
+    bound = re.escape(delimiter)
+    # The group is the closing quote, which a cell that goes on in the next line lacks.
+    quoted = re.compile(rf'(?:^|(?<={bound})) *"[^"]*(?:""[^"]*)*(?:(") *(?={bound}|[\r\n]*\Z)|\Z)')
+    is_in_cell = False
+    for line in lines:
+        if '"' not in line:
+            yield line
+            continue
+        text, first, parts, end = '"' * is_in_cell + line, int(is_in_cell), [], 0
+        is_in_cell = False
+        for cell in quoted.finditer(text):
+            is_in_cell = cell[1] is None
+            parts += [text[end : cell.start()], cell[0].lstrip(" ") if is_in_cell else cell[0].strip(" ")]
+            end = cell.end()
+        yield "".join([*parts, text[end:]])[first:]
 
 
 def find_header(path: Path, is_header: Callable[[list[str]], bool]) -> list[str]:
@@ -89,7 +111,9 @@ def _possible_headers(path: Path, lines: Sequence[str]) -> Iterator[tuple[int, s
     delimiters = "\t,;|" if plain_name(path).suffix.lower() == ".tsv" else ",;\t|"
     has_titles = is_in_cell = False
     for number, line in enumerate(lines):
-        cells_by_delimiter = {each: next(csv.reader([line], delimiter=each), []) for each in delimiters}
+        cells_by_delimiter = {
+            each: next(csv.reader(_without_padding([line], each), delimiter=each), []) for each in delimiters
+        }
         for delimiter, cells in cells_by_delimiter.items():
             # In a file with one column, the lines above would be data rather than titles.
             if (len(cells) > 1 or not has_titles) and not is_in_cell:

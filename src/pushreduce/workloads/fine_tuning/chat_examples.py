@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import shlex
 from array import array
 from collections import Counter
 from collections.abc import Iterator
@@ -15,17 +16,16 @@ import numpy as np
 
 from pushreduce.settings.error_text import listed
 from pushreduce.workloads.fine_tuning import cache
-from pushreduce.workloads.fine_tuning.chats import Chat, read_chats
+from pushreduce.workloads.fine_tuning.chats import MAX_CHAT_BYTES, TOO_LONG, Chat, read_chats
 from pushreduce.workloads.fine_tuning.progress import shown
 from pushreduce.workloads.fine_tuning.sequences import Example
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.fine_tuning.sources import Splits
 from pushreduce.workloads.fine_tuning.templates import ChatFormat
 
-MAX_CHAT_BYTES = 10**6
-"""A chat is tokenised whole, which takes about 150 times its size in memory."""
 _VALIDATION_SHARE, _MAX_VALIDATION_CHATS = 0.05, 1000
 _MAX_NAMED_FIELDS = 12
+_UNANSWERED = "that are not used, because they have no response"
 
 
 def write(splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: Path) -> dict[str, Any]:
@@ -65,6 +65,7 @@ class _Reader:
         self._settings, self.format = settings, ChatFormat(tokenizer)
         self.counts: Counter[str] = Counter()
         self._unused: set[str] = set()
+        self._num_chats = 0
 
     def examples(self, files: list[Path], keys: array[int]) -> Iterator[Example]:
         """Yields the usable chats, and adds the hash of each to `keys`."""
@@ -73,9 +74,8 @@ class _Reader:
             said = [{key: value for key, value in each.items() if key != "name"} for each in chat.messages]
             content = json.dumps(said, ensure_ascii=False).encode(errors="replace")
             if len(content) + len(json.dumps(chat.tools)) > MAX_CHAT_BYTES:
-                raise ValueError(
-                    f"{chat.place} has more than {MAX_CHAT_BYTES / 1e6:g} MB, the limit for a chat: shorten it"
-                )
+                raise ValueError(f"{chat.place} {TOO_LONG}")
+            self._num_chats += 1
             if len(self._unused) <= _MAX_NAMED_FIELDS:
                 self._unused |= chat.unused
             if (example := self._example_of(chat)) is not None:
@@ -89,7 +89,7 @@ class _Reader:
             return None
         tokens, is_response = self.format.tokenise(chat)
         if not is_response.any():
-            counts["that are not used, because they have no response"] += 1
+            counts[_UNANSWERED] += 1
             return None
         if not is_response[1 : length + 1].any():
             counts[f"that are not used, because they have no response within --sequence-length {length}"] += 1
@@ -109,15 +109,25 @@ class _Reader:
     def warnings(self) -> list[str]:
         found = self._problems()
         if self._unused:
-            names = listed((repr(each[:40]) for each in sorted(self._unused)[:_MAX_NAMED_FIELDS]), "and")
-            found.append(f"these fields of the data are not used: {names}")
+            found.append(f"these fields of the data are not used: {self._unused_fields()}")
         if self.format.stop_token is None:
             found.append(
                 "the chat template ends responses without a special token, so the model may not learn to stop"
             )
         return found
 
+    def _unused_fields(self) -> str:
+        return listed((repr(each[:40]) for each in sorted(self._unused)[:_MAX_NAMED_FIELDS]), "and")
+
     def too_few(self, need: str) -> ValueError:
+        if self.counts[_UNANSWERED] == self._num_chats:
+            if not self._unused:
+                return ValueError("the rows have no response: end each chat with a message of the assistant")
+            example = shlex.quote(min(self._unused)[:40])
+            return ValueError(
+                f"the rows have no response, and their {self._unused_fields()} would not be used: name the columns to "
+                f"learn, as in --prompt-column messages --response-column {example}"
+            )
         problems = self._problems()
         remedy = ": raise --sequence-length" if any("within" in each for each in problems) else ": add some"
         return ValueError(need + f" ({'; '.join(problems)})" * bool(problems) + remedy)

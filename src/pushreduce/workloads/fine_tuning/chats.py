@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -11,8 +12,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pushreduce.workloads.fine_tuning.forms import (
+    CONTENT_KEYS,
+    QUESTIONS,
+    ROLE_KEYS,
     USE_TRL,
     Form,
+    are_messages,
+    form_by_content,
     form_of,
     is_filled,
     plain,
@@ -26,17 +32,30 @@ FORMS = 'write each row as {"messages": [{"role": "user", "content": ...}, {"rol
 REASONING = ("reasoning_content", "reasoning", "thinking")
 _ROLES = {
     **{role: role for role in ("system", "user", "assistant", "tool", "developer")},
-    **{"human": "user", "gpt": "assistant", "model": "assistant", "function_call": "assistant"},
+    **dict.fromkeys(("human", "prompter"), "user"),
+    **dict.fromkeys(("gpt", "model", "bot", "chatbot", "ai", "function_call"), "assistant"),
     **dict.fromkeys(("observation", "function", "ipython"), "tool"),
 }
-_SYSTEM, _TOOLS, _LABELS = ("system", "system_prompt"), ("tools", "functions"), ("label", "kto_tag")
+_SYSTEM = ("system", "system_prompt", "systeminstruction", "system_instruction")
+_TOOLS, _LABELS = ("tools", "functions"), ("label", "kto_tag")
+_TEXT_PARTS = ("text", "input_text", "output_text")
+_OTHER_PARTS = re.compile(
+    r"(input_)?(image|audio|video|file|document)(_url)?|tool_(use|result)|thinking|refusal"
+)
+MAX_CHAT_BYTES = 10**6
+"""A chat is tokenised whole, which takes about 150 times its size in memory."""
+TOO_LONG = f"has more than {MAX_CHAT_BYTES / 1e6:g} MB, the limit for a chat: shorten it"
 _OF_ROW = {*_SYSTEM, *_TOOLS, "history", "chat_template_kwargs"}
 _SWITCHES = ("weight", "loss_weight", "train", "training", "loss")
 """With one of these, a message says whether it is to be learnt."""
 _PASSED_ON = ("name", "tool_call_id", *REASONING)
-_OF_MESSAGE = {"role", "from", "content", "value", "tool_calls", "function_call", *_SWITCHES, *_PASSED_ON}
+_OF_MESSAGE = {*ROLE_KEYS, "tool_calls", "function_call", *_SWITCHES, *_PASSED_ON}
 _TRUTH = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 _DEFAULTS = FineTuningSettings()
+
+
+class _TooLongError(ValueError):
+    """A cell is too long to be parsed."""
 
 
 class Chat(NamedTuple):
@@ -83,7 +102,10 @@ def read_chats(path: Path, settings: FineTuningSettings = _DEFAULTS) -> Iterator
         if (form := _form_of(row, settings, place, is_json=is_json)) is None:
             raise ValueError(f"{place} is not a chat: {FORMS}")
         assert isinstance(row, dict)
-        yield _chat_of(_in_lower_case(row), form, place)
+        try:
+            yield _chat_of(_in_lower_case(row), form, place, has_named_prompt=bool(settings.prompt_column))
+        except _TooLongError:
+            raise ValueError(f"{place} {TOO_LONG}") from None
 
 
 def _is_header(settings: FineTuningSettings, names: list[str]) -> bool:
@@ -98,8 +120,11 @@ def _form_of(row: object, settings: FineTuningSettings, place: str, *, is_json: 
         return None
     try:
         names = {plain(name) for name, value in row.items() if value is not None}
-        return form_of(names, settings, is_json=is_json) or form_of(
-            set(map(plain, row)), settings, is_json=is_json
+        is_named = settings.messages_column or settings.prompt_column or settings.response_column
+        return (
+            form_of(names, settings, is_json=is_json)
+            or form_of(set(map(plain, row)), settings, is_json=is_json)
+            or (None if is_named else form_by_content(_in_lower_case(row)))
         )
     except ValueError as error:
         raise ValueError(f"{place} {error}") from error
@@ -113,11 +138,15 @@ def _in_lower_case(fields: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _chat_of(row: dict[str, Any], form: Form, place: str) -> Chat:
+def _chat_of(row: dict[str, Any], form: Form, place: str, *, has_named_prompt: bool) -> Chat:
     refuse_other_kinds(row, form.columns, place)
-    before = [{"role": "system", "content": row[name]} for name in _SYSTEM if is_filled(row.get(name))]
+    systems = [row[name] for name in _SYSTEM if is_filled(row.get(name))]
+    before = [
+        (each if isinstance(each, dict) and "parts" in each else {"content": each}) | {"role": "system"}
+        for each in systems
+    ]
     before += _earlier_turns(_parsed(row.get("history")) or [], place)
-    prompt, rest = _turns_of(row, form, place)
+    prompt, rest = _turns_of(row, form, place, has_named_prompt=has_named_prompt)
     turns = [*before, *prompt, *rest]
     if not all(isinstance(each, dict) for each in turns):
         raise ValueError(f"{place} has a message that is not a JSON object: {FORMS}")
@@ -127,7 +156,8 @@ def _chat_of(row: dict[str, Any], form: Form, place: str) -> Chat:
     labels = {name: word == "true" for name, word in words.items() if word in ("true", "false")}
     known = form.columns | _OF_ROW | labels.keys()
     unused = {name for name, value in row.items() if name not in known and is_filled(value)}
-    unused |= {name for turn in turns for name in turn.keys() - _OF_MESSAGE if is_filled(turn[name])}
+    for turn in turns:
+        unused |= {name for name in turn.keys() - {*_OF_MESSAGE, _content_key(turn)} if is_filled(turn[name])}
     options = _parsed(row.get("chat_template_kwargs")) or None
     if not isinstance(options, dict | None):
         raise ValueError(f"{place} has chat_template_kwargs that are not a JSON object: correct them")
@@ -143,19 +173,36 @@ def _chat_of(row: dict[str, Any], form: Form, place: str) -> Chat:
     )
 
 
-def _turns_of(row: dict[str, Any], form: Form, place: str) -> tuple[list[Any], list[Any]]:
+def _turns_of(
+    row: dict[str, Any], form: Form, place: str, *, has_named_prompt: bool
+) -> tuple[list[Any], list[Any]]:
     """Returns the messages of a prompt that is a list, and all others."""
     if form.messages is not None:
         if not isinstance(turns := _parsed(row[form.messages]), list):
             raise ValueError(f"{place} is not a chat: {FORMS}")
         return [], turns
     assert form.response is not None
-    first, *contexts = (row[name] for name in form.prompt)
-    first, response = _with_messages_parsed(first), _with_messages_parsed(row[form.response])
-    rest = response if _are_messages(response) else [{"role": "assistant", "content": response}]
-    if _are_messages(first) and not any(map(is_filled, contexts)):
+    first, response = _as_messages(row[form.prompt[0]]), _as_messages(row[form.response])
+    is_chat = are_messages(first)
+
+    def is_repeated(name: str) -> bool:
+        """A prompt may be the question of another column, formatted."""
+        return (
+            name in QUESTIONS and not has_named_prompt and (is_chat or str(row[name]).strip() in str(first))
+        )
+
+    contexts = [row[name] for name in form.prompt[1:] if is_filled(row[name]) and not is_repeated(name)]
+    # A list of objects that only have "text" is a list of parts in a message, but data in a column.
+    is_data = isinstance(response, list) and not any(map(_part_type, response))
+    rest = [{"role": "assistant", "content": _as_json(response, place) if is_data else response}]
+    rest = response if _has_known_roles(response) else rest
+    if is_chat and not contexts:
         return first, rest
-    parts = [_text_of(each, place) for each in (first, *filter(is_filled, contexts))]
+    if is_chat:
+        raise ValueError(
+            f"{place} has messages and further text as its prompt: name one with --prompt-column"
+        )
+    parts = [_text_of(each, place) for each in (first, *contexts)]
     return [], [{"role": "user", "content": "\n\n".join(parts)}, *rest]
 
 
@@ -179,24 +226,33 @@ def _without_typed_parts(turn: dict[str, Any]) -> dict[str, Any]:
     return turn | {"content": "".join(by_type["text"])} | {name: each for name, each in found.items() if each}
 
 
-def _with_messages_parsed(cell: object) -> Any:
-    """A CSV file holds a list of messages as text. Any other JSON in a cell is the text to learn."""
+def _as_messages(cell: object) -> Any:
+    """Returns the list of messages that a cell holds in any way, or else the cell. Other JSON is text to learn."""
     value = _parsed(cell)
-    is_list = isinstance(value, list) and value
-    return (
-        value
-        if is_list and all(isinstance(each, dict) and {"role", "content"} <= set(each) for each in value)
-        else cell
-    )
+    if isinstance(cell, dict):
+        value = cell["messages"] if cell.keys() == {"messages"} else [cell]
+    return value if _has_known_roles(value) else cell
 
 
-def _are_messages(value: object) -> bool:
-    return isinstance(value, list) and all(isinstance(each, dict) and "text" not in each for each in value)
+def _has_known_roles(value: Any) -> bool:
+    return are_messages(value) and any(plain(str(_role_of(_in_lower_case(each)))) in _ROLES for each in value)
+
+
+def _role_of(turn: dict[str, Any]) -> object:
+    return next((turn[name] for name in ROLE_KEYS if name in turn), None)
+
+
+def _content_key(turn: dict[str, Any]) -> str:
+    return next((name for name in CONTENT_KEYS if name in turn), "content")
 
 
 def _parsed(value: Any) -> Any:
     """Returns the list or object that a cell holds as JSON, or as pandas prints it. Other values stay as they are."""
     if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
+        if (
+            len(value) - 5 * value.count("\\u") > MAX_CHAT_BYTES
+        ):  # Parsing takes 200 times its size in memory.
+            raise _TooLongError
         for parse in (json.loads, ast.literal_eval):
             with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
                 return json.loads(json.dumps(parse(value.strip())))
@@ -224,14 +280,14 @@ def _is_learnt(turn: dict[str, Any], place: str) -> bool:
 
 
 def _message_of(turn: dict[str, Any], place: str) -> dict[str, Any]:
-    role, content = turn.get("role", turn.get("from")), turn.get("content", turn.get("value"))
+    role, content = _role_of(turn), turn.get(_content_key(turn))
     if not isinstance(role, str) or plain(role) not in _ROLES:
         raise ValueError(f"{place} has a message with the role {role!r}: use system, user, assistant or tool")
     calls = _parsed(turn.get("tool_calls") or turn.get("function_call"))
     if plain(role) == "function_call":
         calls, content = _parsed(content), None
-    elif _ROLES[plain(role)] == "tool" and isinstance(content, dict):
-        content = json.dumps(content, ensure_ascii=False)
+    elif _content_key(turn) == "parts" and isinstance(content, list):
+        content = list(map(_typed_part, content))
     text = "" if calls and content is None else _text_of(content, place)
     message: dict[str, Any] = {"role": _ROLES[plain(role)], "content": text}
     message |= {name: _text_of(turn[name], place) for name in _PASSED_ON if is_filled(turn.get(name))}
@@ -242,13 +298,47 @@ def _message_of(turn: dict[str, Any], place: str) -> dict[str, Any]:
     return message
 
 
+def _typed_part(part: object) -> dict[str, Any]:
+    """Gemini's parts are named by their only key. One with a thought would be learnt as the response."""
+    fields = part if isinstance(part, dict) else {"text": part}
+    others = [name for name, value in fields.items() if name != "text" and value]
+    return {"type": "text", "text": fields.get("text")} if not others else {"type": "file", "kind": others[0]}
+
+
+def _part_type(part: object) -> str | None:
+    """Returns the type of a part of a message, or None for other data."""
+    if not (isinstance(part, dict) and isinstance(kind := part.get("type"), str)):
+        return None
+    return kind if (kind in _TEXT_PARTS and "text" in part) or _OTHER_PARTS.fullmatch(kind) else None
+
+
+def _is_medium(part: dict[str, Any]) -> bool:
+    """Amazon Bedrock's parts are named by their only key."""
+    return len(part) == 1 and not part.keys().isdisjoint(
+        ("image", "video", "document", "toolUse", "toolResult")
+    )
+
+
+def _as_json(value: object, place: str) -> str:
+    try:
+        return json.dumps(value, ensure_ascii=False)
+    except TypeError as error:
+        raise ValueError(f"{place} has a message whose content is not text: {FORMS}") from error
+
+
 def _text_of(content: object, place: str) -> str:
-    if isinstance(content, list) and all(isinstance(each, dict) for each in content):
-        if kinds := [each.get("type") for each in content if not isinstance(each.get("text"), str)]:
-            raise ValueError(
-                f"{place} has a message with a part of type {kinds[0]!r}, which is not text: {USE_TRL}"
-            )
-        content = "".join(each["text"] for each in content)
+    """A list of parts gives their text. Any other list or object is written as JSON."""
+    if isinstance(content, list) and content and all(isinstance(each, dict) for each in content):
+        is_plain = all(each.keys() == {"text"} for each in content)
+        if is_plain or any(map(_part_type, content)) or any(map(_is_medium, content)):
+            if others := [each for each in content if not isinstance(each.get("text"), str)]:
+                kind = others[0].get("kind") or others[0].get("type") or next(iter(others[0]), None)
+                raise ValueError(
+                    f"{place} has a message with a part of type {kind!r}, which is not text: {USE_TRL}"
+                )
+            content = "".join(each["text"] for each in content)
+    if isinstance(content, list | dict | bool):
+        content = _as_json(content, place)
     if type(content) in (int, float) and is_filled(content):
         content = str(content)
     if not isinstance(content, str):

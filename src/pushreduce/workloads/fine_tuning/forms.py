@@ -11,15 +11,18 @@ from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 
 USE_TRL = "train on it with one of TRL's trainers and pushreduce's `distribute`"
 _MESSAGES = ("messages", "conversations")
-_PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input")
+QUESTIONS = ("question", "query", "problem")
+_PROMPTS = ("instruction", "prompt", *QUESTIONS, "input")
 _CONTEXTS = ("input", "context")
 _RESPONSES = ("output", "completion", "response", "answer", "solution")
+ROLE_KEYS, CONTENT_KEYS = ("role", "from"), ("content", "value", "parts", "text", "message")
 _KIND_OF_COLUMN = {
     **{
         side + suffix: "preferences"
         for side in ("chosen", "rejected")
         for suffix in ("", "_response", "_messages")
     },
+    **dict.fromkeys(("preferred_output", "non_preferred_output"), "preferences"),
     **dict.fromkeys(("image", "images"), "images"),
     **dict.fromkeys(("audio", "audios"), "audio"),
     **dict.fromkeys(("video", "videos"), "video"),
@@ -69,7 +72,8 @@ def form_of(names: Collection[str], settings: FineTuningSettings, *, is_json: bo
     if not prompt and (
         first := next((each for each in _PROMPTS if each in names and each != response), None)
     ):
-        prompt = first, *(each for each in _CONTEXTS if each in names and each not in (first, response))
+        further = (*(() if first in QUESTIONS else QUESTIONS), *_CONTEXTS)
+        prompt = first, *(each for each in further if each in names and each not in (first, response))
     responses = [response] if response else [each for each in _RESPONSES if each in names]
     if not (prompt and responses and all(each in names for each in (*prompt, *responses))):
         return None
@@ -78,6 +82,25 @@ def form_of(names: Collection[str], settings: FineTuningSettings, *, is_json: bo
             f"has both {listed(map(repr, responses), 'and')}: name the one to learn with --response-column"
         )
     return Form(None, prompt, responses[0])
+
+
+def form_by_content(row: Mapping[str, Any]) -> Form | None:
+    """Returns the form of a row that has no text, and exactly one list of messages under any name."""
+    found = [name for name, value in row.items() if are_messages(value)]
+    is_other = "text" in row or any(is_filled(row.get(name)) for name in _KIND_OF_COLUMN)
+    return Form(found[0]) if len(found) == 1 and not is_other else None
+
+
+def are_messages(value: object) -> bool:
+    """Other lists of objects are data, such as the entities that a model must learn to extract."""
+
+    def is_message(each: object) -> bool:
+        keys = set(map(plain, each)) if isinstance(each, dict) else set()
+        return not (
+            keys.isdisjoint(ROLE_KEYS) or keys.isdisjoint((*CONTENT_KEYS, "tool_calls", "function_call"))
+        )
+
+    return isinstance(value, list) and bool(value) and all(map(is_message, value))
 
 
 def is_filled(value: object) -> bool:

@@ -35,7 +35,8 @@ def read_rows(path: Path, is_header: Callable[[list[str]], bool]) -> Iterator[tu
     """
     match kind_of(path):
         case "json":
-            yield from ((f"{path}, line {number},", row) for number, row in read_json_rows(path))
+            for number, row in read_json_rows(path):
+                yield f"{path}, line {number},", {"messages": row} if isinstance(row, list) else row
         case "csv":
             if names := [each for each in find_header(path, is_header) if each.strip()]:
                 for number, cells in read_csv(path, names):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import reprlib
+import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import groupby
+from itertools import groupby, islice
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +33,8 @@ from pushreduce.workloads.language.documents import (
 from pushreduce.workloads.language.holdout import Holdout
 
 _VALIDATION_SHARE, _MAX_VALIDATION_CHARACTERS = 0.05, 10**6
+_outline = reprlib.Repr()
+_outline.maxlevel, _outline.maxlist = 2, 1
 
 
 def select_files(source: Source, settings: FineTuningSettings, warnings: list[str]) -> list[Path]:
@@ -44,6 +48,8 @@ def select_files(source: Source, settings: FineTuningSettings, warnings: list[st
     }
     has_documents = any(map(is_document, source.names))
     rows = list(tables.values())
+    if source.folder is None and not rows:
+        _refuse_empty_tables(source.names)
     chat_columns = [settings.messages_column, *(settings.prompt_column or ()), settings.response_column]
     for name in filter(None, chat_columns):
         if rows and plain(name) not in rows[0][1]:
@@ -56,6 +62,8 @@ def select_files(source: Source, settings: FineTuningSettings, warnings: list[st
     if settings.text_column is None:  # A user who names the column means to learn only that.
         for place, row in [each for each in rows if column in each[1]] or rows[: not has_documents]:
             refuse_other_kinds(row, [column], place)
+        if rows and source.folder is None and column not in rows[0][1]:
+            raise _unknown_columns(*rows[0])
     filled = {name for _, row in rows if column in row for name in row if is_filled(row[name])}
     if unused := filled - {column}:
         warnings.append(
@@ -78,6 +86,28 @@ def select_files(source: Source, settings: FineTuningSettings, warnings: list[st
     }
     warnings += map(_translated, filter(None, [largest_skipped(skipped)]))
     return documents.files
+
+
+def _refuse_empty_tables(paths: Iterable[Path]) -> None:
+    for path in filter(is_named_as_table, paths):
+        try:
+            is_empty = next(read_rows(path, any), None) is None
+        except ValueError:  # `Documents` says what is wrong with it.
+            is_empty = False
+        if is_empty:
+            raise ValueError(f"{path} has no rows: give a file with text or chats")
+
+
+def _unknown_columns(place: str, row: dict[str, Any]) -> ValueError:
+    """Shows a row that is neither text nor a chat, with the options that could read it."""
+    found = ", ".join(f"{name[:40]!r}: {_outline.repr(value)}" for name, value in islice(row.items(), 12))
+    texts = [
+        shlex.quote(name[:40]) for name, value in row.items() if isinstance(value, str) and value.strip()
+    ]
+    remedies = [f"--prompt-column {texts[0]} --response-column {texts[-1]}"] if len(texts) > 1 else []
+    remedies += [f"--text-column {texts[-1]}"] if texts else []
+    options = f"name the columns to learn, as in {' or '.join(remedies)}. Otherwise, " * bool(remedies)
+    return ValueError(f"{place} is neither text nor a chat that can be read ({found}): {options}{FORMS}")
 
 
 def _first_row(path: Path, column: str, *, is_needed: bool) -> list[tuple[str, dict[str, Any]]]:

@@ -135,7 +135,7 @@ class _JsonStream:
 
     def rows(self) -> Iterator[tuple[int, object]]:
         """Yields the line number and value of each element of the file's array, or else of each value in the file."""
-        if self._peek() != "[":
+        if self._peek() != "[" or self._has_several_arrays():
             while self._peek():
                 yield self._line, self._value()
             return
@@ -149,6 +149,14 @@ class _JsonStream:
         self._position += 1
         if self._peek():
             raise self._error(self._line, "Extra data after the array")
+
+    def _has_several_arrays(self) -> bool:
+        """Looks only at the text that has been read, because a single array may be the whole file."""
+        try:
+            _, end = self._decoder.raw_decode(self._text, self._position)
+        except (json.JSONDecodeError, RecursionError):
+            return False
+        return self._text[end:].lstrip("\ufeff \t\r\n").startswith("[")
 
     def _peek(self) -> str:
         """Skips whitespace and returns the next character, or "" at the end of the file."""

@@ -175,6 +175,11 @@ def _wait_for_all() -> None:
     )
 
 
+def has_failed() -> bool:
+    """Returns whether this process is exiting with an error code."""
+    return bool(_exit_code)
+
+
 def exit_patience_seconds() -> float:
     """Returns how long a rank waits at the exit barrier before it assumes that it is exiting alone."""
     return _EXIT_PATIENCE_SECONDS * emulated_host.this_host().time_stretch

@@ -1,0 +1,50 @@
+"""Warns of a learning rate that follows one rank's steps, where the ranks take different numbers of them."""
+
+from __future__ import annotations
+
+import warnings
+
+import torch
+
+from pushreduce import torch_private
+from pushreduce.engine.collectives.coordinator import USE_DIVIDED_BATCHES
+from pushreduce.engine.guards.worker import GuardedWorker
+
+
+class ScheduleCheck:
+    """A script may change its rates after it has read `global_samples`, and where all ranks are at the same point."""
+
+    def __init__(self, worker: GuardedWorker) -> None:
+        self._worker = worker
+        self._rates: list[object] | None = None
+        """Those after the last step, or None if they may change."""
+        self._num_changes = 0
+
+    def note_reading(self) -> None:
+        """A script that reads `global_samples` after it has changed the rates only logs it."""
+        if self._rates is not None and self._rates == self._read():
+            self._rates = None
+
+    def allow_change(self) -> None:
+        self._rates = None
+
+    def before_step(self) -> None:
+        worker = self._worker
+        if self._rates is None or self._rates == self._read() or not worker.algorithm.has_own_pace:
+            return
+        self._num_changes += 1  # A single one may be the end of a phase, which no count of steps has decided.
+        if self._num_changes == 2 and (worker.live or worker.coordinator.communicator.size > 1):
+            warnings.warn(
+                "the learning rate follows this rank's own steps, but the ranks take different numbers of them, so a "
+                "fast one runs past the end of the schedule and a slow one never reaches it: compute the rate from "
+                "optimizer.global_samples" + f", or {USE_DIVIDED_BATCHES}" * (worker.live is None),
+                stacklevel=1,
+            )
+
+    def after_step(self) -> None:
+        self._rates = self._read()
+
+    def _read(self) -> list[object]:
+        rates = (group.get("lr") for group in self._worker.optimizer.param_groups)
+        # Reading a rate from a GPU would wait for it.
+        return [torch_private.version_of(each) if isinstance(each, torch.Tensor) else each for each in rates]

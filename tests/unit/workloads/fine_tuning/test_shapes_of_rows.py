@@ -1,0 +1,149 @@
+"""Responses that are data, chats in the shapes of other programs, and what is said about all other rows."""
+
+import csv
+import json
+import random
+import re
+from pathlib import Path
+
+import pytest
+from tiny_pretrained import save_model, save_rows
+from transformers import AutoTokenizer
+
+from pushreduce.training.settings.command_line import parse
+from pushreduce.workloads.components.csv_file import read_csv
+from pushreduce.workloads.fine_tuning.chats import read_chats
+from pushreduce.workloads.fine_tuning.examples import read_examples
+
+ASKED, ANSWERED = {"role": "user", "content": "Q"}, {"role": "assistant", "content": "A"}
+
+
+def said(path):
+    return [[(each["role"], each["content"]) for each in chat.messages] for chat in read_chats(path)]
+
+
+@pytest.fixture(scope="module")
+def read(tmp_path_factory):
+    folder = save_model(tmp_path_factory.mktemp("llama"))
+
+    def with_options(path, options=""):
+        settings = parse(["--recipe", "lora", *options.split()]).of_workload
+        return read_examples(Path(path), settings, AutoTokenizer.from_pretrained(folder))
+
+    return with_options
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        [{"text": "Oslo", "label": "FROM"}, {"text": "Tromsø", "label": "TO"}],
+        [{"text": "Oslo", "type": "LOC"}],
+        [{"role": "chair", "text": "Ann"}],
+        [{"from": "Oslo", "value": 3}],
+        {"item": "pear", "count": 2},
+        {"text": "pear"},
+        ["a", "b"],
+        [],
+        True,
+    ],
+)
+@pytest.mark.parametrize("is_message", [False, True])
+def test_a_response_that_is_data_is_learnt_as_json(value, is_message, tmp_path):
+    row = (
+        {"messages": [ASKED, ANSWERED | {"content": value}]}
+        if is_message
+        else {"prompt": "Q", "output": value}
+    )
+    expected = [("user", "Q"), ("assistant", json.dumps(value, ensure_ascii=False))]
+    assert said(save_rows(tmp_path / "a.jsonl", [row])) == [expected]
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        [ASKED, ANSWERED],
+        {"dialog": [ASKED, ANSWERED], "id": 7},
+        {
+            "contents": [
+                {"role": "user", "parts": [{"text": "Q"}]},
+                {"role": "model", "parts": [{"text": "A"}]},
+            ]
+        },
+        {"messages": [{"role": "User", "message": "Q"}, {"role": "Chatbot", "message": "A"}]},
+        {"messages": [ASKED | {"content": [{"text": "Q"}]}, ANSWERED | {"content": [{"text": "A"}]}]},
+        {"input": {"messages": [ASKED]}, "output": ANSWERED},
+        {"prompt": "Q", "completion": [{"type": "text", "text": "A"}]},
+        {"prompt": "Q", "question": "Q", "answer": "A"},
+    ],
+)
+@pytest.mark.parametrize("is_array", [False, True])
+def test_the_chats_of_other_programs_are_read(row, is_array, tmp_path):
+    path = save_rows(tmp_path / "a.json", [[row, row]] if is_array else [row, row])
+    assert said(path) == [[("user", "Q"), ("assistant", "A")]] * 2
+
+
+def test_a_system_instruction_and_a_question_beside_an_instruction_are_kept(tmp_path):
+    rows = [
+        {"systemInstruction": {"parts": [{"text": "S"}]}, "contents": [ASKED, ANSWERED]},
+        {"instruction": "Be brief.", "question": "Q", "answer": "A"},
+    ]
+    assert said(save_rows(tmp_path / "a.jsonl", rows)) == [
+        [("system", "S"), ("user", "Q"), ("assistant", "A")],
+        [("user", "Be brief.\n\nQ"), ("assistant", "A")],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ({"input": {"messages": [ASKED]}, "preferred_output": [ANSWERED]}, "holds preferences.*TRL"),
+        (
+            {"contents": [{"role": "user", "parts": [{"fileData": {"fileUri": "a"}}]}]},
+            "'fileData', which is not text",
+        ),
+        ({"messages": [ASKED]}, "the rows have no response: end each chat"),
+        ({"data": [{"a": 1}]}, r"neither text nor a chat .*'data': \[\{'a': 1\}\].*write each row as"),
+    ],
+)
+def test_other_rows_are_refused_with_their_cause(row, message, read, tmp_path):
+    with pytest.raises(ValueError, match=message):
+        read(save_rows(tmp_path / "a.jsonl", [row, row]))
+
+
+@pytest.mark.parametrize("prompt", ["frage", "messages"])
+def test_the_remedy_for_unknown_columns_works(prompt, read, tmp_path):
+    rows = [{prompt: "Q" if prompt == "frage" else [ASKED], "target": f"A{n}"} for n in range(3)]
+    with pytest.raises(ValueError, match="target") as error:
+        read(path := save_rows(tmp_path / "a.jsonl", rows))
+    (options,) = re.findall(r"--prompt-column \w+ --response-column \w+", str(error.value))
+    assert len(read(path, options).train) == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [("a.csv", "question,answer\n"), ("a.json", "[]"), ("a.jsonl", "\n")]
+)
+def test_a_table_without_rows_says_so(name, text, read, tmp_path):
+    (tmp_path / name).write_text(text)
+    with pytest.raises(ValueError, match="has no rows"):
+        read(tmp_path / name)
+
+
+def test_a_huge_cell_is_refused_before_it_is_parsed(tmp_path, monkeypatch):
+    (tmp_path / "a.csv").write_text(f'question,answer\nQ,"{["a"] * 300_000}"\n')
+    monkeypatch.setattr("ast.literal_eval", None)
+    with pytest.raises(ValueError, match="line 2, has more than 1 MB"):
+        said(tmp_path / "a.csv")
+
+
+@pytest.mark.parametrize("header", ["a,b", "a, b", '"a", "b"'])
+def test_spaces_around_quoted_cells_are_not_text(header, tmp_path):
+    (tmp_path / "a.csv").write_text(f'{header}\nx, "y, ""z"""\n "x" , "y\n, ""z"""\r\n')
+    assert [cells for _, cells in read_csv(tmp_path / "a.csv", "ab")] == [["x", 'y, "z"'], ["x", 'y\n, "z"']]
+
+
+def test_a_file_that_a_program_has_written_keeps_all_its_spaces(tmp_path):
+    chance = random.Random(0)
+    rows = [["".join(chance.choices(' ,"\nx', k=6)) + "x" for _ in "ab"] for _ in range(2000)]
+    with (tmp_path / "a.csv").open("w", newline="") as file:
+        csv.writer(file).writerows([["a", "b"], *rows])
+    assert [cells for _, cells in read_csv(tmp_path / "a.csv", "ab")] == rows
