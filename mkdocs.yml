@@ -1,44 +1,48 @@
 # The documentation site. Preview it with `mkdocs serve`, and build it with `mkdocs build --strict`.
 site_name: pushreduce
-site_description: Decentralised SGD (LASGD, SGP and related algorithms) for PyTorch, on Horovod and MPI
+site_description: Train one PyTorch model on several machines over a slow network
 
 # The site mirrors the repository (see docs/hooks/repository_files.py), so these paths start at the repository root.
 nav:
-  - Overview: README.md
-  - Guide:
+  - Start:
+      - Overview: README.md
       - Installation: docs/install.md
-      - Your own training loop: docs/your_own_loop.md
-      - DDP's arguments and attributes: docs/ddp.md
-      - Training: docs/training.md
-      - Your own data: docs/own_data.md
+      - Tutorial: docs/tutorial.md
+      - Glossary: docs/glossary.md
+  - Guides:
       - Fine-tuning: docs/fine_tuning.md
-      - Automatic choice: docs/automatic_choice.md
-      - What combines with what: docs/combinations.md
+      - Your own script: docs/your_own_loop.md
+      - Several hosts: docs/torchrun.md
+      - What auto chooses: docs/automatic_choice.md
       - Unequal hosts: docs/unequal_hosts.md
       - Hosts that come and go: docs/joining.md
       - Sharding with FSDP2: docs/sharding.md
+      - GPUs: docs/gpus.md
+      - Runs and checkpoints: docs/training.md
+      - Images and text: docs/own_data.md
+      - Troubleshooting: docs/troubleshooting.md
+  - Research:
+      - Comparing algorithms: docs/comparing.md
       - Algorithms: docs/algorithms.md
       - Compression: docs/compression.md
-      - GPUs: docs/gpus.md
-      - Several hosts with torchrun: docs/torchrun.md
-      - Several hosts with MPI: docs/several_hosts.md
+      - MPI and Slurm: docs/several_hosts.md
       - Simulating and planning: docs/simulate_and_plan.md
       - Emulated cluster: docs/emulated_cluster.md
-      - Troubleshooting: docs/troubleshooting.md
-  - Measurements:
       - Results: docs/results.md
       - Experiments: experiments/README.md
+      - Extending: docs/extending.md
   - Reference:
       - Commands: docs/commands.md
       - Python API: docs/api.md
+      - What a script may do: docs/script_reference.md
+      - DDP's settings: docs/ddp.md
+      - Combinations: docs/combinations.md
       - Patches: docs/patches.md
       - Compatibility: docs/compatibility.md
       - Changelog: CHANGELOG.md
-  - Development:
       - Contributing: CONTRIBUTING.md
       - Code tour: docs/code.md
       - Design: docs/design.md
-      - Extending: docs/extending.md
 
 hooks:
   - docs/hooks/command_reference.py

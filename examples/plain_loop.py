@@ -27,7 +27,7 @@ loader = DataLoader(data, batch_size=32, sampler=sampler)
 
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)).to(device)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-optimizer = pushreduce.DistributedOptimizer(optimizer, model, algorithm="lasgd")
+optimizer = pushreduce.DistributedOptimizer(optimizer, model, algorithm="auto")
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS)
 
 for epoch in range(EPOCHS):

@@ -5,7 +5,7 @@ below are imported on first use, so `import pushreduce` is fast and does not sta
 
 - `init`, `rank`, `size`, `local_rank` and `local_size` start the ranks and identify this process.
 - `DistributedOptimizer` wraps a torch optimizer and synchronises the model with the algorithm that you choose.
-- `SharedBatchSampler` shares out the data among ranks that train at their own pace.
+- `DividedBatchSampler` and `SharedBatchSampler` give a faster rank more of each batch, or more batches.
 - `host_mesh` returns the device mesh over which the ranks of a host can shard a model with FSDP2.
 - `mean` averages a number or a tensor over all ranks, for example a loss that you want to log.
 - `time_and_traffic` splits the process's time and traffic among start-up, training, evaluation and other phases.
@@ -16,7 +16,7 @@ The subpackages form layers. Each may import only those that are listed before i
 | Package | Contents |
 | --- | --- |
 | `settings` | Reading, validating and saving settings, without torch or MPI |
-| `communication` | The `Communicator` interface, and its implementations for MPI and for a simulated cluster |
+| `communication` | The `Communicator` interface, and its implementations for MPI, torch.distributed and simulations |
 | `compression` | Wire formats and low-rank compression with error feedback |
 | `algorithms` | The registry, and for each algorithm its implementation, settings, oracle and cost model |
 | `engine` | The worker that runs an algorithm, `DistributedOptimizer`, and the automatic choice |

@@ -31,6 +31,9 @@ if __name__ == "__main__":
     if found:
         sys.exit(
             "\n".join(
-                [*found, "Add entries to the tables in src/pushreduce/_compat: see docs/compatibility.md."]
+                [
+                    *found,
+                    "Add entries to the tables in src/pushreduce/_compat: see tests/compatibility/README.md.",
+                ]
             )
         )

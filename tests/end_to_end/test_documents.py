@@ -6,6 +6,8 @@ A mark such as `<!-- tested: commands -->` says how the code block after it is t
     options    The training options are parsed. The tests of the algorithms show that such settings train.
     script     The block is run as a Python program.
     plan       The command is run, and its output must contain the recommendation that the document shows.
+
+Other tests find their blocks by further marks.
 """
 
 from __future__ import annotations

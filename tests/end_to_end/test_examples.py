@@ -20,6 +20,7 @@ PROGRAMS = {
     "ddp": ROOT / "examples" / "plain_loop.py",
     "lightning": ROOT / "examples" / "lightning_module.py",
     "trl": ROOT / "examples" / "trl_lora.py",
+    "trl_dpo": ROOT / "examples" / "trl_dpo.py",
     "horovod": CHECKS / "programs" / "with_horovod.py",
     "transformers": CHECKS / "programs" / "with_transformers.py",
     "accelerate": CHECKS / "programs" / "with_accelerate.py",
@@ -51,11 +52,11 @@ def tiny_model(folder: Path) -> str:
         slow("ddp+horovod", "torchrun", 2),
         # In the short run, tests/conformance covers these trainers.
         slow("lightning", "torchrun", 2),
-        slow("trl+accelerate+transformers", "torchrun", 2),
+        slow("trl+trl_dpo+accelerate+transformers", "torchrun", 2),
         ("horovod", "mpirun", 2),
         slow("horovod+ddp", "mpirun", 2),
         # Only the first program of a launch connects the ranks, so each also runs alone.
-        *(slow(name, "mpirun", 4) for name in PROGRAMS),
+        *(slow(name, "mpirun", 4) for name in PROGRAMS if name != "trl_dpo"),
     ],
 )
 def test_the_programs_train_and_pass_their_checks(names: str, launcher: str, num_ranks: int, tmp_path: Path):
@@ -102,7 +103,10 @@ def test_every_example_is_tested_and_linked():
     assert examples <= set(PROGRAMS.values())
     assert all(f"]({path.name})" in (ROOT / "examples" / "README.md").read_text() for path in examples)
     assert all(f"](../{path.relative_to(ROOT)})" in GUIDE for path in PROGRAMS.values())
-    assert CHANGES.keys() == PROGRAMS.keys() - {"transformers"}  # TRL's changes stand for both.
+    assert CHANGES.keys() == PROGRAMS.keys() - {
+        "transformers",
+        "trl_dpo",
+    }  # SFTTrainer's changes stand for all.
     assert GUIDE.count("```diff") == len(CHANGES)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -34,7 +35,7 @@ def listening_addresses(cluster, host: int) -> set[str]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_the_readme_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path):
+def test_the_manual_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path):
     """Each host has its own environment at its own path, and nothing else on PATH: no compiler, mpirun or ssh."""
     copy_sources(tmp_path / "sources")
     wheel = build_wheel(tmp_path / "sources", tmp_path)
@@ -42,11 +43,11 @@ def test_the_readme_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path
     for host, prefix in enumerate(prefixes):
         install(wheel.as_uri(), prefix, with_mpi=False)
         (cluster.disk(host) / f"work{host}").mkdir()
-    commands = documented("README.md", "torchrun")
+    commands = documented("docs/torchrun.md", "torchrun")
     processes = []
     for host, prefix in enumerate(prefixes):
         # The option only shortens the runs.
-        script = " && ".join([f"cd work{host}", *(f"{command} --epochs 2" for command in commands)])
+        script = " && ".join([f"cd work{host}", *(f"{command} --epochs 3" for command in commands)])
         bare = [
             "env",
             "-i",
@@ -79,7 +80,8 @@ def test_the_readme_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path
         assert [host["name"] for host in recorded["hosts"]] == ["node0", "node1"]
         assert (run_dir / "metrics.rank1.jsonl").stat().st_size > 0
         assert len(list(run_dir.glob("checkpoints/*/rank*.pt"))) == 2
-    assert summaries.keys() == {"lasgd", "sgp"}
+    assert summaries.keys() - {"allreduce", "localsgd"} == {"sgp"}
+    assert len(summaries) == 2
     assert all(summary["top1_percent"] > 80 for summary in summaries.values())
 
     # The manual says what listens: torchrun's store on all interfaces, and the ranks on their own addresses only.
@@ -91,28 +93,31 @@ def test_the_readme_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_the_readme_fine_tunes_on_two_hosts_with_a_slow_link(own, tmp_path):
-    """A folder with a tiny model has the name of the Hub's model, so the command runs as it is written."""
+def test_the_tutorial_fine_tunes_on_two_hosts_with_a_slow_link(own, tmp_path):
+    """A folder with a tiny model has the name of the Hub's model, so the commands run as they are written."""
     own.up("--hosts", "2", "--rate", "8mbit", "--private-disks", str(tmp_path / "disks"))
-    (command,) = documented("README.md", "tuning")
-    command = command.replace("--nproc-per-node gpu", "--nproc-per-node 1")
-    (name,) = re.findall(r"--model (\S+)", command)
-    processes = []
+    marked = re.findall(
+        r"<!-- tested: (\S+) -->\n```\w+\n(.*?)```", (ROOT / "docs/tutorial.md").read_text(), re.DOTALL
+    )
+    commands = "".join(block for kind, block in marked if kind == "two_hosts")
+    variables, processes = ["HF_HUB_OFFLINE=1", "PUSHREDUCE_SECRET=the secret of this test"], []
     for host in (0, 1):
-        save_model(own.disk(host) / name)
-        (own.disk(host) / "my_text.txt").write_text("".join(f"Line {n} of my text.\n" for n in range(3500)))
+        save_model(own.disk(host) / "HuggingFaceTB" / "SmolLM2-135M")
+        subprocess.run(
+            [sys.executable, "-c", dict(marked)["make_chats.py"]], cwd=own.disk(host), check=True, timeout=60
+        )
     for host in (0, 1):
-        words = ["env", f"N={host}", "HF_HUB_OFFLINE=1", "sh", "-c", command]
+        words = ["env", f"N={host}", *variables, "sh", "-ec", commands]
         processes.append(own.start("run", "--host", str(host), "--", *words, cwd=own.disks))
     for done in map(own.finish, processes):
         assert done.returncode == 0, done.stdout + done.stderr
 
-    (run_dir,) = (own.disk(0) / "runs").iterdir()
-    summary, log = json.loads((run_dir / "summary.json").read_text()), (run_dir / "log.txt").read_text()
-    assert f"auto chose `--algorithm {summary['algorithm']}" in log
-    before, first, last = map(float, re.findall(r"validation loss ([\d.]+)", log))
-    assert last < first < before
-    assert (run_dir / "model" / "model.safetensors").is_file()
+    for name in ("two_machines", "joined"):
+        run_dir = own.disk(0) / "runs" / name
+        summary = json.loads((run_dir / "summary.json").read_text())
+        assert summary["validation_loss"] < summary["validation_loss_before"]
+        assert (run_dir / "model" / "adapter_model.safetensors").is_file()
+    assert (own.disk(1) / "runs/joined/model/adapter_model.safetensors").is_file()
 
 
 @pytest.mark.slow

@@ -62,7 +62,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     Example:
         ```python
         pushreduce.init()
-        optimizer = pushreduce.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, "lasgd")
+        optimizer = pushreduce.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, "auto")
         for inputs, targets in loader:
             optimizer.zero_grad()
             loss_function(model(inputs), targets).backward()

@@ -1,4 +1,4 @@
-"""Checks that a plain loop with LASGD ends at one consensus model, even after unequal numbers of steps."""
+"""Checks that a plain loop ends at one consensus model, even after unequal numbers of steps."""
 
 import torch
 from shared_checks import all_equal, digest, report_success, run_example

@@ -1,4 +1,4 @@
-"""Checks that ReduceLROnPlateau makes the same decisions on all ranks in a plain loop with OSGP."""
+"""Checks that ReduceLROnPlateau makes the same decisions on all ranks in a plain loop."""
 
 from shared_checks import all_equal, digest, report_success, run_example
 

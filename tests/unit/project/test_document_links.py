@@ -14,6 +14,7 @@ DOCUMENTS = [
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
     ROOT / "CHANGELOG.md",
+    ROOT / "tests" / "compatibility" / "README.md",
     *sorted(ROOT.glob("docs/*.md")),
     *sorted(ROOT.glob("experiments/**/README.md")),
 ]
@@ -83,6 +84,7 @@ def test_named_python_files_exist() -> None:
         for path, text in texts.items()
         for name in re.findall(r"`([\w./]+\.py)`", text)
         if not any(each.endswith(f"/{name.lstrip('./')}") for each in paths)
+        and f"<!-- tested: {name} -->" not in text  # The reader saves that file.
     ]
     assert not missing
 
@@ -91,6 +93,10 @@ def docstrings(path: Path) -> list[str]:
     nodes = ast.walk(ast.parse(path.read_text()))
     kinds = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
     return [ast.get_docstring(node) or "" for node in nodes if isinstance(node, kinds)]
+
+
+def test_the_readme_stays_short() -> None:
+    assert len((ROOT / "README.md").read_text().split()) < 1000
 
 
 def test_every_page_is_in_the_navigation_and_in_the_readme() -> None:

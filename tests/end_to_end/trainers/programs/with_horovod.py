@@ -11,7 +11,7 @@ targets = (inputs[:, :10].sum(dim=1) > 0).long()
 own_inputs, own_targets = inputs[hvd.rank() :: hvd.size()], targets[hvd.rank() :: hvd.size()]
 model = nn.Sequential(nn.Linear(20, 32), nn.ReLU(), nn.Linear(32, 2))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-optimizer = hvd.DistributedOptimizer(optimizer, model, algorithm="sgp", staleness=1)
+optimizer = hvd.DistributedOptimizer(optimizer, model, algorithm="auto")
 hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 hvd.broadcast_optimizer_state(optimizer, root_rank=0)
 scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
