@@ -29,13 +29,15 @@ for step in range(4):
     if str(step) in sys.argv[2:]:
         with optimizer.consensus():
             pass
-optimizer.finish()
+if "finish" in sys.argv:
+    optimizer.finish()
 """
 
 
 @pytest.mark.slow_except("lasgd-1")
 @pytest.mark.parametrize(
-    ("arguments", "num_warnings"), [("lasgd", 1), ("sgp 1", 1), ("lasgd 3", 0), ("allreduce", 0)]
+    ("arguments", "num_warnings"),
+    [("lasgd", 1), ("sgp 1 finish", 1), ("lasgd finish", 0), ("lasgd 3", 0), ("allreduce", 0)],
 )
 def test_a_model_loads_from_rank_0_and_the_exit_says_if_its_last_steps_had_no_consensus(
     arguments, num_warnings, tmp_path

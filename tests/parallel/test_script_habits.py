@@ -79,9 +79,18 @@ def stop_after_some_steps(script, ahead):
         script.train(batch)
 
 
+def warm_up_for_one_step(script, ahead):
+    script.train(next(script.loader(ahead)))
+
+
+def accumulate_from_new_iterators(script, ahead):
+    for index in range(6):
+        script.train(next(script.loader(ahead)), steps=index % 2 == 1)
+
+
 def stop_before_a_step_of_two_batches(script, ahead):
     for index, batch in enumerate(script.loader(ahead)):
-        if index == 8 - 2 * script.ranks.rank:
+        if index == 7 - 2 * script.ranks.rank:
             break
         script.train(batch, steps=index % 2 == 1)
 
@@ -93,6 +102,8 @@ def stop_before_a_step_of_two_batches(script, ahead):
         look_first,
         look_twice_on_one_rank_and_keep_the_iterator,
         stop_after_some_steps,
+        warm_up_for_one_step,
+        accumulate_from_new_iterators,
         stop_before_a_step_of_two_batches,
     ],
 )
@@ -146,7 +157,7 @@ def test_an_epoch_without_training_gets_a_warning():
         for batch in script.sampler:
             script.train(batch)
 
-    assert "was drawn without any training" in run(habit)[1]
+    assert "were drawn without any training" in run(habit)[1]
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,11 @@ again. All that the sampler can see is how its draws alternate with the steps an
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections import deque
 from collections.abc import Iterator
+from fractions import Fraction
 from itertools import pairwise
 
 from pushreduce.engine.guards.backward_hook import BackwardHook
@@ -20,31 +22,32 @@ _MAX_KEPT = 1024
 
 
 class Iteration:
-    """The batches that one iterator of a sampler has handed out."""
+    """The batches that one iterator of a sampler has handed out. Its clock counts the rank's uses of batches."""
 
-    def __init__(self, num_steps: int) -> None:
-        self.first_step = num_steps
+    def __init__(self, now: int) -> None:
+        self.start = now
         self.batches = deque[list[int]](maxlen=_MAX_KEPT)
-        self.steps = deque[int](maxlen=_MAX_KEPT)
-        """The rank's steps before each of those draws."""
+        self.times = deque[int](maxlen=_MAX_KEPT)
         self.num_drawn = 0
         self.is_complete = False
         self.taken: list[list[int]] = []
         """The last result of `take_unused`."""
 
-    def add(self, batch: list[int], num_steps: int) -> None:
+    def add(self, batch: list[int], now: int) -> None:
         self.batches.append(batch)
-        self.steps.append(num_steps)
+        self.times.append(now)
         self.num_drawn += 1
 
-    def take_unused(self, num_steps: int) -> list[list[int]]:
-        """Returns the last batches that no step can have used, if the steps have used equally many each."""
-        num_taken, num_unused = num_steps - self.first_step, self.num_drawn
-        if num_taken:
-            starts = [index for index, (a, b) in enumerate(pairwise(self.steps)) if a != b]
-            per_step = {b - a for a, b in pairwise(starts)}
-            num_unused = max(self.num_drawn - num_taken * per_step.pop(), 0) if len(per_step) == 1 else 0
-        self.taken = list(self.batches)[max(len(self.batches) - num_unused, 0) :]
+    def num_unused(self, now: int) -> int:
+        """Returns how many batches it has drawn ahead, or 0 if the script does not use them at an even rate."""
+        changes = [(index, b) for index, (a, b) in enumerate(pairwise(self.times)) if a != b]
+        rates = {Fraction(j - i, b - a) for (i, a), (j, b) in pairwise(changes)}
+        if len(rates) > 1 or (self.is_complete and now > self.start and not rates):
+            return 0
+        return max(self.num_drawn - math.ceil((now - self.start) * min(rates, default=1)), 0)
+
+    def take_unused(self, now: int) -> list[list[int]]:
+        self.taken = list(self.batches)[max(len(self.batches) - self.num_unused(now), 0) :]
         return self.taken
 
 
@@ -55,10 +58,15 @@ class BatchUse:
         self._worker, self._sampler = worker, sampler
         self._unused = deque[list[int]]()
         self._last = Iteration(0)
-        self._num_passes = self._passes_at_start = 0
+        self._num_passes = 0
         self._drawn_by_pass: list[int] = []
         trainable = [each for each in worker.parameters if each.requires_grad]
         self._hook = BackwardHook(trainable, -1, lambda: False, lambda _: None, self._count_pass)
+
+    @property
+    def _now(self) -> int:
+        """A script that sets the gradients itself has only steps."""
+        return max(self._num_passes, self._worker.batch_queue.num_steps)
 
     def watch(self, batches: Iterator[list[int]]) -> Iterator[list[int]]:
         """For a sampler whose every iteration begins an epoch anew."""
@@ -70,25 +78,21 @@ class BatchUse:
 
     def continue_with(self, batches: Iterator[list[int]]) -> Iterator[list[int]]:
         """For a sampler whose every iteration continues where the last one has stopped."""
-        queue, last = self._worker.batch_queue, self._last
-        if not last.is_complete:
-            self._unused.extendleft(reversed(last.take_unused(queue.num_steps)))
-        elif last.num_drawn and (last.first_step, self._passes_at_start) == (
-            queue.num_steps,
-            self._num_passes,
-        ):
+        if not self._last.is_complete:
+            self._unused.extendleft(reversed(self._last.take_unused(self._now)))
+        elif self._last.num_unused(self._now) and (self._num_passes or self._now == self._last.start):
             warnings.warn(
-                f"a whole epoch of the {self._sampler} was drawn without any training, and is used up: to inspect or "
-                "evaluate the data, use another loader",
+                f"batches of the {self._sampler}'s last epoch were drawn without any training, and do not come again: "
+                "train on all of them, and use another loader to inspect or evaluate the data",
                 stacklevel=1,
             )
-        self._last = own = Iteration(queue.num_steps)
-        self._passes_at_start, self._drawn_by_pass = self._num_passes, []
+        self._last = own = Iteration(self._now)
+        self._drawn_by_pass = []
         while (batch := self._unused.popleft() if self._unused else next(batches, None)) is not None:
-            own.add(batch, queue.num_steps)
+            own.add(batch, self._now)
             yield batch
             if (other := self._last) is not own:  # It has only been a look from inside this one's loop.
-                self._unused.extend(other.take_unused(other.steps[-1] if other.steps else other.first_step))
+                self._unused.extend(other.take_unused(other.times[-1] if other.times else other.start))
                 self._unused = deque(each for each in self._unused if each not in own.taken)
                 self._last = own
         own.is_complete = True

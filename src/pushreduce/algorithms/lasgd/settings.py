@@ -51,6 +51,10 @@ class LASGDSettings(WireSettings):
     FORMER_DEFAULTS: ClassVar[dict[str, object]] = {"gradient_point": 1.0}
 
     @property
+    def drain_gives_consensus(self) -> bool:
+        return not self.is_elastic
+
+    @property
     def is_elastic(self) -> bool:
         return (self.elastic_alpha, self.elastic_beta) != (1.0, 1.0)
 

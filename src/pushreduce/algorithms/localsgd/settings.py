@@ -93,6 +93,10 @@ class LocalSGDSettings(WireSettings):
     }
 
     @property
+    def drain_gives_consensus(self) -> bool:
+        return True
+
+    @property
     def is_lean(self) -> bool:
         """Whether it saves memory as `low_memory` describes."""
         return self.low_memory or self.outer == "whitened"

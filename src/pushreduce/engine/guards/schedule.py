@@ -35,8 +35,8 @@ class ScheduleCheck:
         self._num_changes += 1  # A single one may be the end of a phase, which no count of steps has decided.
         if self._num_changes == 2 and (worker.live or worker.coordinator.communicator.size > 1):
             warnings.warn(
-                "the learning rate follows this rank's own steps, but the ranks take different numbers of them, so a "
-                "fast one runs past the end of the schedule and a slow one never reaches it: compute the rate from "
+                "the learning rate changes between steps, of which the ranks take different numbers. If it follows "
+                "their count, a fast rank runs past its end and a slow one never reaches that: compute the rate from "
                 "optimizer.global_samples" + f", or {USE_DIVIDED_BATCHES}" * (worker.live is None),
                 stacklevel=1,
             )

@@ -54,8 +54,11 @@ class KnownParameters(Guard):
 
     def has_foreign(self) -> bool:
         """Returns whether the optimizer has gained a trainable tensor that is not in the model."""
-        known = {*self._model.parameters(), *self._algorithm.parameters.parameters}
-        known |= rank_local_tensors(self._model)
+        known = {
+            *self._model.parameters(),
+            *self._algorithm.parameters.parameters,
+            *rank_local_tensors(self._model),
+        }
         return any(each.requires_grad and each not in known for each in parameters_of(self._optimizer))
 
     def agree_on(self, wanted: list[nn.Parameter], coordinator: Coordinator) -> None:

@@ -283,9 +283,7 @@ class GuardedWorker(Worker):
         algorithms = [each.algorithm for each in workers_of(self.coordinator)]
         with self._weights.finishing(), adapters_unmerged(self), training_weights(algorithms):
             self.coordinator.meet("finish()", drains=[self.algorithm.number])
-        if getattr(
-            getattr(self.algorithm, "settings", None), "is_lean", False
-        ):  # Its drain makes all weights equal.
+        if getattr(getattr(self.algorithm, "settings", None), "drain_gives_consensus", False):
             final_consensus.note_consensus(self.model)
 
     def request_restart(self) -> None:

@@ -229,7 +229,7 @@ _ROWS = (
     ("memory_model_sizes", "extra memory", "{:g} x the model size"),
     ("validation_loss", "validation loss", "{:.4f}"),
     ("validation_loss_before", "  before training", "{:.4f}"),
-    ("first_training_loss", "  training loss of the first step", "{:.4f}"),
+    ("first_training_loss", "training loss of the first step", "{:.4f}"),
     ("consensus_distance_updates", "consensus distance", "{:.3g} updates"),
     ("epochs", "epochs", "{:.2f}"),
     ("wall_seconds", "training time", "{:.1f} s"),

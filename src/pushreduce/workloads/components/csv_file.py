@@ -13,7 +13,7 @@ from pushreduce.workloads.components.data_file import plain_name, read_text
 _MAX_TITLE_LINES = 10
 _MAX_CELL_CHARACTERS = 2**31 - 1
 _NUM_SHOWN_COLUMNS = 12
-_OPENING_QUOTE = re.compile('(^|[,;\t|]) *"')
+_OPENING_QUOTE = re.compile('(^|[,;\t|])"')
 
 
 class MissingColumnError(ValueError):
@@ -50,8 +50,8 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
     num_titles, delimiter = _find_header(path, first_lines, columns)
     # A space that follows every delimiter of the header belongs to the delimiter.
     is_spaced = 0 < first_lines[num_titles].count(delimiter) == first_lines[num_titles].count(f"{delimiter} ")
-    lines = _without_padding(chain(first_lines[num_titles:], lines), delimiter)
-    rows = csv.reader(lines, delimiter=delimiter, strict=True, skipinitialspace=is_spaced)
+    lines = _without_padding(chain(first_lines[num_titles:], lines), delimiter, is_spaced=is_spaced)
+    rows = csv.reader(lines, delimiter=delimiter, strict=True)
     remedy = "put cells with delimiters, quotes or line breaks into quotes, and double the quotes in them"
     number = num_titles + 1
     try:
@@ -70,14 +70,24 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
         raise ValueError(f"{path}, line {number}, is not valid CSV ({error}): {remedy}") from error
 
 
-def _without_padding(lines: Iterable[str], delimiter: str) -> Iterator[str]:
-    """Removes the spaces around quoted cells, whose quotes would otherwise be read as text."""
-    bound = re.escape(delimiter)
-    # The group is the closing quote, which a cell that goes on in the next line lacks.
-    quoted = re.compile(rf'(?:^|(?<={bound})) *"[^"]*(?:""[^"]*)*(?:(") *(?={bound}|[\r\n]*\Z)|\Z)')
+def _without_padding(lines: Iterable[str], delimiter: str, *, is_spaced: bool = False) -> Iterator[str]:
+    """Removes the spaces around quoted cells, whose quotes would otherwise be read as text.
+
+    Args:
+        is_spaced: whether a space follows every delimiter. Only then may a padded cell have several lines.
+    """
+    if delimiter == "\t":  # Programs write such files without any quoting.
+        yield from lines
+        return
+    bound, inside = re.escape(delimiter), '"[^"]*(?:""[^"]*)*'
+    closed, unclosed = rf' *{inside}(") *(?={bound}|[\r\n]*\Z)', rf"{' *' * is_spaced}{inside}\Z"
+    quoted, space = (
+        re.compile(rf"(?:^|(?<={bound}))(?:{closed}|{unclosed})"),
+        re.compile(rf'(?<={bound}) (?! *")'),
+    )
     is_in_cell = False
     for line in lines:
-        if '"' not in line:
+        if '"' not in line and (is_in_cell or not is_spaced):
             yield line
             continue
         text, first, parts, end = '"' * is_in_cell + line, int(is_in_cell), [], 0
@@ -86,7 +96,10 @@ def _without_padding(lines: Iterable[str], delimiter: str) -> Iterator[str]:
             is_in_cell = cell[1] is None
             parts += [text[end : cell.start()], cell[0].lstrip(" ") if is_in_cell else cell[0].strip(" ")]
             end = cell.end()
-        yield "".join([*parts, text[end:]])[first:]
+        parts.append(text[end:])
+        if is_spaced:
+            parts[::2] = [space.sub("", each) for each in parts[::2]]
+        yield "".join(parts)[first:]
 
 
 def find_header(path: Path, is_header: Callable[[list[str]], bool]) -> list[str]:

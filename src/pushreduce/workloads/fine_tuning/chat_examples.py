@@ -99,6 +99,7 @@ class _Reader:
             not ("tool_calls" in chat.messages[index] or chat.messages[index]["content"].strip())
             for index in chat.learnt_responses()
         )
+        counts["whose response is a list or an object, which is learnt as JSON"] += chat.has_json
         counts["with reasoning that the chat template leaves out"] += self.format.drops_reasoning(chat)
         is_response[0] &= not self._settings.packing  # It would be predicted from the chat before it.
         return tokens[: length + 1].copy(), is_response[: length + 1].copy()

@@ -38,10 +38,12 @@ _ROLES = {
 }
 _SYSTEM = ("system", "system_prompt", "systeminstruction", "system_instruction")
 _TOOLS, _LABELS = ("tools", "functions"), ("label", "kto_tag")
-_TEXT_PARTS = ("text", "input_text", "output_text")
-_OTHER_PARTS = re.compile(
-    r"(input_)?(image|audio|video|file|document)(_url)?|tool_(use|result)|thinking|refusal"
+_PART_TYPES = re.compile(
+    r"(input_|output_)?(text|image|audio|video|file|document)(_url)?|tool_\w+|\w*thinking|refusal"
 )
+_KEYS_OF_PART = {
+    *"text annotations citations cache_control index logprobs image video document toolUse".split()
+}
 MAX_CHAT_BYTES = 10**6
 """A chat is tokenised whole, which takes about 150 times its size in memory."""
 TOO_LONG = f"has more than {MAX_CHAT_BYTES / 1e6:g} MB, the limit for a chat: shorten it"
@@ -58,6 +60,10 @@ class _TooLongError(ValueError):
     """A cell is too long to be parsed."""
 
 
+class _Json(str):
+    """A list or an object of the data, written as text."""
+
+
 class Chat(NamedTuple):
     place: str
     """The file and line, for messages."""
@@ -72,6 +78,8 @@ class Chat(NamedTuple):
     """Whether the row is labelled as a bad example."""
     unused: frozenset[str] = frozenset()
     """The names of the fields that have a value and are left out."""
+    has_json: bool = False
+    """Whether a response was a list or an object."""
 
     def responses(self) -> list[int]:
         """Returns the indices of the assistant's messages."""
@@ -124,7 +132,7 @@ def _form_of(row: object, settings: FineTuningSettings, place: str, *, is_json: 
         return (
             form_of(names, settings, is_json=is_json)
             or form_of(set(map(plain, row)), settings, is_json=is_json)
-            or (None if is_named else form_by_content(_in_lower_case(row)))
+            or (None if is_named else form_by_content(_in_lower_case(row), _is_asked))
         )
     except ValueError as error:
         raise ValueError(f"{place} {error}") from error
@@ -150,7 +158,7 @@ def _chat_of(row: dict[str, Any], form: Form, place: str, *, has_named_prompt: b
     turns = [*before, *prompt, *rest]
     if not all(isinstance(each, dict) for each in turns):
         raise ValueError(f"{place} has a message that is not a JSON object: {FORMS}")
-    turns = [_without_typed_parts(_in_lower_case(each)) for each in turns]
+    turns = [_with_data_written(_without_typed_parts(_in_lower_case(each))) for each in turns]
     # A number may be a class, so that 0 would not mean a bad example.
     words = {name: plain(str(row.get(name))) for name in _LABELS}
     labels = {name: word == "true" for name, word in words.items() if word in ("true", "false")}
@@ -170,6 +178,7 @@ def _chat_of(row: dict[str, Any], form: Form, place: str, *, has_named_prompt: b
         len(before) + len(prompt) if prompt else 0,
         not all(labels.values()),
         frozenset(unused),
+        isinstance(turns[-1].get(_content_key(turns[-1])), _Json) if turns else False,
     )
 
 
@@ -183,27 +192,51 @@ def _turns_of(
         return [], turns
     assert form.response is not None
     first, response = _as_messages(row[form.prompt[0]]), _as_messages(row[form.response])
-    is_chat = are_messages(first)
-
-    def is_repeated(name: str) -> bool:
-        """A prompt may be the question of another column, formatted."""
-        return (
-            name in QUESTIONS and not has_named_prompt and (is_chat or str(row[name]).strip() in str(first))
+    is_chat, contexts = _has_known_roles(first), {name: row[name] for name in form.prompt[1:]}
+    for name in () if has_named_prompt else QUESTIONS:  # Another column may have it already, formatted.
+        question, others = (
+            contexts.get(name),
+            [first, *(each for its, each in contexts.items() if its != name)],
         )
-
-    contexts = [row[name] for name in form.prompt[1:] if is_filled(row[name]) and not is_repeated(name)]
-    # A list of objects that only have "text" is a list of parts in a message, but data in a column.
-    is_data = isinstance(response, list) and not any(map(_part_type, response))
-    rest = [{"role": "assistant", "content": _as_json(response, place) if is_data else response}]
-    rest = response if _has_known_roles(response) else rest
-    if is_chat and not contexts:
+        is_new = isinstance(question, str) and not any(question.strip() in str(each) for each in others)
+        if is_chat or not is_new or question == response:
+            contexts.pop(name, None)
+    further = list(filter(is_filled, contexts.values()))
+    rest = response if _has_known_roles(response) else [{"role": "assistant", "content": _written(response)}]
+    if is_chat and not further:
         return first, rest
     if is_chat:
         raise ValueError(
             f"{place} has messages and further text as its prompt: name one with --prompt-column"
         )
-    parts = [_text_of(each, place) for each in (first, *contexts)]
+    parts = [_text_of(_written(each), place) for each in (first, *further)]
     return [], [{"role": "user", "content": "\n\n".join(parts)}, *rest]
+
+
+def _written(cell: object) -> object:
+    """Returns a list, an object or a truth value as JSON, unless it holds the typed parts of a message."""
+    if not isinstance(cell, list | dict | bool) or any(
+        map(_has_type, cell if isinstance(cell, list) else [cell])
+    ):
+        return cell
+    with suppress(TypeError):  # Parquet may hold bytes, which are refused later.
+        return _Json(json.dumps(cell, ensure_ascii=False))
+    return cell
+
+
+def _has_type(part: object) -> bool:
+    return isinstance(part, dict) and _PART_TYPES.fullmatch(plain(str(part.get("type")))) is not None
+
+
+def _with_data_written(turn: dict[str, Any]) -> dict[str, Any]:
+    """A message's content may be data too, but most of its lists and objects are parts in some program's form."""
+    content = turn.get(key := _content_key(turn))
+    parts = content if isinstance(content, list) else [content]
+    if key == "parts" or not (parts and all(isinstance(each, dict) for each in parts)):
+        return turn
+    filled = ({name for name, value in each.items() if is_filled(value)} for each in parts)
+    is_part = any(names <= _KEYS_OF_PART or "parts" in names for names in filled)
+    return turn if is_part else turn | {key: _written(content)}
 
 
 def _without_typed_parts(turn: dict[str, Any]) -> dict[str, Any]:
@@ -231,11 +264,18 @@ def _as_messages(cell: object) -> Any:
     value = _parsed(cell)
     if isinstance(cell, dict):
         value = cell["messages"] if cell.keys() == {"messages"} else [cell]
-    return value if _has_known_roles(value) else cell
+    is_chat = _has_known_roles(value)
+    if is_chat and isinstance(cell, str):  # A CSV file holds messages as text.
+        is_chat = all({"role", "content"} <= each.keys() for each in value)
+    return value if is_chat else cell
 
 
 def _has_known_roles(value: Any) -> bool:
     return are_messages(value) and any(plain(str(_role_of(_in_lower_case(each)))) in _ROLES for each in value)
+
+
+def _is_asked(messages: list[dict[str, Any]]) -> bool:
+    return any(_ROLES.get(plain(str(_role_of(_in_lower_case(each))))) == "user" for each in messages)
 
 
 def _role_of(turn: dict[str, Any]) -> object:
@@ -286,6 +326,8 @@ def _message_of(turn: dict[str, Any], place: str) -> dict[str, Any]:
     calls = _parsed(turn.get("tool_calls") or turn.get("function_call"))
     if plain(role) == "function_call":
         calls, content = _parsed(content), None
+    elif _ROLES[plain(role)] == "tool" and isinstance(content, dict):
+        content = json.dumps(content, ensure_ascii=False)
     elif _content_key(turn) == "parts" and isinstance(content, list):
         content = list(map(_typed_part, content))
     text = "" if calls and content is None else _text_of(content, place)
@@ -302,43 +344,17 @@ def _typed_part(part: object) -> dict[str, Any]:
     """Gemini's parts are named by their only key. One with a thought would be learnt as the response."""
     fields = part if isinstance(part, dict) else {"text": part}
     others = [name for name, value in fields.items() if name != "text" and value]
-    return {"type": "text", "text": fields.get("text")} if not others else {"type": "file", "kind": others[0]}
-
-
-def _part_type(part: object) -> str | None:
-    """Returns the type of a part of a message, or None for other data."""
-    if not (isinstance(part, dict) and isinstance(kind := part.get("type"), str)):
-        return None
-    return kind if (kind in _TEXT_PARTS and "text" in part) or _OTHER_PARTS.fullmatch(kind) else None
-
-
-def _is_medium(part: dict[str, Any]) -> bool:
-    """Amazon Bedrock's parts are named by their only key."""
-    return len(part) == 1 and not part.keys().isdisjoint(
-        ("image", "video", "document", "toolUse", "toolResult")
-    )
-
-
-def _as_json(value: object, place: str) -> str:
-    try:
-        return json.dumps(value, ensure_ascii=False)
-    except TypeError as error:
-        raise ValueError(f"{place} has a message whose content is not text: {FORMS}") from error
+    return {"type": others[0]} if others else {"text": fields.get("text")}
 
 
 def _text_of(content: object, place: str) -> str:
-    """A list of parts gives their text. Any other list or object is written as JSON."""
-    if isinstance(content, list) and content and all(isinstance(each, dict) for each in content):
-        is_plain = all(each.keys() == {"text"} for each in content)
-        if is_plain or any(map(_part_type, content)) or any(map(_is_medium, content)):
-            if others := [each for each in content if not isinstance(each.get("text"), str)]:
-                kind = others[0].get("kind") or others[0].get("type") or next(iter(others[0]), None)
-                raise ValueError(
-                    f"{place} has a message with a part of type {kind!r}, which is not text: {USE_TRL}"
-                )
-            content = "".join(each["text"] for each in content)
-    if isinstance(content, list | dict | bool):
-        content = _as_json(content, place)
+    if isinstance(content, list) and all(isinstance(each, dict) for each in content):
+        if others := [each for each in content if not isinstance(each.get("text"), str)]:
+            kind = others[0].get("type") or next(iter(others[0]), None)
+            raise ValueError(
+                f"{place} has a message with a part of type {kind!r}, which is not text: {USE_TRL}"
+            )
+        content = "".join(each["text"] for each in content)
     if type(content) in (int, float) and is_filled(content):
         content = str(content)
     if not isinstance(content, str):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 from pushreduce.settings.error_text import listed
@@ -72,7 +72,7 @@ def form_of(names: Collection[str], settings: FineTuningSettings, *, is_json: bo
     if not prompt and (
         first := next((each for each in _PROMPTS if each in names and each != response), None)
     ):
-        further = (*(() if first in QUESTIONS else QUESTIONS), *_CONTEXTS)
+        further = (*{"instruction": QUESTIONS, "prompt": ("question",)}.get(first, ()), *_CONTEXTS)
         prompt = first, *(each for each in further if each in names and each not in (first, response))
     responses = [response] if response else [each for each in _RESPONSES if each in names]
     if not (prompt and responses and all(each in names for each in (*prompt, *responses))):
@@ -84,9 +84,9 @@ def form_of(names: Collection[str], settings: FineTuningSettings, *, is_json: bo
     return Form(None, prompt, responses[0])
 
 
-def form_by_content(row: Mapping[str, Any]) -> Form | None:
+def form_by_content(row: Mapping[str, Any], is_chat: Callable[[Any], bool]) -> Form | None:
     """Returns the form of a row that has no text, and exactly one list of messages under any name."""
-    found = [name for name, value in row.items() if are_messages(value)]
+    found = [name for name, value in row.items() if are_messages(value) and is_chat(value)]
     is_other = "text" in row or any(is_filled(row.get(name)) for name in _KIND_OF_COLUMN)
     return Form(found[0]) if len(found) == 1 and not is_other else None
 

@@ -41,10 +41,6 @@ def read(tmp_path_factory):
         [{"role": "chair", "text": "Ann"}],
         [{"from": "Oslo", "value": 3}],
         {"item": "pear", "count": 2},
-        {"text": "pear"},
-        ["a", "b"],
-        [],
-        True,
     ],
 )
 @pytest.mark.parametrize("is_message", [False, True])
@@ -56,6 +52,29 @@ def test_a_response_that_is_data_is_learnt_as_json(value, is_message, tmp_path):
     )
     expected = [("user", "Q"), ("assistant", json.dumps(value, ensure_ascii=False))]
     assert said(save_rows(tmp_path / "a.jsonl", [row])) == [expected]
+
+
+@pytest.mark.parametrize("value", [[{"text": "a"}, {"text": "b"}], ["a", "b"], [], True])
+def test_in_a_column_any_other_list_is_data_too(value, read, tmp_path):
+    path = save_rows(tmp_path / "a.jsonl", [{"prompt": each, "output": value} for each in "QR"])
+    assert said(path)[0][1] == ("assistant", json.dumps(value))
+    assert "chats whose response is a list or an object, which is learnt as JSON: 2" in read(path).warnings
+
+
+@pytest.mark.parametrize(
+    "content", [["A"], {"type": "text", "text": "A"}, [{"reasoningContent": {"a": 1}}, {"text": "A"}]]
+)
+def test_unknown_forms_of_parts_are_not_learnt_as_json(content, tmp_path):
+    with pytest.raises(ValueError, match="not text"):
+        said(save_rows(tmp_path / "a.jsonl", [[ASKED, ANSWERED | {"content": content}]] * 2))
+
+
+def test_a_response_that_only_looks_like_a_chat_stays_text(tmp_path):
+    text = '[{"from": "human", "value": "Q"}]'
+    assert said(save_rows(tmp_path / "a.jsonl", [{"prompt": "Q", "completion": text}]))[0][1] == (
+        "assistant",
+        text,
+    )
 
 
 @pytest.mark.parametrize(
@@ -73,6 +92,8 @@ def test_a_response_that_is_data_is_learnt_as_json(value, is_message, tmp_path):
         {"messages": [ASKED | {"content": [{"text": "Q"}]}, ANSWERED | {"content": [{"text": "A"}]}]},
         {"input": {"messages": [ASKED]}, "output": ANSWERED},
         {"prompt": "Q", "completion": [{"type": "text", "text": "A"}]},
+        [ASKED, ANSWERED | {"content": [{"text": "A", "annotations": [], "image": None}]}],
+        {"instruction": "Q", "query": "A", "problem": 17, "answer": "A"},
         {"prompt": "Q", "question": "Q", "answer": "A"},
     ],
 )
@@ -137,8 +158,21 @@ def test_a_huge_cell_is_refused_before_it_is_parsed(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("header", ["a,b", "a, b", '"a", "b"'])
 def test_spaces_around_quoted_cells_are_not_text(header, tmp_path):
-    (tmp_path / "a.csv").write_text(f'{header}\nx, "y, ""z"""\n "x" , "y\n, ""z"""\r\n')
+    (tmp_path / "a.csv").write_text(f'{header}\nx, "y, ""z"""\n "x" ,"y\n, ""z"""\r\n')
     assert [cells for _, cells in read_csv(tmp_path / "a.csv", "ab")] == [["x", 'y, "z"'], ["x", 'y\n, "z"']]
+
+
+@pytest.mark.parametrize(
+    ("text", "cells"),
+    [
+        ('a, b\n1,     code\n2, "two\n, lines"\n', ["    code", "two\n, lines"]),
+        ('a,b\n1, "Hello\n2,the end"\n', [' "Hello', 'the end"']),
+        ('a\tb\n1\t "Hello"\n', [' "Hello"']),
+    ],
+)
+def test_other_spaces_and_quotes_are_text(text, cells, tmp_path):
+    (tmp_path / "a.csv").write_text(text)
+    assert [each for _, (_, each) in read_csv(tmp_path / "a.csv", "ab")] == cells
 
 
 def test_a_file_that_a_program_has_written_keeps_all_its_spaces(tmp_path):
