@@ -136,7 +136,6 @@ def _train(hosts: TrainHosts, events: list[schedule.Event], texts: Path) -> dict
     return {
         "seconds": seconds,
         "kept_share": kept_seconds / live_seconds,
-        "kept_share_of_connected": kept_seconds / (live_seconds - schedule.seconds_apart(events, seconds)),
         "loss_before": read_summary(runs[0])["validation_loss_before"],
         "loss": last["validation_loss"],
         "num_final_models": len(
@@ -161,18 +160,13 @@ def _fetch_after_end(hosts: TrainHosts) -> list[bytes]:
 
 
 def table_of(rows: list[dict[str, Any]]) -> str:
-    headings = [
-        "Seed",
-        "Seconds",
-        "Live time in kept steps, %",
-        "The same, of the time that could be kept, %",
-    ]
+    headings = ["Seed", "Seconds", "Live time in kept steps, %"]
     headings += ["Validation loss before and after", "Captured, MB", "Readable settings and weights"]
     lines = [
         [
             row["seed"],
             f"{float(row['seconds']):.0f}",
-            *(f"{100 * float(row[each]):.1f}" for each in ("kept_share", "kept_share_of_connected")),
+            f"{100 * float(row['kept_share']):.1f}",
             f"{float(row['loss_before']):.2f}, {float(row['loss']):.2f}",
             f"{int(row['captured_bytes']) / 1e6:.0f}",
             row["num_readable"],

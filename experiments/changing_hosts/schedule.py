@@ -57,17 +57,6 @@ def live_seconds(events: Sequence[Event], num_hosts: int, end: float) -> float:
     return num_hosts * end - sum(b - a for host in range(num_hosts) for a, b in absences(events, host, end))
 
 
-def seconds_apart(events: Sequence[Event], end: float) -> float:
-    """Returns the time for which hosts 1 and 2 are both live while host 0, their only way to each other, is not."""
-    spans = [absences(events, host, end) for host in range(3)]
-    times = sorted({each for own in spans for span in own for each in span})
-    return sum(
-        later - now
-        for now, later in pairwise(times)
-        if [any(a <= now < b for a, b in own) for own in spans] == [True, False, False]
-    )
-
-
 def stops_of_survivors(
     events: Sequence[Event], step_ends: Sequence[Sequence[float]], step_seconds: Sequence[float]
 ) -> list[float]:

@@ -36,7 +36,7 @@ def list_scripts(root: Path) -> list[str]:
 def flags_of(root: Path, command: str) -> list[str]:
     """Returns the flags in the `--help` of a Python command, or in the usage lines of any other script.
 
-    Flags that argparse accepts but hides from the help count too.
+    Flags that argparse accepts but hides from the help count too. A command without topics exits before it reads `all`.
     """
     name, *subcommand = command.split()
     path = root / name
@@ -55,7 +55,7 @@ def flags_of(root: Path, command: str) -> list[str]:
     output = io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
     with (
         contextlib.redirect_stdout(output),
-        mock.patch.object(sys, "argv", [str(path), *subcommand, "--help"]),
+        mock.patch.object(sys, "argv", [str(path), *subcommand, "--help", "all"]),
         mock.patch.object(sys, "path", [str(path.parent), *sys.path]),
         mock.patch.dict("os.environ", COLUMNS="1000"),
         mock.patch.object(argparse.ArgumentParser, "format_help", note_hidden_flags),

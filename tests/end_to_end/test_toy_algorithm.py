@@ -82,7 +82,7 @@ def test_it_is_planned(tmp_path: Path) -> None:
 
 
 def test_its_settings_are_strict_and_in_the_help(tmp_path: Path) -> None:
-    assert "--toy-period N" in toy("train", "--help", cwd=tmp_path).output
+    assert "--toy-period N" in toy("train", "--help", "toy", cwd=tmp_path).output
     for options, message in (
         (["--toy-period", 0, "--algorithm", "toy"], "--toy-period is 0: it must lie in [1, inf)"),
         (["--toy-period", 2], "--toy-period has an effect only with --algorithm toy"),

@@ -70,7 +70,7 @@ def test_every_command_has_help_from_the_shared_parser(call, name: str) -> None:
     parser = main.parser_of(name)
     assert isinstance(parser, Parser)
     assert [action.dest for action in parser._actions if not action.help and not action.choices] == []
-    code, output, _ = call(name, "--help")
+    code, output, _ = call(name, "--help", *["all"] * (name == "train"))
     assert (code, output) == (0, parser.format_help())
     assert output.startswith(f"usage: pushreduce {name}")
 

@@ -112,7 +112,7 @@ sys.path.insert(0, {str(PACKAGE.parent)!r})
 from pushreduce.training.settings.command_line import parse
 parse([])
 try:
-    parse(["--help"])
+    parse(["--help", "all"])
 except SystemExit as ending:
     assert ending.code == 0
 heavy = {{"torch", "torchvision", "numpy", "mpi4py", "horovod"}} & set(sys.modules)

@@ -27,7 +27,7 @@ def test_nothing_given_is_the_default_run() -> None:
 
 def test_every_setting_is_an_option_without_its_section(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ending:
-        parse(["--help"])
+        parse(["--help", "all"])
     assert ending.value.code == 0
     words = capsys.readouterr().out.replace(",", " ").split()
     defaults = run_settings()

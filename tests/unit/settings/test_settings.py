@@ -300,7 +300,8 @@ def test_a_setting_that_would_be_ignored_is_refused(
         if value in allowed:
             if "own" not in (value, conditions.get("pace")):  # That pace is valid only with further settings.
                 check(with_values(**{**conditions, condition: value}))
-            check(with_values(**{**NEEDED.get(name, {}), **conditions, condition: value, name: other}))
+            needed = {} if (condition, value) == ("algorithm", "auto") else NEEDED.get(name, {})
+            check(with_values(**{**needed, **conditions, condition: value, name: other}))
         else:
             independent = {
                 each: needed for each, needed in conditions.items() if (each, condition) not in PAIRS

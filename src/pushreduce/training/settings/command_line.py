@@ -45,9 +45,9 @@ Without options, it trains a small CNN on digits with {algorithms.spec(algorithm
     # Fine-tune a language model. Run it on two hosts, with N=0 and N=1.
     torchrun --nnodes 2 --node-rank $N --master-addr node0 -m pushreduce \\
         train --recipe lora --data-dir chats.jsonl --algorithm auto
-    # Train with an algorithm of the papers, and then for longer.
-    mpirun -np 4 pushreduce train --algorithm sgp --run-dir runs/sgp
-    mpirun -np 4 pushreduce train --run-dir runs/sgp --resume --epochs 30
+    # Train on four ranks with MPI, and then for longer.
+    mpirun -np 4 pushreduce train --run-dir runs/first
+    mpirun -np 4 pushreduce train --run-dir runs/first --resume --epochs 30
 
 In a checkout, `python src/train.py` is the same command. The value None
 resets an optional setting.

@@ -8,6 +8,7 @@ import re
 import textwrap
 from typing import Any
 
+from pushreduce import algorithms
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.spelling import meant_name
@@ -19,7 +20,7 @@ _USUAL = {
     "The run": "run-dir resume dry-run join evaluate seed",
 }
 _OTHER_WORDS = {
-    "algorithm": "auto is recommended. Among the others are lasgd (the default), sgp and allreduce.",
+    "algorithm": f"{algorithms.AUTO} is recommended, and {algorithms.DEFAULT} is the default. --help algorithm lists all.",
     "model": "A Hugging Face name or folder for fine-tuning, or a built-in model such as resnet50.",
 }
 """The first sentence of these options' help says too little."""

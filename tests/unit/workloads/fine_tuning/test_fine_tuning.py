@@ -184,7 +184,7 @@ def test_a_bad_row_is_named(tokenizer, tmp_path, row, message):
 
 def test_a_table_without_text_is_told_the_form_of_chats(tokenizer, tmp_path):
     (tmp_path / "a.csv").write_text('german,english\nQ,"A\n\nred, green, blue"\n')
-    with pytest.raises(ValueError, match=r"it has 'german', 'english'.*--text-column.*For chats"):
+    with pytest.raises(ValueError, match=r"'german': .*--text-column english.*write each row as"):
         read(tmp_path / "a.csv", tokenizer)
 
 
