@@ -37,7 +37,8 @@ def _describe(command: str, parser: argparse.ArgumentParser, level: str) -> Iter
                 rows.append(f"| {_invocation(action)} | {_description(action, formatter)} |")
         if rows:
             if group not in (parser._positionals, parser._optionals):
-                yield f"{level}# {INLINE_TOKEN.sub(_escape, group.title or '')}"
+                # As headings, these long titles would bury the commands in the table of contents.
+                yield f"**{INLINE_TOKEN.sub(_escape, group.title or '')}**"
                 yield _paragraphs(group.description)
             heading = "Argument" if group is parser._positionals else "Option"
             yield "\n".join([f"| {heading} | Description |", "|---|---|", *rows])

@@ -13,12 +13,16 @@ SCRIPT = """
 import sys, torch, pushreduce
 import torch.distributed as dist
 from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
+from torch.distributed.tensor import DTensor, Partial, Shard
 
 pushreduce.init()
 model = torch.nn.Linear(2, 2, device="meta")
 saved = {} if pushreduce.rank() else {"weight": torch.eye(2), "bias": torch.ones(2)}
 set_model_state_dict(model, saved, options=StateDictOptions(full_state_dict=True, broadcast_from_rank0=True))
 assert torch.equal(model.weight, torch.eye(2))
+mesh = dist.init_device_mesh("cpu", (2,))
+sharded = DTensor.from_local(torch.arange(2.0) + dist.get_rank(), mesh, [Partial()]).redistribute(mesh, [Shard(0)])
+assert sharded.full_tensor().tolist() == [1, 3]
 dist.monitored_barrier()
 dist.destroy_process_group(dist.new_group())
 

@@ -16,6 +16,7 @@ import inspect
 import os
 import socket
 from collections.abc import Callable, Sequence
+from itertools import chain
 from typing import Any, NoReturn
 
 import torch
@@ -46,10 +47,14 @@ class ProcessGroupOverMPI(_Base):
     def getBackendName(self) -> str:  # noqa: N802
         return BACKEND
 
+    def shutdown(self) -> None:
+        """Torch calls it first when it destroys a group, and asks for the name only after it has forgotten that."""
+        vars(self)["group_name"] = self.group_name
+
     def _get_backend(self, device: torch.device) -> ProcessGroupOverMPI:
         return self
 
-    @property
+    @functools.cached_property
     def group_name(self) -> Any:
         return torch_private.name_of_group(self)
 
@@ -83,6 +88,15 @@ class ProcessGroupOverMPI(_Base):
 
     _allgather_base = all_gather_single  # its name before torch 2.14
 
+    def allgather_coalesced(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any = None) -> Any:
+        parts = [self._gather("dist.all_gather()", each) for each in inputs]
+        return _fill([*chain(*outputs)], [*chain(*zip(*parts, strict=True))])
+
+    def all_gather_single_coalesced(self, outputs: _Tensors, inputs: _Tensors, opts: Any = None) -> Any:
+        return _fill(outputs, [torch.stack(self._gather("dist.all_gather()", each)) for each in inputs])
+
+    allgather_into_tensor_coalesced = all_gather_single_coalesced  # its name before torch 2.14
+
     def gather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: Any) -> Any:
         parts = self._gather("dist.gather()", inputs[0])
         return _fill(outputs[0], parts) if self._rank == opts.rootRank else torch_private.completed_work([])
@@ -107,6 +121,13 @@ class ProcessGroupOverMPI(_Base):
         )
 
     _reduce_scatter_base = reduce_scatter_single  # its name before torch 2.14
+
+    def reduce_scatter_single_coalesced(self, outputs: _Tensors, inputs: _Tensors, opts: Any = None) -> Any:
+        for output, own in zip(outputs, inputs, strict=True):
+            self.reduce_scatter_single(output, own, opts)
+        return torch_private.completed_work(outputs)
+
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced  # its name before torch 2.14
 
     def alltoall(self, outputs: _Tensors, inputs: _Tensors, opts: Any = None) -> Any:
         return _fill(outputs, [self._gather("dist.all_to_all()", each) for each in inputs][self._rank])

@@ -20,7 +20,7 @@ _USUAL = {
     "The run": "run-dir resume dry-run join evaluate seed",
 }
 _OTHER_WORDS = {
-    "algorithm": f"{algorithms.AUTO} is recommended, and {algorithms.DEFAULT} is the default. --help algorithm lists all.",
+    "algorithm": f"{algorithms.AUTO} is recommended, and {algorithms.DEFAULT} the default. See --help algorithm.",
     "model": "A Hugging Face name or folder for fine-tuning, or a built-in model such as resnet50.",
 }
 """The first sentence of these options' help says too little."""

@@ -57,6 +57,8 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
     try:
         header = next(rows)
         indices = [index for column in columns if (index := find_column(header, column)) is not None]
+        if not "".join(header[max(indices) + 1 :]).strip():  # A cell there would be the rest of the last one.
+            header = header[: max(indices) + 1]
         number = num_titles + rows.line_num + 1
         for row in rows:
             if "".join(row).strip():

@@ -65,7 +65,7 @@ class _Reader:
         self._settings, self.format = settings, ChatFormat(tokenizer)
         self.counts: Counter[str] = Counter()
         self._unused: set[str] = set()
-        self._num_chats = 0
+        self._num_chats, self._column = 0, ""
 
     def examples(self, files: list[Path], keys: array[int]) -> Iterator[Example]:
         """Yields the usable chats, and adds the hash of each to `keys`."""
@@ -75,7 +75,7 @@ class _Reader:
             content = json.dumps(said, ensure_ascii=False).encode(errors="replace")
             if len(content) + len(json.dumps(chat.tools)) > MAX_CHAT_BYTES:
                 raise ValueError(f"{chat.place} {TOO_LONG}")
-            self._num_chats += 1
+            self._num_chats, self._column = self._num_chats + 1, chat.column
             if len(self._unused) <= _MAX_NAMED_FIELDS:
                 self._unused |= chat.unused
             if (example := self._example_of(chat)) is not None:
@@ -98,6 +98,9 @@ class _Reader:
         counts["with an empty response, which teaches the model to say nothing"] += any(
             not ("tool_calls" in chat.messages[index] or chat.messages[index]["content"].strip())
             for index in chat.learnt_responses()
+        )
+        counts["with an empty prompt"] += any(
+            each["role"] == "user" and not each["content"].strip() for each in chat.messages
         )
         counts["whose response is a list or an object, which is learnt as JSON"] += chat.has_json
         counts["with reasoning that the chat template leaves out"] += self.format.drops_reasoning(chat)
@@ -124,10 +127,10 @@ class _Reader:
         if self.counts[_UNANSWERED] == self._num_chats:
             if not self._unused:
                 return ValueError("the rows have no response: end each chat with a message of the assistant")
-            example = shlex.quote(min(self._unused)[:40])
+            response = shlex.quote(min(self._unused)[:40]) if len(self._unused) == 1 else "NAME"
             return ValueError(
                 f"the rows have no response, and their {self._unused_fields()} would not be used: name the columns to "
-                f"learn, as in --prompt-column messages --response-column {example}"
+                f"learn, as in --prompt-column {shlex.quote(self._column[:40])} --response-column {response}"
             )
         problems = self._problems()
         remedy = ": raise --sequence-length" if any("within" in each for each in problems) else ": add some"

@@ -38,12 +38,14 @@ _ROLES = {
 }
 _SYSTEM = ("system", "system_prompt", "systeminstruction", "system_instruction")
 _TOOLS, _LABELS = ("tools", "functions"), ("label", "kto_tag")
-_PART_TYPES = re.compile(
-    r"(input_|output_)?(text|image|audio|video|file|document)(_url)?|tool_\w+|\w*thinking|refusal"
+_TEXT_TYPES = ("text", "input_text", "output_text")
+_KEYS_OF_TEXT = {"type", "text", "annotations", "citations", "cache_control", "index", "logprobs"}
+_OTHER_PART = re.compile(
+    r"(input_|output_)?(image|audio|video|file|document|inline)(_url|_?data)?|(tool|function)_?(use|call|result|response)"
+    r"|\w*thinking|thought|reasoning_?(content)?|refusal"
 )
-_KEYS_OF_PART = {
-    *"text annotations citations cache_control index logprobs image video document toolUse".split()
-}
+"""Some programs give the kind of a message's part as its type, and others as its only key."""
+_MIN_REPEATED_CHARACTERS = 16
 MAX_CHAT_BYTES = 10**6
 """A chat is tokenised whole, which takes about 150 times its size in memory."""
 TOO_LONG = f"has more than {MAX_CHAT_BYTES / 1e6:g} MB, the limit for a chat: shorten it"
@@ -80,6 +82,8 @@ class Chat(NamedTuple):
     """The names of the fields that have a value and are left out."""
     has_json: bool = False
     """Whether a response was a list or an object."""
+    column: str = "messages"
+    """The column of its messages, or of its prompt."""
 
     def responses(self) -> list[int]:
         """Returns the indices of the assistant's messages."""
@@ -147,20 +151,21 @@ def _in_lower_case(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def _chat_of(row: dict[str, Any], form: Form, place: str, *, has_named_prompt: bool) -> Chat:
+    form = form if has_named_prompt else _without_repeats(form, row)
     refuse_other_kinds(row, form.columns, place)
-    systems = [row[name] for name in _SYSTEM if is_filled(row.get(name))]
+    systems = [row[name] for name in _SYSTEM if is_filled(row.get(name)) and name not in form.columns]
     before = [
         (each if isinstance(each, dict) and "parts" in each else {"content": each}) | {"role": "system"}
         for each in systems
     ]
     before += _earlier_turns(_parsed(row.get("history")) or [], place)
-    prompt, rest = _turns_of(row, form, place, has_named_prompt=has_named_prompt)
+    prompt, rest = _turns_of(row, form, place)
     turns = [*before, *prompt, *rest]
     if not all(isinstance(each, dict) for each in turns):
         raise ValueError(f"{place} has a message that is not a JSON object: {FORMS}")
     turns = [_with_data_written(_without_typed_parts(_in_lower_case(each))) for each in turns]
     # A number may be a class, so that 0 would not mean a bad example.
-    words = {name: plain(str(row.get(name))) for name in _LABELS}
+    words = {name: plain(str(row.get(name))) for name in _LABELS if name not in form.columns}
     labels = {name: word == "true" for name, word in words.items() if word in ("true", "false")}
     known = form.columns | _OF_ROW | labels.keys()
     unused = {name for name, value in row.items() if name not in known and is_filled(value)}
@@ -179,64 +184,80 @@ def _chat_of(row: dict[str, Any], form: Form, place: str, *, has_named_prompt: b
         not all(labels.values()),
         frozenset(unused),
         isinstance(turns[-1].get(_content_key(turns[-1])), _Json) if turns else False,
+        form.messages or form.prompt[0],
     )
 
 
-def _turns_of(
-    row: dict[str, Any], form: Form, place: str, *, has_named_prompt: bool
-) -> tuple[list[Any], list[Any]]:
+def _without_repeats(form: Form, row: dict[str, Any]) -> Form:
+    """Leaves out a further question that another column has already, or that is an ID or the response."""
+
+    def is_new(name: str) -> bool:
+        question = str(row[name]).strip()
+        others = [row[each] for each in form.prompt if each != name]
+        is_long = len(question) >= _MIN_REPEATED_CHARACTERS
+        if any(question == each or (is_long and repr(question)[1:-1] in repr(each)) for each in others):
+            return False
+        if _has_known_roles(_as_messages(others[0])):
+            return False
+        return name == "question" or (isinstance(row[name], str) and row[name] != row[form.response or ""])
+
+    further = (each for each in form.prompt[1:] if each not in QUESTIONS or is_new(each))
+    return form._replace(prompt=(*form.prompt[:1], *further))
+
+
+def _turns_of(row: dict[str, Any], form: Form, place: str) -> tuple[list[Any], list[Any]]:
     """Returns the messages of a prompt that is a list, and all others."""
     if form.messages is not None:
-        if not isinstance(turns := _parsed(row[form.messages]), list):
+        turns = _parsed(row[form.messages])
+        if not isinstance(turns := turns.get("messages") if isinstance(turns, dict) else turns, list):
             raise ValueError(f"{place} is not a chat: {FORMS}")
         return [], turns
     assert form.response is not None
     first, response = _as_messages(row[form.prompt[0]]), _as_messages(row[form.response])
-    is_chat, contexts = _has_known_roles(first), {name: row[name] for name in form.prompt[1:]}
-    for name in () if has_named_prompt else QUESTIONS:  # Another column may have it already, formatted.
-        question, others = (
-            contexts.get(name),
-            [first, *(each for its, each in contexts.items() if its != name)],
-        )
-        is_new = isinstance(question, str) and not any(question.strip() in str(each) for each in others)
-        if is_chat or not is_new or question == response:
-            contexts.pop(name, None)
-    further = list(filter(is_filled, contexts.values()))
+    contexts = [row[name] for name in form.prompt[1:] if is_filled(row[name])]
     rest = response if _has_known_roles(response) else [{"role": "assistant", "content": _written(response)}]
-    if is_chat and not further:
-        return first, rest
-    if is_chat:
+    if not _has_known_roles(first):
+        parts = [_text_of(_written(each), place) for each in (first, *contexts)]
+        return [], [{"role": "user", "content": "\n\n".join(parts)}, *rest]
+    if contexts:
         raise ValueError(
             f"{place} has messages and further text as its prompt: name one with --prompt-column"
         )
-    parts = [_text_of(_written(each), place) for each in (first, *further)]
-    return [], [{"role": "user", "content": "\n\n".join(parts)}, *rest]
+    return first, rest
 
 
-def _written(cell: object) -> object:
-    """Returns a list, an object or a truth value as JSON, unless it holds the typed parts of a message."""
-    if not isinstance(cell, list | dict | bool) or any(
-        map(_has_type, cell if isinstance(cell, list) else [cell])
-    ):
-        return cell
-    with suppress(TypeError):  # Parquet may hold bytes, which are refused later.
-        return _Json(json.dumps(cell, ensure_ascii=False))
-    return cell
+def _written(value: object, *, is_in_message: bool = False) -> object:
+    """Returns a list, an object or a truth value as JSON, unless it consists of the parts of a message."""
+    items = value if isinstance(value, list) else [value]
+    are_parts = bool(items) and all(_is_part(each, may_lack_type=is_in_message) for each in items)
+    if isinstance(value, list | dict | bool) and not are_parts:
+        with suppress(TypeError):  # Parquet may hold bytes, which are refused later.
+            return _Json(json.dumps(value, ensure_ascii=False))
+    return value
 
 
-def _has_type(part: object) -> bool:
-    return isinstance(part, dict) and _PART_TYPES.fullmatch(plain(str(part.get("type")))) is not None
+def _is_part(item: object, *, may_lack_type: bool) -> bool:
+    if not isinstance(item, dict) or not ("type" in item or may_lack_type):
+        return False
+    keys = {name for name, value in item.items() if is_filled(value)}
+    is_text = plain(str(item.get("type", "text"))) in _TEXT_TYPES and keys <= _KEYS_OF_TEXT
+    return is_text or "parts" in keys or _other_kind(item) is not None
+
+
+def _other_kind(part: dict[str, Any]) -> str | None:
+    """Returns the kind of a part that is neither text nor data."""
+    keys = [name for name, value in part.items() if value and name != "text"]
+    names = [str(part["type"])] if "type" in part else keys if len(keys) == 1 else []
+    return next((each for each in names if _OTHER_PART.fullmatch(plain(each))), None)
 
 
 def _with_data_written(turn: dict[str, Any]) -> dict[str, Any]:
-    """A message's content may be data too, but most of its lists and objects are parts in some program's form."""
+    """A message's content may be data too, if it has objects."""
     content = turn.get(key := _content_key(turn))
-    parts = content if isinstance(content, list) else [content]
-    if key == "parts" or not (parts and all(isinstance(each, dict) for each in parts)):
+    items = content if isinstance(content, list) else [content]
+    if key == "parts" or not (items and all(isinstance(each, dict) for each in items)):
         return turn
-    filled = ({name for name, value in each.items() if is_filled(value)} for each in parts)
-    is_part = any(names <= _KEYS_OF_PART or "parts" in names for names in filled)
-    return turn if is_part else turn | {key: _written(content)}
+    return turn | {key: _written(content, is_in_message=True)}
 
 
 def _without_typed_parts(turn: dict[str, Any]) -> dict[str, Any]:
@@ -349,8 +370,8 @@ def _typed_part(part: object) -> dict[str, Any]:
 
 def _text_of(content: object, place: str) -> str:
     if isinstance(content, list) and all(isinstance(each, dict) for each in content):
-        if others := [each for each in content if not isinstance(each.get("text"), str)]:
-            kind = others[0].get("type") or next(iter(others[0]), None)
+        if others := [each for each in content if _other_kind(each) or not isinstance(each.get("text"), str)]:
+            kind = _other_kind(others[0]) or others[0].get("type") or next(iter(others[0]), None)
             raise ValueError(
                 f"{place} has a message with a part of type {kind!r}, which is not text: {USE_TRL}"
             )

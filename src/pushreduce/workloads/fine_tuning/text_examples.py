@@ -101,12 +101,14 @@ def _refuse_empty_tables(paths: Iterable[Path]) -> None:
 def _unknown_columns(place: str, row: dict[str, Any]) -> ValueError:
     """Shows a row that is neither text nor a chat, with the options that could read it."""
     found = ", ".join(f"{name[:40]!r}: {_outline.repr(value)}" for name, value in islice(row.items(), 12))
-    texts = [
-        shlex.quote(name[:40]) for name, value in row.items() if isinstance(value, str) and value.strip()
-    ]
+    lengths = {name: len(value.strip()) for name, value in row.items() if isinstance(value, str) and name}
+    longest = sorted(lengths, key=lengths.__getitem__)[-2:]
+    texts = [shlex.quote(name[:40]) for name in lengths if name in longest]
     remedies = [f"--prompt-column {texts[0]} --response-column {texts[-1]}"] if len(texts) > 1 else []
-    remedies += [f"--text-column {texts[-1]}"] if texts else []
-    options = f"name the columns to learn, as in {' or '.join(remedies)}. Otherwise, " * bool(remedies)
+    remedies += [f"--text-column {shlex.quote(longest[-1][:40])}"] if texts else []
+    options = f"name the columns to learn, for example with {' or '.join(remedies)}. Otherwise, " * bool(
+        remedies
+    )
     return ValueError(f"{place} is neither text nor a chat that can be read ({found}): {options}{FORMS}")
 
 

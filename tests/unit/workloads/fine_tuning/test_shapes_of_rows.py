@@ -38,6 +38,9 @@ def read(tmp_path_factory):
     [
         [{"text": "Oslo", "label": "FROM"}, {"text": "Tromsø", "label": "TO"}],
         [{"text": "Oslo", "type": "LOC"}],
+        [{"type": "title", "text": "Oslo"}, {"type": "text", "text": "Lima"}],
+        [{"type": "document", "text": "passport"}, {"type": "person", "text": "Bob"}],
+        [{"text": "Oslo", "label": "LOC"}, {"text": "Lima", "label": ""}],
         [{"role": "chair", "text": "Ann"}],
         [{"from": "Oslo", "value": 3}],
         {"item": "pear", "count": 2},
@@ -62,7 +65,15 @@ def test_in_a_column_any_other_list_is_data_too(value, read, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "content", [["A"], {"type": "text", "text": "A"}, [{"reasoningContent": {"a": 1}}, {"text": "A"}]]
+    "content",
+    [
+        ["A"],
+        {"type": "text", "text": "A"},
+        [{"reasoningContent": {"a": 1}}, {"text": "A"}],
+        [{"type": "reasoning", "text": "hm"}, {"type": "text", "text": "A"}],
+        [{"text": "hm", "thought": True}, {"text": "A"}],
+        [{"audio": {"format": "mp3"}}],
+    ],
 )
 def test_unknown_forms_of_parts_are_not_learnt_as_json(content, tmp_path):
     with pytest.raises(ValueError, match="not text"):
@@ -94,6 +105,7 @@ def test_a_response_that_only_looks_like_a_chat_stays_text(tmp_path):
         {"prompt": "Q", "completion": [{"type": "text", "text": "A"}]},
         [ASKED, ANSWERED | {"content": [{"text": "A", "annotations": [], "image": None}]}],
         {"instruction": "Q", "query": "A", "problem": 17, "answer": "A"},
+        {"conversation": {"messages": [ASKED, ANSWERED]}},
         {"prompt": "Q", "question": "Q", "answer": "A"},
     ],
 )
@@ -147,6 +159,23 @@ def test_a_table_without_rows_says_so(name, text, read, tmp_path):
     (tmp_path / name).write_text(text)
     with pytest.raises(ValueError, match="has no rows"):
         read(tmp_path / name)
+
+
+@pytest.mark.parametrize("question", ["explain", "expliquer", 12])
+def test_a_short_question_is_kept_whatever_else_has_its_words(question, tmp_path):
+    row = {"instruction": "Do not explain.", "question": question, "answer": "expliquer"}
+    assert said(save_rows(tmp_path / "a.jsonl", [row]))[0][0] == ("user", f"Do not explain.\n\n{question}")
+
+
+def test_a_label_that_is_the_response_selects_no_rows(read, tmp_path):
+    path = save_rows(tmp_path / "a.jsonl", [{"text": each, "label": False} for each in "ABC"])
+    assert len(read(path, "--prompt-column text --response-column label").train) == 2
+
+
+def test_the_rest_of_an_unquoted_cell_is_not_lost_under_a_trailing_comma(tmp_path):
+    (tmp_path / "a.csv").write_text("question,answer,\nQ,Yes,\nQ,Yes, we do\n")
+    with pytest.raises(ValueError, match="line 3, has 3 cells"):
+        said(tmp_path / "a.csv")
 
 
 def test_a_huge_cell_is_refused_before_it_is_parsed(tmp_path, monkeypatch):
