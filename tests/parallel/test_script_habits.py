@@ -151,6 +151,19 @@ def test_sharding_the_loader_again_gets_a_warning(keywords):
     assert "shards the loader, the other batches are lost" in run(habit, **keywords)[1]
 
 
+@pytest.mark.parametrize("drops", [False, True])
+def test_dropping_the_gradients_at_the_end_of_an_epoch_gets_a_warning(drops):
+    def habit(script):
+        for _ in range(2):
+            if drops:
+                script.optimizer.zero_grad()
+            for index, batch in enumerate(script.sampler):
+                script.train(batch, steps=index % 3 == 2)
+
+    said = run(habit)[1]
+    assert "has dropped the gradients of the last ones" in said if drops else not said
+
+
 def test_an_epoch_without_training_gets_a_warning():
     def habit(script):
         list(script.sampler)

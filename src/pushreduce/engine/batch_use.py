@@ -60,8 +60,11 @@ class BatchUse:
         self._last = Iteration(0)
         self._num_passes = 0
         self._drawn_by_pass: list[int] = []
+        self._steps_at_start = self._steps_at_pass = 0
+        self._has_leftover = False
+        """Whether the last epoch has ended in the middle of an accumulation."""
         trainable = [each for each in worker.parameters if each.requires_grad]
-        self._hook = BackwardHook(trainable, -1, lambda: False, lambda _: None, self._count_pass)
+        self._hook = BackwardHook(trainable, -1, self._check_leftover, lambda _: None, self._count_pass)
 
     @property
     def _now(self) -> int:
@@ -82,11 +85,15 @@ class BatchUse:
             self._unused.extendleft(reversed(self._last.take_unused(self._now)))
         elif self._last.num_unused(self._now) and (self._num_passes or self._now == self._last.start):
             warnings.warn(
-                f"batches of the {self._sampler}'s last epoch were drawn without any training, and do not come again: "
-                "train on all of them, and use another loader to inspect or evaluate the data",
+                f"batches of the {self._sampler}'s last epoch were drawn without any training by its optimizer, and do "
+                "not come again: train on all of them, and use another loader for anything else",
                 stacklevel=1,
             )
+        num_steps = self._worker.batch_queue.num_steps
+        accumulates = self._last.num_drawn > _MAX_BATCHES_PER_PASS * (num_steps - self._steps_at_start) > 0
+        self._has_leftover = self._last.is_complete and accumulates and self._steps_at_pass == num_steps
         self._last = own = Iteration(self._now)
+        self._steps_at_start = num_steps
         self._drawn_by_pass = []
         while (batch := self._unused.popleft() if self._unused else next(batches, None)) is not None:
             own.add(batch, self._now)
@@ -97,8 +104,18 @@ class BatchUse:
                 self._last = own
         own.is_complete = True
 
+    def _check_leftover(self) -> bool:
+        if self._has_leftover and all(each.grad is None for each in self._worker.parameters):
+            warnings.warn(
+                f"a {self._sampler} may give a rank any number of batches in an epoch, and the script has dropped the "
+                "gradients of the last ones: take a step with them when the loop ends, or keep them for the next step",
+                stacklevel=1,
+            )
+        self._has_leftover = False
+        return False
+
     def _count_pass(self) -> None:
-        self._num_passes += 1
+        self._num_passes, self._steps_at_pass = self._num_passes + 1, self._worker.batch_queue.num_steps
         if self._worker.is_closed:
             self._hook.remove()
         if len(drawn := self._drawn_by_pass) > _NUM_COMPARED_PASSES:

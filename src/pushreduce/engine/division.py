@@ -44,7 +44,10 @@ class Division:
         """Hosts that join take their parts from a `SharedBatchSampler`."""
         if self.worker.live is None or not self.worker.has_sampler:
             kind = "DividedBatchSampler" if self.worker.live is None else "SharedBatchSampler"
-            raise UsageError(f"with divide_batches=True, draw the batches from a {kind} of this optimizer")
+            raise UsageError(
+                f"with divide_batches=True, draw the batches from a {kind} of this optimizer. One loader cannot serve "
+                "two such optimizers: wrap a list of both in one, or remove divide_batches"
+            )
         self.worker.step(required(num_samples) or None if is_usable else None)
 
     def _wait_for_speeds(self, handle: Handle) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 from weakref import WeakSet
 
 import torch
+from torch.optim.lr_scheduler import LRScheduler
 
 from pushreduce import patches
 from pushreduce.settings.error_text import explain_missing_extras
@@ -95,6 +96,15 @@ def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: A
         if (optimizer := distributed_optimizer_in(each)) is not None:
             refuse_in_trainer(optimizer.part_keeper.worker)
             check_accelerator(self, optimizer.communicator.size)
+        elif isinstance(each, LRScheduler) and (optimizer := distributed_optimizer_in(each.optimizer)):
+            is_repeated = (
+                self.step_scheduler_with_optimizer and self.num_processes > 1 and not self.split_batches
+            )
+            if is_repeated and optimizer.division is not None:
+                raise UsageError(
+                    "Accelerate would advance the scheduler once for every rank, but ranks that divide each batch take "
+                    "the steps of one machine: leave the scheduler out of prepare()"
+                )
     return original(self, *arguments, **keywords)
 
 
@@ -105,8 +115,8 @@ def _check_loader(
     kinds = (DividedBatchSampler, SharedBatchSampler) if self.num_processes > 1 else DividedBatchSampler
     if ours := [type(each).__name__ for each in samplers if isinstance(each, kinds)]:
         raise UsageError(
-            f"Accelerate would shard the parts of a {ours[0]} again: leave that loader and the optimizer out of "
-            "prepare(), and move the batches to the device yourself"
+            f"Accelerate would shard the parts of a {ours[0]} again: leave that loader, the optimizer and its "
+            "scheduler out of prepare(), and move the batches to the device yourself"
         )
     return original(self, data_loader, *arguments, **keywords)
 

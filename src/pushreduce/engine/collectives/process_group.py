@@ -49,7 +49,7 @@ class ProcessGroupOverMPI(_Base):
 
     def shutdown(self) -> None:
         """Torch calls it first when it destroys a group, and asks for the name only after it has forgotten that."""
-        vars(self)["group_name"] = self.group_name
+        self.group_name  # noqa: B018  # This fills the cache.
 
     def _get_backend(self, device: torch.device) -> ProcessGroupOverMPI:
         return self

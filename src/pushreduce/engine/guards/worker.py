@@ -245,7 +245,7 @@ class GuardedWorker(Worker):
                 super().step(num_samples, loss_divisor=loss_divisor)
             for guard in reversed(self._guards):
                 guard.after_step()
-            if self.algorithm.progress.size > 1 or self.live is not None:
+            if num_samples is not None and (self.algorithm.progress.size > 1 or self.live is not None):
                 final_consensus.note_step(self.model, self.algorithm)
 
     def average_gradients(self) -> None:
