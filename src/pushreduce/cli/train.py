@@ -89,7 +89,8 @@ def _say_started() -> None:
     has_own_terminal = launch.variable == SIZE_OF_TORCHRUN and os.environ.get("LOCAL_RANK", "0") == "0"
     if launch.rank == 0 or has_own_terminal:
         ranks = f" on {launch.num_ranks} ranks" * (launch.num_ranks > 1)
-        shutdown.say(f"starting{ranks}: loading PyTorch, the data and the model")
+        elsewhere = ". The terminal of rank 0 shows the progress" * (launch.rank > 0)
+        shutdown.say(f"starting{ranks}: loading PyTorch, the data and the model{elsewhere}")
 
 
 def _agree_on_settings(request: Request, communicator: Communicator) -> Settings:

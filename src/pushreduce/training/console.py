@@ -281,8 +281,11 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     assert run.view is not None
     run.view.close(summary)
     resume = resume_command(start_command, run)
+    where = ", on every host with its own node rank" * ("--node-rank" in resume.replace("_", "-"))
     if not ended:
-        logger.info("the run stopped before its end and saved a checkpoint. To resume:\n  %s", resume)
+        logger.info(
+            "the run stopped before its end and saved a checkpoint. To resume%s:\n  %s", where, resume
+        )
         return
     write_summary(directory.summary_json, summary)
     draw_curves([directory.path], directory.curves_png)
@@ -292,7 +295,7 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     logger.info("plots:       %s", directory.curves_png)
     logger.info("TensorBoard: tensorboard --logdir %s", shlex.quote(str(directory.path)))
     unit, flag = ("steps", "--max-steps") if settings.training.max_steps else ("epochs", "--epochs")
-    logger.info("to train for longer, up to N %s in total:\n  %s %s N", unit, resume, flag)
+    logger.info("to train for longer, up to N %s in total%s:\n  %s %s N", unit, where, resume, flag)
 
 
 def draw_curves(run_dirs: list[Path], png: Path) -> None:

@@ -46,10 +46,31 @@ def share_out(host: LiveHost, settings: Settings, workload: Workload, order: Sha
     host.share_out(Data(description, end, order.number_at), job)
 
 
-def summarise(leader: ChangingRounds) -> dict[str, Any]:
-    """Returns the summary's entries on work that the model lacks."""
+class JobThroughput:
+    """The samples of all hosts per second since this host last joined.
+
+    This host's pauses count as time, because the other hosts train during them.
+    """
+
+    def __init__(self) -> None:
+        self._first: tuple[int, float] | None = None
+        self.samples_per_second: float | None = None
+
+    def add(self, samples: int, now: float, *, has_rejoined: bool = False) -> None:
+        """Takes the job's count of samples at the time `now`."""
+        if has_rejoined or self._first is None:
+            self._first = samples, now
+        gained, seconds = samples - self._first[0], now - self._first[1]
+        self.samples_per_second = gained / seconds if gained > 0 and seconds > 0 else None
+
+
+def summarise(leader: ChangingRounds, throughput: JobThroughput) -> dict[str, Any]:
+    """Returns the summary's entries on the job's throughput, and on work that the model lacks."""
     split = leader.rounds.report.split(leader.ledger.version)
     return {
+        "samples_per_second": throughput.samples_per_second,
+        "samples_per_second_first_epoch": None,
+        "samples_per_second_later": None,
         "dropped_samples": leader.num_dropped_samples,
         "missing_samples": leader.num_skipped_samples,
         "split": split and {name: each for name, each in split._asdict().items() if name != "names"},

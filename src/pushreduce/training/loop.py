@@ -259,7 +259,9 @@ class TrainingLoop(Run):
         if not has_rejoined:
             samples_before = max(samples_before, self._samples_before_drain)
         self._samples_before_drain = 0
-        self._generation = self._worker.live.generation if self._worker.live else 0
+        if self._worker.live is not None:
+            self._generation = self._worker.live.generation
+            self._job_throughput.add(samples_before, clock.now(), has_rejoined=has_rejoined)
         part = None if self.parts is None else self.parts.begin_step()
         if part is not None and self.algorithm.follows_shares:
             self.algorithm.weigh_by(part.shares)
@@ -448,6 +450,7 @@ class TrainingLoop(Run):
         )
 
     def _evaluate(self, own: torch.Tensor) -> None:
+        self._job_throughput.add(self.algorithm.progress.samples, self.clock.now())
         update_norm = self._update_size.mean_norm()
         if self.divided_order is not None:
             self.divided_order.divide_validation()

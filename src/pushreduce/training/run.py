@@ -185,6 +185,7 @@ class Run:
         )
         self.num_steps = 0
         self.wall_seconds = 0.0  # Counts training only, without evaluations and checkpoints.
+        self._job_throughput = joining.JobThroughput()
         self.resumed_from_samples = 0
         self.validation_loss_before: float | None = None
         """The loss before the run's first step. It is measured only for a pretrained model."""
@@ -207,7 +208,7 @@ class Run:
     @property
     def facts_of_joining(self) -> dict[str, Any]:
         """Further entries of the summary."""
-        return joining.summarise(leader) if (leader := self._worker.live_leader) else {}
+        return joining.summarise(leader, self._job_throughput) if (leader := self._worker.live_leader) else {}
 
     def _open_checkpoints(self) -> Checkpoints:
         directory, replica = self.run_directory.checkpoints, self.run_directory.replica

@@ -130,6 +130,7 @@ def test_an_empty_file_gives_the_defaults(empty: str) -> None:
         ("lasgd: {tau_mx: 1}", "unknown setting lasgd.tau_mx: did you mean lasgd.tau_max?"),
         ("tau_max: 1", "unknown setting tau_max: did you mean lasgd.tau_max?"),
         ("zzzzzz: 1", "unknown setting zzzzzz: see --help"),
+        ("recipe: lora", "unknown setting recipe: give --recipe on the command line"),
         ("1: 1", "unknown setting 1"),
         ("lasgd: {wire_dtype: full}", "unknown setting lasgd.wire_dtype: did you mean wire.wire_dtype?"),
         ("lasgd: 3", "section lasgd must be a mapping"),

@@ -11,6 +11,7 @@ _NAMES_BY_ADVICE = {
     "use --batch-size-per-rank": "per-device-train-batch-size per-device-eval-batch-size micro-batch-size",
     "use --accumulation-steps": "gradient-accumulation-steps",
     "use --learning-rate": "lr",
+    "give --recipe on the command line": "recipe",
     "use --schedule": "lr-scheduler-type lr-scheduler",
     "use --warmup-steps or --warmup-epochs": "warmup-ratio",
     "use --optimizer": "optim",

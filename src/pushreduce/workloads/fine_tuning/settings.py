@@ -17,7 +17,7 @@ class FineTuningSettings(Section):
     sequence_length: int = 512
     """The largest number of tokens in a sequence. Text is split into such sequences, and longer chats are truncated."""
     lora_rank: int | None = None
-    """Freeze the model, and train LoRA adapters of this rank. By default, all weights are trained."""
+    """Freeze the model, and train LoRA adapters of this rank. Otherwise, all weights are trained."""
     text_column: str | None = None
     """The column that holds the text in JSON, CSV and Parquet files. The default is "text", unless the rows are chats.
     """
