@@ -43,7 +43,7 @@ def test_qlora_on_two_ranks(tmp_path):
 
     output = succeed(command)
     assert f"validation loss {before}" in output
-    (longer,) = re.findall(r"  (torchrun .* --max-steps) N", output)
+    (longer,) = re.findall(r"  (env -C .* torchrun .* --max-steps) N", output)
     assert "before training:" not in succeed([*shlex.split(longer), "9"])
     steps = [
         each for each in read_records(tmp_path / "run" / "metrics.rank0.jsonl") if each["kind"] == "step"
