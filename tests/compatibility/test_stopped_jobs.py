@@ -97,9 +97,12 @@ def test_a_script_resumes(name: str, stored: Stored, monkeypatch) -> None:
         "join/consensus",
         "join/distributed",
     ):  # Without a ledger, they continue with today's outer step.
-        choice = first_choice()
-        earlier = replace(choice, candidate=choice.candidate.with_settings(outer_floor=0.0))
-        monkeypatch.setattr("pushreduce.engine.automatic_choice.first_choice", lambda: earlier)
+
+        def earlier(optimizer):
+            choice = first_choice(optimizer)
+            return replace(choice, candidate=choice.candidate.with_settings(outer_floor=0.0))
+
+        monkeypatch.setattr("pushreduce.engine.automatic_choice.first_choice", earlier)
     stored.assert_reached(f"states/{name}", resume_state(stored.program, name))
 
 

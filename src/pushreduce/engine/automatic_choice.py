@@ -84,7 +84,7 @@ class AutomaticChoice:
     ) -> None:
         self._pace, self._divides_batches = pace, divides_batches
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
-        self._for_joining = first_choice() if joins else None
+        self._for_joining = first_choice(optimizer) if joins else None
         if not joins:
             kind = GlobalBatchChooser if divides_batches else ShardedChooser if is_sharded(model) else Chooser
             with account_of(communicator).during("measurement"):

@@ -17,6 +17,7 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
+    FLOOR_FOR_HEAVY_BALL,
     MAX_BLOCKED_SHARE,
     Candidate,
     all_streaming,
@@ -51,6 +52,7 @@ _MAX_FAST_RATIO = 1.5
 _MAX_EXTRA_COPIES = 4
 """No candidate needs more copies of the float32 weights than this, with its intermediate results."""
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
+_MAX_HARMLESS_MOMENTUM = 0.5
 _LOCAL_OPTIMIZER = re.compile(
     r"(Distributed|Fused|Hybrid|Paged|DeepSpeedCPU)*(Adam|SGD)W?(\d+bit|Fp8)?|SingleDeviceMuon(WithAuxAdam)?"
     r"|(Fused|Paged)?(?i:Lion|Lamb|Lars|Adafactor|Adagrad|AdaBelief|Adan|AdEMAMix|RMSprop(TF)?|SOAP)(\d+bit)?"
@@ -333,7 +335,8 @@ class Chooser:
         if candidate is ALL_REDUCE:
             return candidate
         pace = {} if self._pace == "equal" else {"pace": "own"}
-        return candidate.with_settings(**pace, **({"worker": "host"} if self._hosts else {}))
+        worker = {"worker": "host"} if self._hosts else {}
+        return for_optimizer(candidate, self._optimizer).with_settings(**pace, **worker)
 
     def _seconds_of_workers(self, seconds_by_rank: Sequence[float]) -> list[float]:
         """Returns the step time of each rank's worker, which is that of its slowest rank."""
@@ -393,6 +396,17 @@ class Chooser:
         if self._obstacle:
             text += f". Every rank sends its own messages instead of one per host, because {self._obstacle}"
         return text
+
+
+def for_optimizer(candidate: Candidate, optimizer: torch.optim.Optimizer) -> Candidate:
+    """Lowers the floor for SGD with heavy-ball momentum. Nesterov's form damps oscillations enough by itself."""
+    is_heavy_ball = any(
+        not group.get("nesterov", True) and group.get("momentum", 0.0) > _MAX_HARMLESS_MOMENTUM
+        for group in optimizer.param_groups
+    )
+    if is_heavy_ball and "outer_floor" in candidate.settings:
+        return candidate.with_settings(outer_floor=FLOOR_FOR_HEAVY_BALL)
+    return candidate
 
 
 def _is_local(optimizer_class: type) -> bool:

@@ -10,8 +10,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, Literal
 
+import torch
+
 from pushreduce.algorithms.auto.candidates import Candidate, all_streaming, streaming
-from pushreduce.algorithms.auto.choice import NEGLIGIBLE_SECONDS, Choice, decide, duration
+from pushreduce.algorithms.auto.choice import NEGLIGIBLE_SECONDS, Choice, decide, duration, for_optimizer
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.algorithms.auto.speeds import speeds_of
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
@@ -22,9 +24,10 @@ _FIRST_BITS: Final = 4
 _FEWER_BITS: Final = 2
 
 
-def first_choice() -> Choice:
+def first_choice(optimizer: torch.optim.Optimizer) -> Choice:
     """Returns the choice with which every host starts."""
-    candidate = _candidate(_FIRST_BITS, whitens=True).with_settings(pace="own", measure_link=True)
+    candidate = for_optimizer(_candidate(_FIRST_BITS, whitens=True), optimizer)
+    candidate = candidate.with_settings(pace="own", measure_link=True)
     return Choice(candidate, f"auto starts with `{candidate.options}`")
 
 

@@ -13,10 +13,10 @@ inputs = torch.randn(1024, 20, generator=torch.Generator().manual_seed(0))
 targets = (inputs[:, :10].sum(dim=1) > 0).long()
 loader = DataLoader(TensorDataset(inputs, targets), batch_size=16, shuffle=True)
 model = nn.Sequential(nn.Linear(20, 32), nn.ReLU(), nn.Linear(32, 2)).to(accelerator.device)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 optimizer = distributed = pushreduce.DistributedOptimizer(optimizer, model, algorithm="auto")
 model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
-for _ in range(10):
+for _ in range(5):
     for x, y in loader:
         with accelerator.accumulate(model):
             accelerator.backward(nn.functional.cross_entropy(model(x), y))
