@@ -65,7 +65,7 @@ def resolve_batch_size(batch_size: int | None, shard_sizes: Sequence[int]) -> in
     if batch_size > smallest:
         raise ValueError(
             f"--batch-size-per-rank {batch_size} is larger than the smallest shard, {smallest} samples on "
-            f"rank {shard_sizes.index(smallest)}; use a smaller batch size or fewer ranks"
+            f"rank {shard_sizes.index(smallest)}; use --batch-size-per-rank {smallest}, more data or fewer ranks"
         )
     return batch_size
 

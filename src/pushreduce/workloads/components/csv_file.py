@@ -36,7 +36,7 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
     """Yields the line number and the cells in `columns` of each row that is not empty.
 
     The delimiter is the comma, semicolon, tab or bar with which the header has these columns. Titles and empty rows
-    may precede the header.
+    may precede the header, and files that were joined may repeat it.
 
     Raises:
         MissingColumnError: The header lacks a column.
@@ -55,21 +55,40 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
     remedy = "put cells with delimiters, quotes or line breaks into quotes, and double the quotes in them"
     number = num_titles + 1
     try:
-        header = next(rows)
+        header = names = next(rows)
         indices = [index for column in columns if (index := find_column(header, column)) is not None]
         if not "".join(header[max(indices) + 1 :]).strip():  # A cell there would be the rest of the last one.
             header = header[: max(indices) + 1]
         number = num_titles + rows.line_num + 1
         for row in rows:
-            if "".join(row).strip():
-                if len(row) <= max(indices) or "".join(row[len(header) :]).strip():
+            if "".join(row).strip() and not _repeats_header(row, names):
+                is_short = len(row) <= max(indices)
+                if is_short or "".join(row[len(header) :]).strip():
                     raise ValueError(
-                        f"{path}, line {number}, has {len(row)} cells but the header has {len(header)}: {remedy}"
+                        f"{path}, line {number}, has {len(row)} cells but the header has {len(header)}: "
+                        f"{'add a delimiter for each missing cell, or ' * is_short}{remedy}"
+                    )
+                if delimiter == "\t" and _holds_several_rows(row):
+                    raise ValueError(
+                        f"{path}, line {number}, opens a quote that would swallow the next rows: {remedy}, or if "
+                        "the cell really has several lines, save the table with commas"
                     )
                 yield number, [row[index] for index in indices]
             number = num_titles + rows.line_num + 1
     except csv.Error as error:
         raise ValueError(f"{path}, line {number}, is not valid CSV ({error}): {remedy}") from error
+
+
+def _repeats_header(row: list[str], header: list[str]) -> bool:
+    """A single cell may equal the header by chance. Each of the joined files may have had a byte order mark."""
+    return len(row) > 1 and [row[0].lstrip("\ufeff"), *row[1:]] == header
+
+
+def _holds_several_rows(row: list[str]) -> bool:
+    """Returns whether each line of a TSV row could be a row. A line that starts with a tab is more likely code."""
+    lines = [each for each in "\t".join(row).split("\n") if each.strip()]
+    are_rows = all(each.count("\t") == len(row) - 1 and not each.startswith("\t") for each in lines)
+    return len(row) > 1 and len(lines) > 1 and are_rows
 
 
 def _without_padding(lines: Iterable[str], delimiter: str, *, is_spaced: bool = False) -> Iterator[str]:

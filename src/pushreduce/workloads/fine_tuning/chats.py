@@ -292,11 +292,15 @@ def _as_messages(cell: object) -> Any:
 
 
 def _has_known_roles(value: Any) -> bool:
-    return are_messages(value) and any(plain(str(_role_of(_in_lower_case(each)))) in _ROLES for each in value)
+    return are_messages(value) and any(map(_known_role, value))
 
 
 def _is_asked(messages: list[dict[str, Any]]) -> bool:
-    return any(_ROLES.get(plain(str(_role_of(_in_lower_case(each))))) == "user" for each in messages)
+    return "user" in map(_known_role, messages)
+
+
+def _known_role(turn: dict[str, Any]) -> str | None:
+    return _ROLES.get(plain(str(_role_of(_in_lower_case(turn)))))
 
 
 def _role_of(turn: dict[str, Any]) -> object:

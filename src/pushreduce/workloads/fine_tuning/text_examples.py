@@ -63,7 +63,7 @@ def select_files(source: Source, settings: FineTuningSettings, warnings: list[st
         for place, row in [each for each in rows if column in each[1]] or rows[: not has_documents]:
             refuse_other_kinds(row, [column], place)
         if rows and source.folder is None and column not in rows[0][1]:
-            raise _unknown_columns(*rows[0])
+            raise _unknown_columns(*rows[0], is_csv=kind_of(next(iter(tables))) == "csv")
     filled = {name for _, row in rows if column in row for name in row if is_filled(row[name])}
     if unused := filled - {column}:
         warnings.append(
@@ -98,7 +98,7 @@ def _refuse_empty_tables(paths: Iterable[Path]) -> None:
             raise ValueError(f"{path} has no rows: give a file with text or chats")
 
 
-def _unknown_columns(place: str, row: dict[str, Any]) -> ValueError:
+def _unknown_columns(place: str, row: dict[str, Any], *, is_csv: bool) -> ValueError:
     """Shows a row that is neither text nor a chat, with the options that could read it."""
     found = ", ".join(f"{name[:40]!r}: {_outline.repr(value)}" for name, value in islice(row.items(), 12))
     lengths = {name: len(value.strip()) for name, value in row.items() if isinstance(value, str) and name}
@@ -109,7 +109,13 @@ def _unknown_columns(place: str, row: dict[str, Any]) -> ValueError:
     options = f"name the columns to learn, for example with {' or '.join(remedies)}. Otherwise, " * bool(
         remedies
     )
-    return ValueError(f"{place} is neither text nor a chat that can be read ({found}): {options}{FORMS}")
+    # Naming the cells of a first row that is data would leave that row out.
+    header = (
+        "if the file has no header, add a first line with names such as prompt and response. If it has one, "
+    )
+    return ValueError(
+        f"{place} is neither text nor a chat that can be read ({found}): {header * is_csv}{options}{FORMS}"
+    )
 
 
 def _first_row(path: Path, column: str, *, is_needed: bool) -> list[tuple[str, dict[str, Any]]]:

@@ -178,6 +178,38 @@ def test_the_rest_of_an_unquoted_cell_is_not_lost_under_a_trailing_comma(tmp_pat
         said(tmp_path / "a.csv")
 
 
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+def test_the_header_of_a_joined_file_is_no_example(mark, tmp_path):
+    (tmp_path / "a.csv").write_text(f"{mark}question,answer\nQ,A\n" * 2)
+    assert said(tmp_path / "a.csv") == [[("user", "Q"), ("assistant", "A")]] * 2
+
+
+def test_a_table_without_a_header_is_told_to_get_one(read, tmp_path):
+    (path := tmp_path / "a.tsv").write_text(rows := "1+1?\tTwo\n2+2?\tFour\n3+3?\tSix\n")
+    with pytest.raises(
+        ValueError, match="no header, add a first line with names such as prompt and response"
+    ):
+        read(path)
+    path.write_text("prompt\tresponse\n" + rows)
+    assert len(said(path)) == 3
+
+
+def test_a_short_row_gets_its_own_remedy(tmp_path):
+    (tmp_path / "a.csv").write_text("question,answer,note\nQ,A,\nQ,A\n")
+    with pytest.raises(ValueError, match=r"line 3, has 2 cells .*add a delimiter for each missing cell"):
+        said(tmp_path / "a.csv")
+
+
+def test_an_open_quote_does_not_swallow_the_rows_of_a_tsv_file(tmp_path):
+    (path := tmp_path / "a.tsv").write_text('a\tb\n1\t"To be\n2\tor not\n3\tto be"\n')
+    with pytest.raises(ValueError, match="line 2, opens a quote"):
+        list(read_csv(path, "ab"))
+    cells = ['"To be', "two\nlines", "if x:\n\tpass", "ends\n"]
+    with path.open("w", newline="") as file:
+        csv.writer(file, delimiter="\t").writerows([["a", "b"], *enumerate(cells)])
+    assert [each for _, (_, each) in read_csv(path, "ab")] == cells
+
+
 def test_a_huge_cell_is_refused_before_it_is_parsed(tmp_path, monkeypatch):
     (tmp_path / "a.csv").write_text(f'question,answer\nQ,"{["a"] * 300_000}"\n')
     monkeypatch.setattr("ast.literal_eval", None)
