@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
@@ -55,7 +56,7 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
     remedy = "put cells with delimiters, quotes or line breaks into quotes, and double the quotes in them"
     number = num_titles + 1
     try:
-        header = names = next(rows)
+        header = _distinct(names := next(rows))
         indices = [index for column in columns if (index := find_column(header, column)) is not None]
         if not "".join(header[max(indices) + 1 :]).strip():  # A cell there would be the rest of the last one.
             header = header[: max(indices) + 1]
@@ -77,6 +78,15 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
             number = num_titles + rows.line_num + 1
     except csv.Error as error:
         raise ValueError(f"{path}, line {number}, is not valid CSV ({error}): {remedy}") from error
+
+
+def _distinct(names: list[str]) -> list[str]:
+    """Numbers the later columns of one name as pandas does, so that they can be chosen or reported as unused."""
+    seen, distinct = Counter[str](), []
+    for name in names:
+        distinct.append(f"{name}.{seen[name]}" if seen[name] and name.strip() else name)
+        seen[name] += 1
+    return distinct
 
 
 def _repeats_header(row: list[str], header: list[str]) -> bool:
@@ -151,7 +161,7 @@ def _possible_headers(path: Path, lines: Sequence[str]) -> Iterator[tuple[int, s
         for delimiter, cells in cells_by_delimiter.items():
             # In a file with one column, the lines above would be data rather than titles.
             if (len(cells) > 1 or not has_titles) and not is_in_cell:
-                yield number, delimiter, cells
+                yield number, delimiter, _distinct(cells)
         has_titles |= any(cell.strip() for cell in max(cells_by_delimiter.values(), key=len))
         opens_cell = _OPENING_QUOTE.search(line) is not None
         is_in_cell ^= line.count('"') % 2 == 1 and (is_in_cell or opens_cell)

@@ -194,6 +194,12 @@ def test_a_table_without_a_header_is_told_to_get_one(read, tmp_path):
     assert len(said(path)) == 3
 
 
+def test_a_second_column_of_one_name_is_reported_and_can_be_chosen(read, tmp_path):
+    (path := tmp_path / "a.csv").write_text("question,answer,answer\n" + "Q,A,B\nR,C,D\nS,E,F\n")
+    assert "'answer.1'" in " ".join(read(path).warnings)
+    assert next(read_csv(path, ["answer", "answer.1"])) == (2, ["A", "B"])
+
+
 def test_a_short_row_gets_its_own_remedy(tmp_path):
     (tmp_path / "a.csv").write_text("question,answer,note\nQ,A,\nQ,A\n")
     with pytest.raises(ValueError, match=r"line 3, has 2 cells .*add a delimiter for each missing cell"):
