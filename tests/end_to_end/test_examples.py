@@ -115,7 +115,8 @@ def test_every_example_is_tested_and_linked():
     ("checks", "launcher"),
     [
         (
-            "one_machine without_a_part skipped_steps equal_parts resumed_from_own_pace grouped_with_workers chats",
+            "one_machine ignored_divisor without_a_part skipped_steps equal_parts resumed_from_own_pace "
+            "grouped_with_workers chats",
             "torchrun",
         ),
         ("one_machine", "mpirun"),

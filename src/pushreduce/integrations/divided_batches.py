@@ -154,11 +154,21 @@ class DividedBatches(transformers.TrainerCallback):
             pieces = list(islice(cycle(pieces), num_if_full))
             pieces[rank :: self._num_ranks] = usual
         self._pieces, self._num_calls_left = pieces, len(taken)
-        # The trainer divides a piece's loss by the number of this rank's usual batches, or else by `num_items`.
-        self._factor = num_if_full / (len(pieces) or 1)
         with self._without_other_ranks():
             _, num_items = self._get_batches(iter(pieces), len(pieces), device)
-        return usual, None if num_items is None else num_items * self._factor / self._num_ranks
+        self._factor = self._num_ranks if self._adds_losses(num_items) else num_if_full / (len(pieces) or 1)
+        return usual, num_items
+
+    def _adds_losses(self, num_items: Any) -> bool:
+        """Returns whether the trainer leaves a piece's loss as it is, and does not divide it by this rank's batches.
+
+        It then expects the loss to be divided by `num_items`, although many models, such as BERT, ignore that.
+        """
+        trainer = self._trainer
+        if (stated := getattr(trainer, "loss_is_scaled_for_ga", None)) is not None:
+            return bool(stated)
+        has_divisor = trainer.model_accepts_loss_kwargs and num_items is not None
+        return has_divisor or trainer.compute_loss_func is not None
 
     def training_step(
         self, model: torch.nn.Module, inputs: Any, num_items_in_batch: Any = None

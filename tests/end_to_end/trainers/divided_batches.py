@@ -56,7 +56,8 @@ def train(model, kind=Trainer, checkpoint=None, callbacks=(), **options):
 
     def collate(items):
         loaded.append([each["rows"] for each in items])
-        return {"rows": torch.tensor(loaded[-1])}
+        names = ["rows", *options.get("label_names", ())]
+        return dict.fromkeys(names, torch.tensor(loaded[-1]))
 
     usual = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 4, "num_train_epochs": 2}
     usual |= {"learning_rate": 0.02, "warmup_steps": 2, "max_grad_norm": 0.3, "optim": "adamw_torch"}
@@ -118,6 +119,23 @@ def one_machine():
     with choosing(ALL_REDUCE):
         train(resumed := Model((0.1, 0.01)), checkpoint="runs/checkpoint-6", save_steps=6)
     torch.testing.assert_close(resumed.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
+
+
+def ignored_divisor():
+    """Like BERT, the model accepts `num_items_in_batch` and ignores it. One machine then adds up the pieces' losses."""
+
+    class Ignoring(Model):
+        def forward(self, rows, labels, **_):
+            return super().forward(rows)
+
+    options = {"optim": "sgd", "max_grad_norm": 0.0, "warmup_steps": 0, "max_steps": 1, "logging_steps": 1}
+    with choosing(ALL_REDUCE):
+        trainer, loaded = train(model := Ignoring(), label_names=["labels"], **options)
+    expected = Model()
+    (loss := sum(expected(torch.tensor(each))["loss"] for each in loaded[:8])).backward()
+    torch.optim.SGD(expected.parameters(), 0.02).step()
+    torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
+    assert abs(trainer.state.log_history[0]["loss"] / loss.item() - 1) < 1e-3
 
 
 def without_a_part():
