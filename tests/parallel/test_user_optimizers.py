@@ -155,6 +155,23 @@ def test_a_step_of_the_inner_optimizer_is_reported():
         SimulatedCluster(2).run(body)
 
 
+@pytest.mark.parametrize(("rate", "warns"), [(0.1, True), (0.0, False)])
+def test_updates_by_hand_are_reported_and_a_long_accumulation_is_not(rate, warns, recwarn):
+    def body(communicator):
+        model = nn.Linear(2, 1)
+        plain = torch.optim.SGD(model.parameters())
+        optimizer = DistributedOptimizer(plain, model, "localsgd", communicator=communicator)
+        for _ in range(16):
+            model.zero_grad()
+            model(torch.ones(2)).sum().backward()
+            for each in model.parameters():
+                each.data.add_(each.grad, alpha=-rate)
+        optimizer.close()
+
+    SimulatedCluster(2).run(body)
+    assert any("has not called step()" in str(each.message) for each in recwarn) == warns
+
+
 def test_sparse_adam_equals_one_process():
     def train_on(rows_of_step, wrap):
         torch.manual_seed(0)

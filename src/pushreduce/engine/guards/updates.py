@@ -1,4 +1,4 @@
-"""Runs the wrapped optimizer for an algorithm, and notices when a script runs it without the algorithm."""
+"""Runs the wrapped optimizer for an algorithm, and notices when a script trains without the algorithm."""
 
 from __future__ import annotations
 
@@ -14,10 +14,14 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.guard import Guard
 from pushreduce.engine.guards.master_weights import MasterWeights
 from pushreduce.engine.guards.rank_local import LocalParameters
+
+_COMPARED_PASSES = (8, 16)
+"""Accumulation leaves the weights as they are between these backward passes. Only updates by hand change them."""
 
 
 class Updates(Guard):
@@ -48,6 +52,14 @@ class Updates(Guard):
             for each in self._parts
             if self._needs_the_algorithm and torch_private.has_step_hooks(each)
         ]
+        self._flat, self._num_passes, self._checksum = algorithm.parameters, 0, 0
+        trainable = [
+            each for each in self._flat.parameters if each.requires_grad and self._needs_the_algorithm
+        ]
+        self._passes: BackwardHook | None = BackwardHook(
+            trainable, -1, lambda: False, lambda _: None, self._warn_if_by_hand
+        )
+        """It watches the backward passes before the first step."""
         algorithm.active_updater.step_optimizer = self._update
 
     def guarded(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -65,6 +77,7 @@ class Updates(Guard):
 
     def before_step(self) -> None:
         self._has_updated = False
+        self._stop_watching()
         self._local.before_step()
 
     def after_step(self) -> None:
@@ -73,6 +86,7 @@ class Updates(Guard):
             self._local.update_alone(self._run_optimizer)
 
     def close(self) -> None:
+        self._stop_watching()
         for hook in self._hooks:
             hook.remove()
 
@@ -99,7 +113,24 @@ class Updates(Guard):
 
     def _warn_if_direct(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if not self._is_updating:
+            self._stop_watching()
             warn_of_direct_step(optimizer)
+
+    def _warn_if_by_hand(self) -> None:
+        self._num_passes += 1
+        if self._num_passes == _COMPARED_PASSES[0]:
+            self._checksum = self._flat.checksum()
+        elif self._num_passes == _COMPARED_PASSES[1] and self._flat.checksum() != self._checksum:
+            warnings.warn(
+                "the script changes its weights between backward passes, but has not called step() of the "
+                "DistributedOptimizer, so this rank trains alone and exchanges nothing: let step() make the update",
+                stacklevel=1,
+            )
+
+    def _stop_watching(self) -> None:
+        if self._passes is not None:
+            self._passes.remove()
+            self._passes = None
 
 
 def warn_of_direct_step(optimizer: torch.optim.Optimizer) -> None:
