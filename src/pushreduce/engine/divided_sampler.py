@@ -21,7 +21,7 @@ from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.batch_use import BatchUse
-from pushreduce.engine.division import required
+from pushreduce.engine.division import EQUAL_PARTS, required
 from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.membership.description import describe_samples
 from pushreduce.engine.optimizer import DistributedOptimizer
@@ -97,7 +97,9 @@ class DividedBatchSampler(Sampler[list[int]]):
         # Under SyncBatchNorm, a rank's gradients also come from the others' losses, so they cannot be weighed.
         is_coupled = any(isinstance(each, nn.SyncBatchNorm) for each in worker.model.modules())
         self._shares = optimizer.division.begin(batch_size, batch_size if is_coupled else least)
-        optimizer.division.take_step = self._take_step
+        optimizer.division.take_step, self._division = self._take_step, optimizer.division
+        self._vector_calls = worker.coordinator.num_vector_calls
+        """Their number when the last iteration began."""
         if not worker.algorithm.follows_shares and self._ranks.rank == 0 < self._ranks.size - 1:
             say(
                 f"pushreduce: {optimizer.name} divides each batch equally, and its result is not that of one machine: "
@@ -134,6 +136,7 @@ class DividedBatchSampler(Sampler[list[int]]):
     def __iter__(self) -> Iterator[list[int]]:
         # All ranks begin an epoch after the same step, whatever other iterations some of them have made.
         num_steps, self._step_began_at = self._shares.num_steps, self._now()
+        self._vector_calls = self._worker.coordinator.num_vector_calls
         epoch = self._epoch + ((num_steps - self._steps_at_epoch) << 32)
         order = order_of_epoch(self._num_samples, epoch, self._seed, self._shuffle)
         return self._use.watch(self._parts(order, num_steps * self._length))
@@ -160,12 +163,22 @@ class DividedBatchSampler(Sampler[list[int]]):
 
     def _count_pass(self) -> None:
         self._num_passes += 1
+        if (self._shares.num_steps, self._num_passes) == (0, 1):
+            self._keep_equal_if_coupled()
         # The check waits for a GPU, so it gets rarer.
         is_exact = self._ranks.size > 1 and self._worker.algorithm.replicas_are_identical
         if is_exact and (self._shares.num_steps + 1).bit_count() == 1:
             self._norms = self._gradient_norms()
         if self._worker.is_closed:
             self._hook.remove()
+
+    def _keep_equal_if_coupled(self) -> None:
+        """A loss that combines the ranks' outputs was written for DDP's equal parts. A count of tokens is harmless."""
+        if self._worker.coordinator.num_vector_calls == self._vector_calls or self._ranks.size == 1:
+            return
+        self._division.give_each(self._batch_size)
+        if self._ranks.rank == 0:
+            say(EQUAL_PARTS)
 
     def _gradient_norms(self) -> dict[nn.Parameter, torch.Tensor]:
         gradients = ((each, each.grad) for each in self._trainable)

@@ -19,6 +19,7 @@ from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.collectives.coordinator import call_site
+from pushreduce.engine.division import EQUAL_PARTS
 from pushreduce.engine.optimizer import DistributedOptimizer
 
 
@@ -114,10 +115,7 @@ class DividingOptimizer(DistributedOptimizer):
         finally:
             coordinator.before_call = check
         if self.communicates and not did_communicate and self.communicator.rank == 0:
-            say(
-                "pushreduce: the ranks compute equal parts of each batch, because the model or its loss makes "
-                "collective calls: remove those to let a fast host compute more"
-            )
+            say(EQUAL_PARTS)
 
     @contextmanager
     def _timed(self, num_pieces: int) -> Iterator[None]:

@@ -14,6 +14,11 @@ from pushreduce.communication.interface.errors import CoordinationError, UsageEr
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.guards.worker import GuardedWorker
 
+EQUAL_PARTS = (
+    "pushreduce: the ranks compute equal parts of each batch, because the model or its loss makes collective calls: "
+    "remove those to let a fast host compute more"
+)
+
 
 class Division:
     """Holds the ranks' shares of each batch, and ends their exchange of speeds when training pauses or stops."""

@@ -15,6 +15,7 @@ from pushreduce import DistributedOptimizer, DividedBatchSampler, SharedBatchSam
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import coordinator_of
 
 GENERATOR = torch.Generator().manual_seed(0)
@@ -55,6 +56,7 @@ def train(
     passes=1,
     by_tokens=False,
     between=lambda _: None,
+    in_loss=lambda: None,
     **keywords,
 ):
     """Returns the weights, and this rank's batches of each epoch."""
@@ -67,6 +69,7 @@ def train(
         for number, rows in enumerate(drawing_ahead(sampler, ahead), 1):
             weights = NUM_TOKENS[rows] if by_tokens else torch.ones(len(rows), dtype=torch.int64)
             losses = (model(DATA[rows]) - DATA[rows].sin()).square().sum(1)
+            in_loss()
             ((losses * weights).sum() / weights.sum()).backward()
             communicator.clock.sleep(slowness[communicator.rank] * len(rows) / 16)
             used[-1].append(rows)
@@ -159,6 +162,21 @@ def test_waiting_in_the_scripts_own_collective_calls_does_not_count_as_work():
         )[1]
 
     assert last_whole_parts(SimulatedCluster(2).run(body)) == [12, 4]
+
+
+@pytest.mark.parametrize(
+    ("call", "length", "parts"),
+    [("reduce", 4, [8, 8]), slow("gather", 4, [8, 8]), slow("reduce", 1, [12, 4])],
+)
+def test_a_loss_that_combines_the_outputs_of_the_ranks_keeps_equal_parts(call, length, parts, capfd):
+    def body(communicator):
+        arguments = coordinator_of(communicator), call, torch.ones(length), *["sum"] * (call == "reduce")
+        return train(communicator, [1, 3], in_loss=lambda: getattr(tensors, call)(*arguments), ahead=3)[1]
+
+    used = SimulatedCluster(2).run(body)
+    assert_each_sample_once(used)
+    assert last_whole_parts(used) == parts
+    assert capfd.readouterr().err.count("compute equal parts") == (parts == [8, 8])
 
 
 @pytest.mark.slow

@@ -194,6 +194,8 @@ class Coordinator:
         """The members by algorithm number. They are held strongly, as ranks collect garbage at different times."""
         self.before_call: Callable[[], object] = lambda: None
         """Runs at the start of every call. It may raise if it knows that some rank will not make the call."""
+        self.num_vector_calls = 0
+        """The reductions and gathers so far that had more than one number from a rank."""
         self.waited_seconds = 0.0
         """The time that this rank has spent in calls, without drains."""
         self._position = Position()

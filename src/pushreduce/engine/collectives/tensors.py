@@ -36,6 +36,7 @@ def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation:
     if operation not in _COMBINE:
         raise UsageError(f"{name} cannot reduce by {operation}: use one of {', '.join(_COMBINE)}")
     tensor, communicator = tensor.detach(), coordinator.communicator
+    coordinator.num_vector_calls += tensor.numel() > 1
     name = f"{name} of {_describe(tensor)}" + ("" if operation == "mean" else f" by {operation}")
     if operation in ("sum", "mean") and tensor.is_floating_point() and tensor.nbytes >= _LARGE_BYTES:
         coordinator.meet(name)
@@ -51,7 +52,9 @@ def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation:
 
 def gather(coordinator: Coordinator, name: str, tensor: torch.Tensor) -> list[torch.Tensor]:
     """Returns every rank's tensor in rank order, on this rank's device. The shapes may differ."""
-    return [unpack_tensor(each).to(tensor.device) for each in coordinator.meet(name, pack_tensor(tensor))]
+    parts = [unpack_tensor(each).to(tensor.device) for each in coordinator.meet(name, pack_tensor(tensor))]
+    coordinator.num_vector_calls += any(each.numel() > 1 for each in parts)
+    return parts
 
 
 def broadcast(coordinator: Coordinator, name: str, tensor: torch.Tensor, root: int) -> torch.Tensor:
