@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-import shlex
 from array import array
 from collections import Counter
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ import numpy as np
 from pushreduce.settings.error_text import listed
 from pushreduce.workloads.fine_tuning import cache
 from pushreduce.workloads.fine_tuning.chats import MAX_CHAT_BYTES, TOO_LONG, Chat, read_chats
+from pushreduce.workloads.fine_tuning.forms import as_argument
 from pushreduce.workloads.fine_tuning.progress import shown
 from pushreduce.workloads.fine_tuning.sequences import Example
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
@@ -127,10 +127,10 @@ class _Reader:
         if self.counts[_UNANSWERED] == self._num_chats:
             if not self._unused:
                 return ValueError("the rows have no response: end each chat with a message of the assistant")
-            response = shlex.quote(min(self._unused)[:40]) if len(self._unused) == 1 else "NAME"
+            response = as_argument(min(self._unused)) if len(self._unused) == 1 else "NAME"
             return ValueError(
                 f"the rows have no response, and their {self._unused_fields()} would not be used: name the columns to "
-                f"learn, as in --prompt-column {shlex.quote(self._column[:40])} --response-column {response}"
+                f"learn, as in --prompt-column {as_argument(self._column)} --response-column {response}"
             )
         problems = self._problems()
         remedy = ": raise --sequence-length" if any("within" in each for each in problems) else ": add some"

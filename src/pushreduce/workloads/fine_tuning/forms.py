@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ QUESTIONS = ("question", "query", "problem")
 _PROMPTS = ("instruction", "prompt", *QUESTIONS, "input")
 _CONTEXTS = ("input", "context")
 _RESPONSES = ("output", "completion", "response", "answer", "solution")
+_MAX_SHOWN_NAME = 200
 ROLE_KEYS, CONTENT_KEYS = ("role", "from"), ("content", "value", "parts", "text", "message")
 _KIND_OF_COLUMN = {
     **{
@@ -44,6 +46,22 @@ class Form(NamedTuple):
 
 def plain(name: str) -> str:
     return name.strip().lower()
+
+
+def likely_columns(row: Mapping[str, Any]) -> list[str]:
+    """Guesses the prompt and the response of a row without a known form: by their names, or else by their lengths."""
+    texts = [name for name, value in row.items() if isinstance(value, str) and name]
+    by_length = sorted(texts, key=lambda name: len(row[name].strip()))
+    best = sorted(by_length, key=lambda name: plain(name) in (*_PROMPTS, *_RESPONSES))[-2:]
+    return sorted(
+        (name for name in texts if name in best),
+        key=lambda name: (plain(name) in _RESPONSES) - (plain(name) in _PROMPTS),
+    )
+
+
+def as_argument(column: str) -> str:
+    """Returns a column's name for a suggested command, or a placeholder if it is too long to show."""
+    return shlex.quote(column) if len(column) <= _MAX_SHOWN_NAME else "NAME"
 
 
 def form_of(names: Collection[str], settings: FineTuningSettings, *, is_json: bool = False) -> Form | None:

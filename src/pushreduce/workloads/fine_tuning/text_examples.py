@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import reprlib
-import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import groupby, islice
@@ -16,7 +15,13 @@ from pushreduce.settings.error_text import listed
 from pushreduce.workloads.components.csv_file import MissingColumnError
 from pushreduce.workloads.fine_tuning import cache
 from pushreduce.workloads.fine_tuning.chats import FORMS
-from pushreduce.workloads.fine_tuning.forms import is_filled, plain, refuse_other_kinds
+from pushreduce.workloads.fine_tuning.forms import (
+    as_argument,
+    is_filled,
+    likely_columns,
+    plain,
+    refuse_other_kinds,
+)
 from pushreduce.workloads.fine_tuning.progress import shown
 from pushreduce.workloads.fine_tuning.rows import is_named_as_table, kind_of, read_rows
 from pushreduce.workloads.fine_tuning.sequences import Example
@@ -101,11 +106,9 @@ def _refuse_empty_tables(paths: Iterable[Path]) -> None:
 def _unknown_columns(place: str, row: dict[str, Any], *, is_csv: bool) -> ValueError:
     """Shows a row that is neither text nor a chat, with the options that could read it."""
     found = ", ".join(f"{name[:40]!r}: {_outline.repr(value)}" for name, value in islice(row.items(), 12))
-    lengths = {name: len(value.strip()) for name, value in row.items() if isinstance(value, str) and name}
-    longest = sorted(lengths, key=lengths.__getitem__)[-2:]
-    texts = [shlex.quote(name[:40]) for name in lengths if name in longest]
+    texts = list(map(as_argument, names := likely_columns(row)))
     remedies = [f"--prompt-column {texts[0]} --response-column {texts[-1]}"] if len(texts) > 1 else []
-    remedies += [f"--text-column {shlex.quote(longest[-1][:40])}"] if texts else []
+    remedies += [f"--text-column {as_argument(max(names, key=lambda name: len(row[name])))}"] if texts else []
     options = f"name the columns to learn, for example with {' or '.join(remedies)}. Otherwise, " * bool(
         remedies
     )

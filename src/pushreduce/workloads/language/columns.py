@@ -200,8 +200,9 @@ class _JsonStream:
         return num_new > 0
 
     def _error(self, line: int, reason: str) -> ValueError:
+        as_json = ", and write rows with json.dumps() instead of str()" * ("double quotes" in reason)
         return ValueError(
-            f"{self._path}, line {line}, is not valid JSON ({reason}): correct or remove that row"
+            f"{self._path}, line {line}, is not valid JSON ({reason}): correct or remove that row{as_json}"
         )
 
 

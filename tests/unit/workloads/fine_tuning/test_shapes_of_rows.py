@@ -200,6 +200,19 @@ def test_a_second_column_of_one_name_is_reported_and_can_be_chosen(read, tmp_pat
     assert next(read_csv(path, ["answer", "answer.1"])) == (2, ["A", "B"])
 
 
+@pytest.mark.parametrize(
+    ("header", "prompt", "response"),
+    [
+        ("Answer,Question 1,Question 2", "'question 2'", "answer"),
+        (f"id,{'a long name ' * 5}here,reply", f"'{'a long name ' * 5}here'", "reply"),
+    ],
+)
+def test_the_suggested_columns_are_whole_and_follow_known_names(header, prompt, response, read, tmp_path):
+    (path := tmp_path / "a.csv").write_text(f"{header}\n1,Which one?,Which one is it?\n")
+    with pytest.raises(ValueError, match=f"--prompt-column {prompt} --response-column {response} or"):
+        read(path)
+
+
 def test_a_short_row_gets_its_own_remedy(tmp_path):
     (tmp_path / "a.csv").write_text("question,answer,note\nQ,A,\nQ,A\n")
     with pytest.raises(ValueError, match=r"line 3, has 2 cells .*add a delimiter for each missing cell"):
