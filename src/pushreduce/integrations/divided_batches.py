@@ -115,7 +115,7 @@ class DividedBatches(transformers.TrainerCallback):
         self._get_loader, self._get_batches = trainer.get_train_dataloader, trainer.get_batch_samples
         self._run_piece, self._has_known_loss = trainer.training_step, _is_known(trainer, "compute_loss")
         self._pieces: Sequence[Any] = ()
-        self._num_calls_left, self._factor = 0, 1.0
+        self._num_calls_left = 0
 
     @contextmanager
     def during_training(self) -> Iterator[None]:
@@ -156,19 +156,7 @@ class DividedBatches(transformers.TrainerCallback):
         self._pieces, self._num_calls_left = pieces, len(taken)
         with self._without_other_ranks():
             _, num_items = self._get_batches(iter(pieces), len(pieces), device)
-        self._factor = self._num_ranks if self._adds_losses(num_items) else num_if_full / (len(pieces) or 1)
         return usual, num_items
-
-    def _adds_losses(self, num_items: Any) -> bool:
-        """Returns whether the trainer leaves a piece's loss as it is, and does not divide it by this rank's batches.
-
-        It then expects the loss to be divided by `num_items`, although many models, such as BERT, ignore that.
-        """
-        trainer = self._trainer
-        if (stated := getattr(trainer, "loss_is_scaled_for_ga", None)) is not None:
-            return bool(stated)
-        has_divisor = trainer.model_accepts_loss_kwargs and num_items is not None
-        return has_divisor or trainer.compute_loss_func is not None
 
     def training_step(
         self, model: torch.nn.Module, inputs: Any, num_items_in_batch: Any = None
@@ -188,9 +176,11 @@ class DividedBatches(transformers.TrainerCallback):
             losses.append(self._run_piece(model, piece, num_items_in_batch))
 
         self._count_tokens(self._pieces, 1)
-        with self._without_other_ranks():
-            self._optimizer.accumulate(len(self._pieces), run_piece, self._factor)
-        return sum(losses[1:], losses[0]) * self._factor
+        # Each piece's loss is then the one that it has on one machine, however the trainer and the model scale it.
+        as_alone = mock.patch.object(trainer, "current_gradient_accumulation_steps", len(self._pieces))
+        with self._without_other_ranks(), as_alone:
+            self._optimizer.accumulate(len(self._pieces), run_piece, self._num_ranks)
+        return sum(losses[1:], losses[0]) * self._num_ranks
 
     def _count_tokens(self, pieces: Sequence[Any], sign: int) -> None:
         """Completes the `num_tokens` that `SFTTrainer` logs, to which it adds only this rank's pieces."""

@@ -128,11 +128,19 @@ def ignored_divisor():
         def forward(self, rows, labels, **_):
             return super().forward(rows)
 
+    class WithAuxiliaryLoss(Trainer):
+        """It divides that loss itself, as `SFTTrainer` does for a mixture of experts."""
+
+        def compute_loss(self, model, *arguments, **keywords):
+            auxiliary = self.model.layers[0].bias.square().sum() / self.current_gradient_accumulation_steps
+            return super().compute_loss(model, *arguments, **keywords) + auxiliary
+
     options = {"optim": "sgd", "max_grad_norm": 0.0, "warmup_steps": 0, "max_steps": 1, "logging_steps": 1}
     with choosing(ALL_REDUCE):
-        trainer, loaded = train(model := Ignoring(), label_names=["labels"], **options)
+        trainer, loaded = train(model := Ignoring(), WithAuxiliaryLoss, label_names=["labels"], **options)
     expected = Model()
-    (loss := sum(expected(torch.tensor(each))["loss"] for each in loaded[:8])).backward()
+    loss = sum(expected(torch.tensor(each))["loss"] for each in loaded[:8])
+    (loss := loss + expected.layers[0].bias.square().sum()).backward()
     torch.optim.SGD(expected.parameters(), 0.02).step()
     torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
     assert abs(trainer.state.log_history[0]["loss"] / loss.item() - 1) < 1e-3
