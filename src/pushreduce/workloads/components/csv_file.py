@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import csv
 import re
-from collections import Counter
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain, count, islice
 from pathlib import Path
 
 from pushreduce.workloads.components.data_file import plain_name, read_text
@@ -51,7 +51,9 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
     num_titles, delimiter = _find_header(path, first_lines, columns)
     # A space that follows every delimiter of the header belongs to the delimiter.
     is_spaced = 0 < first_lines[num_titles].count(delimiter) == first_lines[num_titles].count(f"{delimiter} ")
-    lines = _without_padding(chain(first_lines[num_titles:], lines), delimiter, is_spaced=is_spaced)
+    # Each of several files that were joined may have had a byte order mark.
+    lines = (each.removeprefix("\ufeff") for each in chain(first_lines[num_titles:], lines))
+    lines = _without_padding(lines, delimiter, is_spaced=is_spaced)
     rows = csv.reader(lines, delimiter=delimiter, strict=True)
     remedy = "put cells with delimiters, quotes or line breaks into quotes, and double the quotes in them"
     number = num_titles + 1
@@ -62,7 +64,8 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
             header = header[: max(indices) + 1]
         number = num_titles + rows.line_num + 1
         for row in rows:
-            if "".join(row).strip() and not _repeats_header(row, names):
+            is_header = row == names and len(row) > 1  # A single cell may equal the header by chance.
+            if "".join(row).strip() and not is_header:
                 is_short = len(row) <= max(indices)
                 if is_short or "".join(row[len(header) :]).strip():
                     raise ValueError(
@@ -70,9 +73,10 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
                         f"{'add a delimiter for each missing cell, or ' * is_short}{remedy}"
                     )
                 if delimiter == "\t" and _holds_several_rows(row):
-                    raise ValueError(
-                        f"{path}, line {number}, opens a quote that would swallow the next rows: {remedy}, or if "
-                        "the cell really has several lines, save the table with commas"
+                    warnings.warn(
+                        f"{path} has a quoted cell with lines that look like rows, and they are read as its text: if "
+                        "they are rows, put cells that begin with a quote into quotes, and double the quotes in them",
+                        stacklevel=1,
                     )
                 yield number, [row[index] for index in indices]
             number = num_titles + rows.line_num + 1
@@ -82,16 +86,14 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
 
 def _distinct(names: list[str]) -> list[str]:
     """Numbers the later columns of one name as pandas does, so that they can be chosen or reported as unused."""
-    seen, distinct = Counter[str](), []
+    distinct, taken, numbers = [], set(names), dict[str, Iterator[int]]()
     for name in names:
-        distinct.append(f"{name}.{seen[name]}" if seen[name] and name.strip() else name)
-        seen[name] += 1
+        if name in numbers and name.strip():
+            distinct.append(next(new for each in numbers[name] if (new := f"{name}.{each}") not in taken))
+        else:
+            distinct.append(name)
+            numbers[name] = count(1)
     return distinct
-
-
-def _repeats_header(row: list[str], header: list[str]) -> bool:
-    """A single cell may equal the header by chance. Each of the joined files may have had a byte order mark."""
-    return len(row) > 1 and [row[0].lstrip("\ufeff"), *row[1:]] == header
 
 
 def _holds_several_rows(row: list[str]) -> bool:

@@ -179,8 +179,9 @@ def test_the_rest_of_an_unquoted_cell_is_not_lost_under_a_trailing_comma(tmp_pat
 
 
 @pytest.mark.parametrize("mark", ["", "\ufeff"])
-def test_the_header_of_a_joined_file_is_no_example(mark, tmp_path):
-    (tmp_path / "a.csv").write_text(f"{mark}question,answer\nQ,A\n" * 2)
+@pytest.mark.parametrize("header", ["question,answer", '"question","answer"'])
+def test_the_header_of_a_joined_file_is_no_example(mark, header, tmp_path):
+    (tmp_path / "a.csv").write_text(f"{mark}{header}\nQ,A\n" * 2)
     assert said(tmp_path / "a.csv") == [[("user", "Q"), ("assistant", "A")]] * 2
 
 
@@ -198,6 +199,8 @@ def test_a_second_column_of_one_name_is_reported_and_can_be_chosen(read, tmp_pat
     (path := tmp_path / "a.csv").write_text("question,answer,answer\n" + "Q,A,B\nR,C,D\nS,E,F\n")
     assert "'answer.1'" in " ".join(read(path).warnings)
     assert next(read_csv(path, ["answer", "answer.1"])) == (2, ["A", "B"])
+    path.write_text("a,a,a.1\nx,y,z\n")
+    assert next(read_csv(path, ["a", "a.1", "a.2"])) == (2, ["x", "z", "y"])
 
 
 @pytest.mark.parametrize(
@@ -219,9 +222,10 @@ def test_a_short_row_gets_its_own_remedy(tmp_path):
         said(tmp_path / "a.csv")
 
 
-def test_an_open_quote_does_not_swallow_the_rows_of_a_tsv_file(tmp_path):
+@pytest.mark.filterwarnings("error:.*look like rows")
+def test_an_open_quote_that_swallows_the_rows_of_a_tsv_file_is_reported(tmp_path):
     (path := tmp_path / "a.tsv").write_text('a\tb\n1\t"To be\n2\tor not\n3\tto be"\n')
-    with pytest.raises(ValueError, match="line 2, opens a quote"):
+    with pytest.warns(UserWarning, match="lines that look like rows"):
         list(read_csv(path, "ab"))
     cells = ['"To be', "two\nlines", "if x:\n\tpass", "ends\n"]
     with path.open("w", newline="") as file:
