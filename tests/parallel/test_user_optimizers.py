@@ -161,11 +161,11 @@ def test_updates_by_hand_are_reported_and_a_long_accumulation_is_not(rate, warns
         model = nn.Linear(2, 1)
         plain = torch.optim.SGD(model.parameters())
         optimizer = DistributedOptimizer(plain, model, "localsgd", communicator=communicator)
-        for _ in range(16):
+        for _ in range(25):
             model.zero_grad()
             model(torch.ones(2)).sum().backward()
             for each in model.parameters():
-                each.data.add_(each.grad, alpha=-rate)
+                each.data = each.data - rate * each.grad
         optimizer.close()
 
     SimulatedCluster(2).run(body)

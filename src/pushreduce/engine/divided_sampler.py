@@ -98,8 +98,9 @@ class DividedBatchSampler(Sampler[list[int]]):
         is_coupled = any(isinstance(each, nn.SyncBatchNorm) for each in worker.model.modules())
         self._shares = optimizer.division.begin(batch_size, batch_size if is_coupled else least)
         optimizer.division.take_step, self._division = self._take_step, optimizer.division
-        self._vector_calls = worker.coordinator.num_vector_calls
-        """Their number when the last iteration began."""
+        self._vector_calls: int | None = None
+        """Their number when the last iteration began, until its first backward pass."""
+        self._has_coupled_loss = False
         if not worker.algorithm.follows_shares and self._ranks.rank == 0 < self._ranks.size - 1:
             say(
                 f"pushreduce: {optimizer.name} divides each batch equally, and its result is not that of one machine: "
@@ -163,22 +164,14 @@ class DividedBatchSampler(Sampler[list[int]]):
 
     def _count_pass(self) -> None:
         self._num_passes += 1
-        if (self._shares.num_steps, self._num_passes) == (0, 1):
-            self._keep_equal_if_coupled()
+        before, self._vector_calls = self._vector_calls, None
+        self._has_coupled_loss |= before not in (None, self._worker.coordinator.num_vector_calls)
         # The check waits for a GPU, so it gets rarer.
         is_exact = self._ranks.size > 1 and self._worker.algorithm.replicas_are_identical
         if is_exact and (self._shares.num_steps + 1).bit_count() == 1:
             self._norms = self._gradient_norms()
         if self._worker.is_closed:
             self._hook.remove()
-
-    def _keep_equal_if_coupled(self) -> None:
-        """A loss that combines the ranks' outputs was written for DDP's equal parts. A count of tokens is harmless."""
-        if self._worker.coordinator.num_vector_calls == self._vector_calls or self._ranks.size == 1:
-            return
-        self._division.give_each(self._batch_size)
-        if self._ranks.rank == 0:
-            say(EQUAL_PARTS)
 
     def _gradient_norms(self) -> dict[nn.Parameter, torch.Tensor]:
         gradients = ((each, each.grad) for each in self._trainable)
@@ -226,9 +219,12 @@ class DividedBatchSampler(Sampler[list[int]]):
     def _time_step(self, num_samples: int) -> None:
         seconds = max(self._now() - (self._step_began_at or 0.0), 1e-9)
         if not self._samples_per_row:  # A step may have several batches, or count tokens.
-            self._samples_per_row = (
-                sum(self._worker.coordinator.meet("step()", num_samples)) / self._batch_size
-            )
+            by_rank = self._worker.coordinator.meet("step()", (num_samples, self._has_coupled_loss))
+            self._samples_per_row = sum(count for count, _ in by_rank) / self._batch_size
+            if any(is_coupled for _, is_coupled in by_rank):  # Such a loss was written for DDP's equal parts.
+                self._division.give_each(self._batch_size)
+                if self._ranks.rank == 0:
+                    say(EQUAL_PARTS)
         self._step_began_at = self._now()
         if num_samples:
             self._seconds_per_row.append(seconds / (rows := num_samples / self._samples_per_row))

@@ -1,6 +1,7 @@
 """With a `DividedBatchSampler`, the ranks of a script take the steps of one machine."""
 
 from collections import deque
+from contextlib import nullcontext
 from itertools import chain, islice
 
 import pytest
@@ -177,6 +178,29 @@ def test_a_loss_that_combines_the_outputs_of_the_ranks_keeps_equal_parts(call, l
     assert_each_sample_once(used)
     assert last_whole_parts(used) == parts
     assert capfd.readouterr().err.count("compute equal parts") == (parts == [8, 8])
+
+
+@pytest.mark.parametrize("is_evaluation", [False, True])
+def test_the_ranks_agree_on_equal_parts_although_one_looks_at_a_batch(is_evaluation):
+    def body(communicator):
+        model, optimizer = wrap(communicator)
+        sampler, used = DividedBatchSampler(DATA[:192], 16, optimizer), []
+        for rows in sampler:
+            if not used:
+                with optimizer.consensus() if is_evaluation else nullcontext():
+                    tensors.reduce(coordinator_of(communicator), "reduce", torch.ones(4), "sum")
+                if communicator.rank == 0:
+                    next(iter(sampler))
+            model(DATA[rows]).mean().backward()
+            communicator.clock.sleep((1 + 2 * communicator.rank) * len(rows) / 16)
+            optimizer.step(num_samples=len(rows))
+            used.append(rows)
+        optimizer.finish()
+        return used
+
+    used = SimulatedCluster(2).run(body)
+    assert sorted(chain(*chain(*used))) == list(range(192))
+    assert [len(each[-1]) for each in used] == ([12, 4] if is_evaluation else [8, 8])
 
 
 @pytest.mark.slow

@@ -195,7 +195,7 @@ class Coordinator:
         self.before_call: Callable[[], object] = lambda: None
         """Runs at the start of every call. It may raise if it knows that some rank will not make the call."""
         self.num_vector_calls = 0
-        """The reductions and gathers so far that had more than one number from a rank."""
+        """The reductions and gathers outside `consensus()` that had more than one number from a rank."""
         self.waited_seconds = 0.0
         """The time that this rank has spent in calls, without drains."""
         self._position = Position()

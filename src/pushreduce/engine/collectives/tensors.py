@@ -36,7 +36,7 @@ def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation:
     if operation not in _COMBINE:
         raise UsageError(f"{name} cannot reduce by {operation}: use one of {', '.join(_COMBINE)}")
     tensor, communicator = tensor.detach(), coordinator.communicator
-    coordinator.num_vector_calls += tensor.numel() > 1
+    _count(coordinator, [tensor])
     name = f"{name} of {_describe(tensor)}" + ("" if operation == "mean" else f" by {operation}")
     if operation in ("sum", "mean") and tensor.is_floating_point() and tensor.nbytes >= _LARGE_BYTES:
         coordinator.meet(name)
@@ -53,7 +53,7 @@ def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation:
 def gather(coordinator: Coordinator, name: str, tensor: torch.Tensor) -> list[torch.Tensor]:
     """Returns every rank's tensor in rank order, on this rank's device. The shapes may differ."""
     parts = [unpack_tensor(each).to(tensor.device) for each in coordinator.meet(name, pack_tensor(tensor))]
-    coordinator.num_vector_calls += any(each.numel() > 1 for each in parts)
+    _count(coordinator, parts)
     return parts
 
 
@@ -70,6 +70,11 @@ def check_root(coordinator: Coordinator, name: str, root: int) -> None:
     size = coordinator.communicator.size
     if not 0 <= root < size:
         raise UsageError(f"{name} names rank {root}, which does not exist: choose one from 0 to {size - 1}")
+
+
+def _count(coordinator: Coordinator, parts: list[torch.Tensor]) -> None:
+    if not any(each.is_in_consensus for each in coordinator.members.values()):
+        coordinator.num_vector_calls += any(each.numel() > 1 for each in parts)
 
 
 def _describe(tensor: torch.Tensor) -> str:

@@ -11,6 +11,7 @@ import torch
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.differing import checksums_of
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.communication.interface.errors import UsageError
@@ -20,8 +21,10 @@ from pushreduce.engine.guards.guard import Guard
 from pushreduce.engine.guards.master_weights import MasterWeights
 from pushreduce.engine.guards.rank_local import LocalParameters
 
-_COMPARED_PASSES = (8, 16)
-"""Accumulation leaves the weights as they are between these backward passes. Only updates by hand change them."""
+_COMPARED_PASSES = (13, 25)
+"""Accumulation leaves the weights as they are. With up to four passes for a batch, as in adversarial training, each of
+these is a batch's first, which has no perturbation.
+"""
 
 
 class Updates(Guard):
@@ -52,12 +55,11 @@ class Updates(Guard):
             for each in self._parts
             if self._needs_the_algorithm and torch_private.has_step_hooks(each)
         ]
-        self._flat, self._num_passes, self._checksum = algorithm.parameters, 0, 0
-        trainable = [
-            each for each in self._flat.parameters if each.requires_grad and self._needs_the_algorithm
-        ]
+        watched = algorithm.parameters.parameters if self._needs_the_algorithm else []
+        self._watched = [each for each in watched if each.requires_grad]
+        self._num_passes, self._checksums = 0, list[int]()
         self._passes: BackwardHook | None = BackwardHook(
-            trainable, -1, lambda: False, lambda _: None, self._warn_if_by_hand
+            self._watched, -1, lambda: False, lambda _: None, self._warn_if_by_hand
         )
         """It watches the backward passes before the first step."""
         algorithm.active_updater.step_optimizer = self._update
@@ -119,8 +121,8 @@ class Updates(Guard):
     def _warn_if_by_hand(self) -> None:
         self._num_passes += 1
         if self._num_passes == _COMPARED_PASSES[0]:
-            self._checksum = self._flat.checksum()
-        elif self._num_passes == _COMPARED_PASSES[1] and self._flat.checksum() != self._checksum:
+            self._checksums = checksums_of(self._watched)
+        elif self._num_passes == _COMPARED_PASSES[1] and checksums_of(self._watched) != self._checksums:
             warnings.warn(
                 "the script changes its weights between backward passes, but has not called step() of the "
                 "DistributedOptimizer, so this rank trains alone and exchanges nothing: let step() make the update",
