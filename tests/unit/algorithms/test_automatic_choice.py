@@ -66,7 +66,7 @@ def choice_of(make_optimizer, bits, make_model=network, **hosts):
         model = make_model()
         return Chooser(communicator, model, make_optimizer(model)).choose(1.0)
 
-    (choice,) = set(cluster(bits, **hosts).run(body))
+    (choice,) = {each.reason: each for each in cluster(bits, **hosts).run(body)}.values()
     return choice
 
 
@@ -87,7 +87,8 @@ def test_the_measured_link_predicts_an_average_of_the_whole_model(latency_second
 @pytest.mark.parametrize("family", OPTIMIZERS)
 def test_slower_links_get_lossier_candidates(family):
     fast, slow, slower, hopeless = (choice_of(OPTIMIZERS[family], bits) for bits in (1000, 2.5, 0.25, 0.03))
-    assert [each.candidate for each in (fast, slow)] == [ALL_REDUCE, FIRST]
+    assert fast.candidate is ALL_REDUCE
+    assert slow.candidate.options == FIRST.with_settings(outer_floor=0.25 if family == "sgd" else 2.0).options
     assert slower.candidate.compression == hopeless.candidate.compression == "2bit:hadamard"
     assert slower.candidate.period in (9, 10)
     assert hopeless.candidate.period == 24

@@ -70,10 +70,12 @@ def test_the_loss_is_close_to_that_of_ddp(task, lr, nesterov):
     [
         (torch.optim.SGD, {"momentum": 0.9}, 0.25),
         (torch.optim.SGD, {"momentum": 0.9, "nesterov": True}, 2.0),
+        (torch.optim.SGD, {"momentum": 0.95, "nesterov": True}, 0.25),
         (torch.optim.SGD, {}, 2.0),
+        (torch.optim.Muon, {}, 2.0),
         (torch.optim.AdamW, {}, 2.0),
     ],
 )
 def test_hosts_that_join_get_the_floor_for_their_optimizer(kind, settings, floor):
-    optimizer = kind(nn.Linear(2, 2).parameters(), **settings)
+    optimizer = kind(nn.Linear(2, 2, bias=False).parameters(), **settings)
     assert first_choice(optimizer).candidate.settings["outer_floor"] == floor

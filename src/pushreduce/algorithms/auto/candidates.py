@@ -25,8 +25,8 @@ _WHITENED = {4: ("4bit:hadamard", 0.8, 0.5), 2: ("2bit:hadamard", 0.9, 0.6)}
 _NOT_WHITENED = {4: ("4bit", 1.0, 0.5), 2: ("2bit:hadamard", 1.1, 0.6)}
 """A stored run with --join may have these, and still changes between them."""
 _FLOOR = 2.0
-FLOOR_FOR_HEAVY_BALL = 0.25
-"""With plain momentum, changes keep their direction past a minimum, and a higher floor would feed that oscillation."""
+_LOW_FLOOR = 0.25
+"""With high momentum, changes keep their direction past a minimum, and a higher floor would feed that oscillation."""
 _FRAGMENTS_OF_ONLY_WORKER = 8
 SUITE_WORKERS = 8
 """The largest number of workers in the suite."""
@@ -93,6 +93,11 @@ def _streaming(period: int, staleness: int, bits: int, offload: bool, whitens: b
     }
     settings |= {"outer_floor": _FLOOR} if whitens else {"low_memory": True}
     return Candidate("localsgd", settings | ({"offload": True} if offload else {}))
+
+
+def with_low_floor(candidate: Candidate) -> Candidate:
+    has_floor = "outer_floor" in candidate.settings
+    return candidate.with_settings(outer_floor=_LOW_FLOOR) if has_floor else candidate
 
 
 def only_worker(worker: int, staleness: int, *, offload: bool) -> Candidate:

@@ -17,7 +17,6 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
-    FLOOR_FOR_HEAVY_BALL,
     MAX_BLOCKED_SHARE,
     Candidate,
     all_streaming,
@@ -25,6 +24,7 @@ from pushreduce.algorithms.auto.candidates import (
     is_lean,
     relative_steps,
     too_many_workers,
+    with_low_floor,
 )
 from pushreduce.algorithms.auto.measurement import (
     Link,
@@ -52,7 +52,7 @@ _MAX_FAST_RATIO = 1.5
 _MAX_EXTRA_COPIES = 4
 """No candidate needs more copies of the float32 weights than this, with its intermediate results."""
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
-_MAX_HARMLESS_MOMENTUM = 0.5
+_MAX_PLAIN_MOMENTUM, _MAX_NESTEROV_MOMENTUM = 0.5, 0.9
 _LOCAL_OPTIMIZER = re.compile(
     r"(Distributed|Fused|Hybrid|Paged|DeepSpeedCPU)*(Adam|SGD)W?(\d+bit|Fp8)?|SingleDeviceMuon(WithAuxAdam)?"
     r"|(Fused|Paged)?(?i:Lion|Lamb|Lars|Adafactor|Adagrad|AdaBelief|Adan|AdEMAMix|RMSprop(TF)?|SOAP)(\d+bit)?"
@@ -167,7 +167,7 @@ class Chooser:
         self._obstacle = ""
         """Why hosts with several ranks cannot be those workers, in words."""
         self._link: Link | None = None
-        self._offloads = False
+        self._offloads = self._may_oscillate = False
         self.measure_new_model()
 
     def _split_by_host(self) -> HostSplit | None:
@@ -224,6 +224,8 @@ class Chooser:
         communicator, device = self._communicator, self._device
         num_elements = sum(each.numel() for each in self._parameters)
         spare_copies = self._spare_copies(has_trained=has_trained)
+        # Ranks at their own pace may be at different points of a schedule for the momentum.
+        self._may_oscillate = any(communicator.allgather(may_oscillate(self._optimizer)))
         self._obstacle = self._lasting_obstacle
         if self._split is not None and spare_copies < 1:
             self._obstacle = "a GPU has no room for the sum of its host's gradients"
@@ -336,7 +338,9 @@ class Chooser:
             return candidate
         pace = {} if self._pace == "equal" else {"pace": "own"}
         worker = {"worker": "host"} if self._hosts else {}
-        return for_optimizer(candidate, self._optimizer).with_settings(**pace, **worker)
+        return (with_low_floor(candidate) if self._may_oscillate else candidate).with_settings(
+            **pace, **worker
+        )
 
     def _seconds_of_workers(self, seconds_by_rank: Sequence[float]) -> list[float]:
         """Returns the step time of each rank's worker, which is that of its slowest rank."""
@@ -398,15 +402,14 @@ class Chooser:
         return text
 
 
-def for_optimizer(candidate: Candidate, optimizer: torch.optim.Optimizer) -> Candidate:
-    """Lowers the floor for SGD with heavy-ball momentum. Nesterov's form damps oscillations enough by itself."""
-    is_heavy_ball = any(
-        not group.get("nesterov", True) and group.get("momentum", 0.0) > _MAX_HARMLESS_MOMENTUM
+def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether it is SGD whose momentum damps too little for the usual floor. Nesterov's form damps more."""
+    return any(
+        group.get("momentum", 0.0)
+        > (_MAX_NESTEROV_MOMENTUM if group.get("nesterov") else _MAX_PLAIN_MOMENTUM)
         for group in optimizer.param_groups
+        if "dampening" in group  # Muon and RMSprop have none, and the size of their steps is bounded.
     )
-    if is_heavy_ball and "outer_floor" in candidate.settings:
-        return candidate.with_settings(outer_floor=FLOOR_FOR_HEAVY_BALL)
-    return candidate
 
 
 def _is_local(optimizer_class: type) -> bool:

@@ -12,8 +12,8 @@ from typing import Final, Literal
 
 import torch
 
-from pushreduce.algorithms.auto.candidates import Candidate, all_streaming, streaming
-from pushreduce.algorithms.auto.choice import NEGLIGIBLE_SECONDS, Choice, decide, duration, for_optimizer
+from pushreduce.algorithms.auto.candidates import Candidate, all_streaming, streaming, with_low_floor
+from pushreduce.algorithms.auto.choice import NEGLIGIBLE_SECONDS, Choice, decide, duration, may_oscillate
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.algorithms.auto.speeds import speeds_of
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
@@ -26,8 +26,8 @@ _FEWER_BITS: Final = 2
 
 def first_choice(optimizer: torch.optim.Optimizer) -> Choice:
     """Returns the choice with which every host starts."""
-    candidate = for_optimizer(_candidate(_FIRST_BITS, whitens=True), optimizer)
-    candidate = candidate.with_settings(pace="own", measure_link=True)
+    candidate = _candidate(_FIRST_BITS, whitens=True).with_settings(pace="own", measure_link=True)
+    candidate = with_low_floor(candidate) if may_oscillate(optimizer) else candidate
     return Choice(candidate, f"auto starts with `{candidate.options}`")
 
 

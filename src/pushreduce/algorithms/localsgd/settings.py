@@ -31,8 +31,8 @@ class LocalSGDSettings(WireSettings):
     """
     outer_floor: float = field(default=0.0, kw_only=True)
     """Add up to this multiple of the workers' mean change to --outer whitened's step, for as long as that change keeps
-    its direction or is tiny. Whitening alone would slow down a loss that is still falling fast. With SGD and
-    --no-nesterov, use at most 0.25, because more can make the weights oscillate.
+    its direction or is tiny. Whitening alone would slow down a loss that is still falling fast. More than 0.25 can make
+    the weights of SGD oscillate, with --no-nesterov or a momentum above 0.9.
     """
     delay_steps: int = 0
     """A worker waits for an average after this many local steps. The maximum, --local-steps, gives CO2."""
