@@ -9,7 +9,7 @@ from itertools import islice
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, random_split
 from tqdm import tqdm
 
 import pushreduce
@@ -255,3 +255,21 @@ def test_weights_outside_the_model_are_each_ranks_own_as_under_ddp(keywords, is_
                 each.grad /= 2
             optimizer.step()
         torch.testing.assert_close(found, [(first.weight, head.weight) for head in heads])
+
+
+def test_a_split_that_differs_between_the_ranks_is_refused():
+    def body(communicator):
+        model = nn.Linear(2, 2)
+        plain = torch.optim.SGD(model.parameters())
+        optimizer = pushreduce.DistributedOptimizer(plain, model, communicator=communicator, **OWN)
+
+        def sampler(seed):
+            data, _ = random_split(range(20), [16, 4], torch.Generator().manual_seed(seed))
+            return pushreduce.SharedBatchSampler(data, 4, optimizer)
+
+        with pytest.raises(UsageError, match="split with the same seed"):
+            sampler(communicator.rank)
+        assert sampler(0).num_batches == 4
+        optimizer.close()
+
+    SimulatedCluster(2).run(body)

@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import NoReturn
 
 import numpy as np
-from torch.utils.data import Sampler
+from torch.utils.data import Sampler, Subset
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batch_use import BatchUse
@@ -16,7 +16,7 @@ from pushreduce.engine.collectives.coordinator import USE_DIVIDED_BATCHES
 from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.membership.algorithm import Data
-from pushreduce.engine.membership.description import describe_samples
+from pushreduce.engine.membership.description import describe_samples, short_hash
 from pushreduce.engine.membership.host import LiveHost, rows_per_unit, units_of_rank
 from pushreduce.engine.optimizer import DistributedOptimizer
 
@@ -48,7 +48,7 @@ class SharedBatchSampler(Sampler[list[int]]):
         ```
 
     Args:
-        dataset: The training data. Only its length is used, except that hosts with `join` compare a few samples.
+        dataset: The training data. It must be the same on all ranks. Only hosts with `join` read a few samples.
         batch_size: The number of samples in a batch. An epoch's last batch may have fewer. If the optimizer has `join`
             and `divide_batches=True`, the hosts that are present divide this number by their speeds.
         optimizer: The optimizer whose messages deal the batches.
@@ -76,7 +76,7 @@ class SharedBatchSampler(Sampler[list[int]]):
         epochs: int | None = None,
     ) -> None:
         self._worker = claim_optimizer(
-            self, optimizer, dataset, batch_size, seed, shuffle, first_epoch, epochs
+            self, optimizer, dataset, batch_size, seed, shuffle, first_epoch, epochs, _describe_split(dataset)
         )
         if first_epoch < 0:
             raise UsageError(f"SharedBatchSampler got {first_epoch=}: it must be at least 0")
@@ -165,6 +165,11 @@ class SharedBatchSampler(Sampler[list[int]]):
         return self._worker.await_batch(before)
 
 
+def _describe_split(dataset: Sized) -> str:
+    """Shows an unseeded `random_split`. Reading samples could open files that a loader's processes must not share."""
+    return short_hash(np.asarray(dataset.indices).tolist()) if isinstance(dataset, Subset) else ""
+
+
 def order_of_epoch(num_samples: int, epoch: int, seed: int, shuffle: bool) -> np.ndarray:
     order = np.arange(num_samples)
     if shuffle:
@@ -198,7 +203,7 @@ def claim_optimizer(
     if worker.has_sampler:
         raise UsageError(
             f"the optimizer has a {name} already: iterate over that one again for each epoch, and use another kind of "
-            "sampler for validation"
+            "sampler, such as DistributedSampler, for any other loader"
         )
     worker.has_sampler = True
     return worker
