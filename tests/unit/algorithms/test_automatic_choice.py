@@ -3,6 +3,7 @@
 import copy
 import json
 import re
+from dataclasses import replace
 
 import pytest
 import torch
@@ -66,8 +67,10 @@ def choice_of(make_optimizer, bits, make_model=network, **hosts):
         model = make_model()
         return Chooser(communicator, model, make_optimizer(model)).choose(1.0)
 
-    (choice,) = {each.reason: each for each in cluster(bits, **hosts).run(body)}.values()
-    return choice
+    choices = cluster(bits, **hosts).run(body)
+    # Candidates are compared by identity, and each rank makes its own if the floor is low.
+    assert len({replace(each, candidate=each.candidate.options) for each in choices}) == 1
+    return choices[0]
 
 
 @pytest.mark.parametrize("latency_seconds", [1e-4, 0.025])
