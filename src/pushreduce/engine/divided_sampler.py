@@ -99,7 +99,7 @@ class DividedBatchSampler(Sampler[list[int]]):
         self._shares = optimizer.division.begin(batch_size, batch_size if is_coupled else least)
         optimizer.division.take_step, self._division = self._take_step, optimizer.division
         self._vector_calls: int | None = None
-        """Their number when the last iteration began, until its first backward pass."""
+        """The coordinator's `num_vector_calls` when an iteration began. It is None after its first backward pass."""
         self._has_coupled_loss = False
         if not worker.algorithm.follows_shares and self._ranks.rank == 0 < self._ranks.size - 1:
             say(

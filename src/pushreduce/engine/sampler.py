@@ -166,7 +166,10 @@ class SharedBatchSampler(Sampler[list[int]]):
 
 
 def _describe_split(dataset: Sized) -> str:
-    """Shows an unseeded `random_split`. Reading samples could open files that a loader's processes must not share."""
+    """Returns a hash of a `Subset`'s indices, which differs between the ranks after an unseeded `random_split`.
+
+    It reads no samples, because that could open files that a loader's processes must not share.
+    """
     return short_hash(np.asarray(dataset.indices).tolist()) if isinstance(dataset, Subset) else ""
 
 

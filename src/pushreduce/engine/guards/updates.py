@@ -22,8 +22,10 @@ from pushreduce.engine.guards.master_weights import MasterWeights
 from pushreduce.engine.guards.rank_local import LocalParameters
 
 _COMPARED_PASSES = (13, 25)
-"""Accumulation leaves the weights as they are. With up to four passes for a batch, as in adversarial training, each of
-these is a batch's first, which has no perturbation.
+"""Weights that differ between these backward passes, without a step so far, are being updated by hand.
+
+Adversarial training perturbs the weights in all passes of a batch but the first. Both of these are first passes as long
+as a batch has at most four.
 """
 
 
