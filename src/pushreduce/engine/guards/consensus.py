@@ -11,7 +11,6 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -23,6 +22,7 @@ from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.engine.collectives.coordinator import without_autograd
 from pushreduce.engine.guards.parameters import checksums_of_frozen
+from pushreduce.engine.guards.script_worker import ScriptWorker
 from pushreduce.engine.model_state.extra_state import share_extra_state
 from pushreduce.engine.model_state.merged_adapters import unmerged
 from pushreduce.engine.model_state.schedule_free import modes_of, set_modes, training_weights
@@ -33,12 +33,9 @@ from pushreduce.engine.model_state.weight_averages import (
     warn_of_unknown,
 )
 
-if TYPE_CHECKING:
-    from pushreduce.engine.guards.worker import GuardedWorker
-
 
 @contextmanager
-def visit(worker: GuardedWorker, averages: Sequence[object] = ()) -> Iterator[None]:
+def visit(worker: ScriptWorker, averages: Sequence[object] = ()) -> Iterator[None]:
     """Replaces the model of a drained worker with the consensus model. It is collective.
 
     Args:
@@ -60,7 +57,7 @@ def visit(worker: GuardedWorker, averages: Sequence[object] = ()) -> Iterator[No
             entered.leave()
 
 
-def share_further_averages(worker: GuardedWorker, averages: Sequence[object]) -> None:
+def share_further_averages(worker: ScriptWorker, averages: Sequence[object]) -> None:
     """Covers averages that the visit in progress, such as a trainer's, was not given. If any are, it is collective."""
     known, algorithm = set(map(id, worker.shared_averages)), worker.algorithm
     if worker.early_average is None and (further := [each for each in averages if id(each) not in known]):
@@ -71,13 +68,13 @@ def share_further_averages(worker: GuardedWorker, averages: Sequence[object]) ->
             broadcast_tensors(algorithm.communicator, list(found.values()), "consensus.further")
 
 
-def adapters_unmerged(worker: GuardedWorker, *, warns: bool = True) -> AbstractContextManager[None]:
+def adapters_unmerged(worker: ScriptWorker, *, warns: bool = True) -> AbstractContextManager[None]:
     """Returns a context in which the model's adapters are not merged, unless the ranks' adapters are equal anyway."""
     is_like_ddp = worker.early_average is not None or worker.coordinator.communicator.size == 1
     return nullcontext() if is_like_ddp else unmerged(worker.model, warns=warns)
 
 
-def _local_or_trained(worker: GuardedWorker) -> set[torch.Tensor]:
+def _local_or_trained(worker: ScriptWorker) -> set[torch.Tensor]:
     trained = (each.algorithm.parameters.parameters for each in worker.coordinator.members.values())
     return rank_local_tensors(worker.algorithm.model).union(*trained)
 
@@ -85,7 +82,7 @@ def _local_or_trained(worker: GuardedWorker) -> set[torch.Tensor]:
 class _Visit:
     """One stay in the consensus model, which the constructor begins."""
 
-    def __init__(self, worker: GuardedWorker, averages: Sequence[object]) -> None:
+    def __init__(self, worker: ScriptWorker, averages: Sequence[object]) -> None:
         self._worker, self._algorithm, self._own_model = worker, worker.algorithm, ExitStack()
         algorithm, flat = worker.algorithm, worker.algorithm.parameters
         self._knows_averages = _merge_weights_of_optimizers(worker)
@@ -225,7 +222,7 @@ def _differ_by_rounding(first: torch.Tensor, second: torch.Tensor) -> bool:
     return bool(torch.dist(first, second) <= 4 * torch.finfo(first.dtype).eps * second.norm())
 
 
-def _merge_weights_of_optimizers(worker: GuardedWorker) -> bool:
+def _merge_weights_of_optimizers(worker: ScriptWorker) -> bool:
     """Averages the weights that optimizers may swap in, and returns whether there are any."""
     algorithm, has_any = worker.algorithm, False
     for each in [] if algorithm.replicas_are_identical else worker.updates.master_weights:
@@ -236,7 +233,7 @@ def _merge_weights_of_optimizers(worker: GuardedWorker) -> bool:
     return has_any
 
 
-def _make_replicas_equal(worker: GuardedWorker) -> None:
+def _make_replicas_equal(worker: ScriptWorker) -> None:
     algorithm = worker.algorithm
     flat, communicator = algorithm.parameters, algorithm.communicator
     if worker.drift is not None and len(set(communicator.allgather(flat.checksum()))) > 1:
@@ -247,5 +244,5 @@ def _make_replicas_equal(worker: GuardedWorker) -> None:
         worker.drift.check_now()
 
 
-def _versions(worker: GuardedWorker) -> int:
+def _versions(worker: ScriptWorker) -> int:
     return sum(torch_private.version_of(parameter) for parameter in worker.parameters)

@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from torch import nn
 
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.guards.guard import Guard
+from pushreduce.engine.guards.script_worker import ScriptWorker
 from pushreduce.engine.worker import unfrozen
-
-if TYPE_CHECKING:
-    from pushreduce.engine.guards.worker import GuardedWorker
 
 
 class AverageInBackward(Guard):
     """Connects the worker's algorithm, which is `early`, to autograd."""
 
-    def __init__(self, worker: GuardedWorker, early: EarlyAverage) -> None:
+    def __init__(
+        self, worker: ScriptWorker, early: EarlyAverage, average_gradients: Callable[[], None]
+    ) -> None:
+        self._average_gradients = average_gradients
         self._worker, self._early, self._hooks = worker, early, list[BackwardHook]()
         algorithm, coordinator = worker.algorithm, worker.coordinator
         if coordinator.communicator.size == 1:
@@ -80,4 +80,4 @@ class AverageInBackward(Guard):
                 "or use no_sync() if that is intended",
                 stacklevel=1,
             )
-        worker.average_gradients()
+        self._average_gradients()

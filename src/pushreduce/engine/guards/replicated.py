@@ -6,7 +6,6 @@ import copy
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -20,19 +19,17 @@ from pushreduce.engine.guards.masked_gradients import MaskedGradients
 from pushreduce.engine.guards.parameters import ValueChecks
 from pushreduce.engine.guards.replaced_weights import replaced_weights_of
 from pushreduce.engine.guards.restart import Report, is_needed, restart
+from pushreduce.engine.guards.script_worker import ScriptWorker
 from pushreduce.engine.guards.unfreezing import follow_optimizer
 from pushreduce.engine.model_state.held_entries import HeldEntries
 from pushreduce.engine.model_state.schedule_free import training_weights
 from pushreduce.engine.restoring import LoadedState
 
-if TYPE_CHECKING:
-    from pushreduce.engine.guards.worker import GuardedWorker
-
 
 class ReplicaGuard(WeightsGuard):
     """A small write is part of the rank's local update, and a load or a large write restarts the algorithm."""
 
-    def __init__(self, worker: GuardedWorker) -> None:
+    def __init__(self, worker: ScriptWorker) -> None:
         self._worker = worker
         self._deferred: DeferredChange | None = None
         self._written: list[torch.Tensor] = []

@@ -11,7 +11,6 @@ import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -24,20 +23,18 @@ from pushreduce.engine.collectives.coordinator import without_autograd
 from pushreduce.engine.guards.carry_over import restart_from_other_parameters
 from pushreduce.engine.guards.guard import Drain, Guard, WeightsGuard
 from pushreduce.engine.guards.restart import Report, restart
+from pushreduce.engine.guards.script_worker import ScriptWorker
 from pushreduce.engine.guards.updates import warn_of_direct_step
 from pushreduce.engine.model_state.extra_state import share_extra_state
 from pushreduce.engine.restoring import LoadedState
 from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.worker import unfrozen
 
-if TYPE_CHECKING:
-    from pushreduce.engine.guards.worker import GuardedWorker
-
 
 class ShardGuard(WeightsGuard):
     """The ranks of a host take every decision together."""
 
-    def __init__(self, worker: GuardedWorker) -> None:
+    def __init__(self, worker: ScriptWorker) -> None:
         self._worker = worker
         self._is_at_rest = True
         """Whether no step has followed the start, `finish()` or `consensus()`. The script cannot see other drains."""

@@ -6,125 +6,15 @@ by one for the new parameters, which starts at the consensus model and takes ove
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
-
-import torch
-from torch import nn
-
 from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.base.rank_local import rank_local_tensors
-from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
-from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.collectives.coordinator import RESTART, Coordinator, without_autograd
+from pushreduce.engine.collectives.coordinator import RESTART, without_autograd
 from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.engine.guards.carry_over import carry_over, places_in
-from pushreduce.engine.guards.guard import Guard
 from pushreduce.engine.guards.rank_local import keep_outside_local
-
-if TYPE_CHECKING:
-    from pushreduce.engine.guards.worker import GuardedWorker
-
-_CALL = "the first step after unfreezing or add_param_group()"
+from pushreduce.engine.guards.script_worker import ScriptWorker
 
 
-class KnownParameters(Guard):
-    """The optimizer's groups and the model's buffers as they were when an algorithm was created."""
-
-    def __init__(self, algorithm: Algorithm) -> None:
-        self._algorithm, self._model, self._optimizer = algorithm, algorithm.model, algorithm.optimizer
-        self._groups = [
-            (part, [(group, list(group["params"])) for group in part.param_groups])
-            for part in parts_of(self._optimizer)
-        ]
-        self._in_optimizer = set(parameters_of(self._optimizer))
-        self._buffer_names = {name for name, _ in self._model.named_buffers()}
-
-    def wanted(self, further: Iterable[nn.Parameter] = ()) -> list[nn.Parameter]:
-        """Returns the parameters to synchronise now, in the order that a newly wrapped optimizer would give them."""
-        before, trained = self._algorithm.parameters.parameters, set(parameters_of(self._optimizer))
-        # A trainer that resumes may restore a group before it unfreezes it.
-        added = {each for each in trained - self._in_optimizer if each.is_floating_point()}
-        wanted = {*before, *added, *further, *(each for each in trained if each.requires_grad)}
-        local = rank_local_tensors(self._model)
-        in_order = dict.fromkeys([*self._model.parameters(), *(each for each in before if each in trained)])
-        return [each for each in in_order if each in wanted and each not in local]
-
-    def has_foreign(self) -> bool:
-        """Returns whether the optimizer has gained a trainable tensor that is not in the model."""
-        known = {
-            *self._model.parameters(),
-            *self._algorithm.parameters.parameters,
-            *rank_local_tensors(self._model),
-        }
-        return any(each.requires_grad and each not in known for each in parameters_of(self._optimizer))
-
-    def agree_on(self, wanted: list[nn.Parameter], coordinator: Coordinator) -> None:
-        """Drains the algorithm, and checks the change. It is collective.
-
-        Raises:
-            UsageError: On all ranks, if they have made different changes, or if two optimizers now share a tensor.
-        """
-        algorithm, index_of = self._algorithm, {each: index for index, each in enumerate(wanted)}
-        layout = (
-            [
-                (name, each.shape, each.dtype)
-                for name, each in algorithm.model.named_parameters()
-                if each in index_of
-            ],
-            [
-                [index_of[each] for each in group["params"] if each in index_of]
-                for group in algorithm.optimizer.param_groups
-            ],
-        )
-        others = [each.algorithm for each in coordinator.members.values() if each.algorithm is not algorithm]
-        is_shared = any(
-            index_of.keys() & each.parameters.parameters & set(parameters_of(each.optimizer))
-            for each in others
-        )
-        own = hashlib.sha256(repr(layout).encode()).hexdigest(), is_shared
-        layouts, shared = zip(*coordinator.meet(_CALL, own, drains=[algorithm.number]), strict=True)
-        if any(shared):
-            raise UsageError(
-                "two wrapped optimizers now train the same parameter: give each parameter to one"
-            )
-        if len(set(layouts)) > 1:
-            raise UsageError(
-                "the ranks have unfrozen or added different parameters: make the same change on all ranks, and use one "
-                "seed if they are chosen at random"
-            )
-
-    @contextmanager
-    def draining(self, *, may_defer: bool) -> Iterator[None]:
-        """Gives the optimizer the groups for which the messages in flight were made, with their present options."""
-        if not self._algorithm.has_outdated_parameters():
-            yield
-            return
-        group_of = {each: group for group in self._optimizer.param_groups for each in group["params"]}
-
-        def earlier(group: dict[str, Any], parameters: list[nn.Parameter]) -> dict[str, Any]:
-            group = next((group_of[each] for each in parameters if each in group_of), group)
-            return group if set(group["params"]) == set(parameters) else {**group, "params": parameters}
-
-        present = [(part, list(part.param_groups)) for part, _ in self._groups]
-        for part, known in self._groups:
-            part.param_groups[:] = [earlier(*each) for each in known]
-        try:
-            yield
-        finally:
-            for part, groups in present:
-                part.param_groups[:] = groups
-                for removed in self._in_optimizer - group_of.keys():  # Torch cannot save such a state.
-                    part.state.pop(removed, None)
-
-    def buffers(self) -> set[torch.Tensor]:
-        """Returns the buffers that are not new. Their values and even their sizes are each rank's own by now."""
-        return {each for name, each in self._model.named_buffers() if name in self._buffer_names}
-
-
-def follow_optimizer(worker: GuardedWorker, *, in_step: bool) -> None:
+def follow_optimizer(worker: ScriptWorker, *, in_step: bool) -> None:
     """Replaces the worker's algorithm if the optimizer trains other parameters now. If it does, this is collective."""
     if worker.is_in_consensus or not worker.algorithm.has_outdated_parameters():
         return
@@ -135,7 +25,7 @@ def follow_optimizer(worker: GuardedWorker, *, in_step: bool) -> None:
             synchronise_batchnorm(worker.model, worker.coordinator, worker.algorithm.parameters.device)
 
 
-def _replace_algorithm(worker: GuardedWorker) -> None:
+def _replace_algorithm(worker: ScriptWorker) -> None:
     keep_outside_local(worker.model, worker.optimizer, has_others=worker.coordinator.communicator.size > 1)
     previous, wanted = worker.algorithm, worker.known.wanted()
     # A state that was saved after such a change waits for the new algorithm.

@@ -14,7 +14,7 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.initial_model import keeping
-from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
+from pushreduce.algorithms.base.rank_local import unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.errors import UsageError
@@ -22,36 +22,31 @@ from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.engine.collectives.coordinator import RESTART, Coordinator
 from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.engine.guards import ddp, final_consensus
-from pushreduce.engine.guards.carry_over import Places, places_in
 from pushreduce.engine.guards.clipping import DeferredClipping
 from pushreduce.engine.guards.consensus import adapters_unmerged
-from pushreduce.engine.guards.conventions import Conventions
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.early_average import AverageInBackward
 from pushreduce.engine.guards.guard import Drain
+from pushreduce.engine.guards.known_parameters import KnownParameters
 from pushreduce.engine.guards.parameters import refuse_sharded, warn_of_uncovered
-from pushreduce.engine.guards.rank_local import keep_outside_local, refuse_only_local, without_local
+from pushreduce.engine.guards.rank_local import without_local
 from pushreduce.engine.guards.replicated import ReplicaGuard
 from pushreduce.engine.guards.restart import Report, broadcast_optimizer_state
+from pushreduce.engine.guards.script_worker import ScriptWorker
 from pushreduce.engine.guards.sharded import ShardGuard
-from pushreduce.engine.guards.unfreezing import KnownParameters, follow_optimizer
+from pushreduce.engine.guards.unfreezing import follow_optimizer
 from pushreduce.engine.guards.updates import Updates
-from pushreduce.engine.model_state.held_entries import HeldEntries
 from pushreduce.engine.model_state.schedule_free import training_weights
 from pushreduce.engine.restoring import LoadedState
 from pushreduce.engine.sharding import is_sharded
-from pushreduce.engine.worker import Worker
 
 
-class GuardedWorker(Worker):
+class GuardedWorker(ScriptWorker):
     """The worker of a user's script, which runs a list of guards (`guard.py`). The constructor is collective.
 
     Args:
         weighs_in_step: Whether the ranks' batches differ in size, so that `backward()` must not average the gradients.
     """
-
-    held: HeldEntries
-    """The entries that a script resets after every step. Only a worker with replicas has them."""
 
     def __init__(
         self,
@@ -62,30 +57,12 @@ class GuardedWorker(Worker):
         *,
         weighs_in_step: bool = False,
     ) -> None:
-        self.coordinator, self.model, self.optimizer = coordinator, model, optimizer
         self._weighs_in_step = weighs_in_step
-        self.is_in_consensus = self.is_superseded = self.has_sampler = self.has_stepped = False
-        self.loaded: LoadedState | None = None
-        self.drift: DriftCheck | None = None
-        self.frozen_checksums: dict[torch.Tensor, int] = {}
-        """They show `consensus()` which frozen parameters this rank has changed."""
-        self.shared_averages: Sequence[object] = ()
-        """The arguments of the `consensus()` that is in progress."""
-        self.consensus_seconds = 0.0
-        """The time that the script's own code has spent inside `consensus()`."""
+        self.has_sampler = False
         self.at_drain: Callable[[], None] = lambda: None
         """Called on all ranks at the end of every drain."""
-        self.at_growth: Callable[[], None] = lambda: None
-        """Called on all ranks when training continues with further parameters."""
-        self.loaded_places: Places | None = None
-        """The parameters for which `loaded` was saved, if it says so."""
-        if not is_sharded(model):
-            keep_outside_local(model, optimizer, has_others=coordinator.communicator.size > 1)
-        refuse_only_local(model, optimizer)
-        self.conventions = Conventions(model)
         self._weights = ShardGuard(self) if is_sharded(model) else ReplicaGuard(self)
-        with self.conventions.noting_overwritten(coordinator.communicator.rank):
-            super().__init__(self._claim_parameters(), build)
+        super().__init__(coordinator, model, optimizer, build)
         for other in workers_of(self.coordinator):
             if other is not self and not set(self.parameters).isdisjoint(other.parameters):
                 other._retire()
@@ -106,51 +83,10 @@ class GuardedWorker(Worker):
                 )
 
     @property
-    def has_loaded_state(self) -> bool:
-        return self.loaded is not None
-
-    @property
-    def other_loaded_places(self) -> Places | None:
-        """The `loaded_places`, if `loaded` was saved while other parameters of this model were synchronised."""
-        if self.loaded is None or (saved := self.loaded_places) is None:
-            return None
-        own, names = places_in(self.algorithm), dict(unwrapped(self.model).named_parameters())
-        is_renamed = saved.keys() - names.keys() and [*own.values()] == [*saved.values()]
-        return None if own == saved or is_renamed else saved
-
-    @property
-    def syncs_after_backward(self) -> bool:
-        return not self._is_accumulating and self.conventions.requires_gradient_sync()
-
-    @property
     def counts_own_steps(self) -> bool:
         return self.algorithm.has_own_pace and self.has_stepped and self.live is None
 
-    def of_same_model(self) -> list[GuardedWorker]:
-        """Returns this worker and the others that were created for the same model."""
-        return [each for each in workers_of(self.coordinator) if each.model is self.model]
-
     # -- the start and the end -------------------------------------------------------------------------------------
-
-    def _claim_parameters(self) -> list[nn.Parameter]:
-        """Returns the model's trainable parameters, except those that stay with earlier workers.
-
-        The first worker of a model takes all of them. A later worker takes its optimizer's parameters from the first.
-        """
-        own, of_others = set(parameters_of(self.optimizer)), rank_local_tensors(self.model)
-        for other in workers_of(self.coordinator):
-            if not own.isdisjoint(other.parameters) and own.isdisjoint(parameters_of(other.optimizer)):
-                other._give_up(own)
-            if own.isdisjoint(other.parameters):
-                of_others.update(other.parameters)
-        return [each for each in self.model.parameters() if each.requires_grad and each not in of_others]
-
-    def _give_up(self, unwanted: set[nn.Parameter]) -> None:
-        # A state that was loaded before training is for the parameters that remain.
-        waiting, self.loaded = (None, self.loaded) if self.has_stepped else (self.loaded, None)
-        self.finish()
-        self.rebuild([each for each in self.parameters if each not in unwanted])
-        self.loaded = waiting
 
     def _retire(self) -> None:
         """Ends this worker, because a later one has moved its parameters into another buffer."""
@@ -174,7 +110,10 @@ class GuardedWorker(Worker):
             is_like_ddp = early is not None and early.averages_early and communicator.can_wait_in_backward
             self._clipping = None if is_like_ddp else DeferredClipping(algorithm)
         self.updates = Updates(algorithm, self.drift, is_averaged_in_backward=is_like_ddp)
-        averaging = None if early is None else AverageInBackward(self, early)
+        # The method is looked up at each call, because a benchmark wraps it in a timer.
+        averaging = (
+            None if early is None else AverageInBackward(self, early, lambda: self.average_gradients())
+        )
         guards = averaging, *self._weights.begin(), self._clipping, self.updates
         self._guards = [each for each in guards if each is not None]
 

@@ -1,0 +1,113 @@
+"""The part of a script's worker that its guards share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import nn
+
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.early_average import EarlyAverage
+from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
+from pushreduce.algorithms.components.combined_optimizer import parameters_of
+from pushreduce.engine.collectives.coordinator import Coordinator
+from pushreduce.engine.guards.carry_over import Places, places_in
+from pushreduce.engine.guards.conventions import Conventions
+from pushreduce.engine.guards.drift import DriftCheck
+from pushreduce.engine.guards.known_parameters import KnownParameters
+from pushreduce.engine.guards.rank_local import keep_outside_local, refuse_only_local
+from pushreduce.engine.guards.updates import Updates
+from pushreduce.engine.model_state.held_entries import HeldEntries
+from pushreduce.engine.restoring import LoadedState
+from pushreduce.engine.sharding import is_sharded
+from pushreduce.engine.worker import Worker
+
+
+class ScriptWorker(Worker):
+    """A worker with a script's model and optimizer, and a record of what the script has done to them.
+
+    The guards read and write that record. `GuardedWorker` runs them, and sets the attributes below for each algorithm.
+    """
+
+    early_average: EarlyAverage | None
+    known: KnownParameters
+    updates: Updates
+    held: HeldEntries
+    """The entries that a script resets after every step. Only a worker with replicas has them."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        build: Callable[[list[nn.Parameter]], Algorithm],
+    ) -> None:
+        self.coordinator = coordinator
+        self.model = model
+        self.optimizer = optimizer
+        self.is_in_consensus = False
+        self.is_superseded = False
+        self.has_stepped = False
+        self.loaded: LoadedState | None = None
+        self.drift: DriftCheck | None = None
+        self.frozen_checksums: dict[torch.Tensor, int] = {}
+        """They show `consensus()` which frozen parameters this rank has changed."""
+        self.shared_averages: Sequence[object] = ()
+        """The arguments of the `consensus()` that is in progress."""
+        self.consensus_seconds = 0.0
+        """The time that the script's own code has spent inside `consensus()`."""
+        self.at_growth: Callable[[], None] = lambda: None
+        """Called on all ranks when training continues with further parameters."""
+        self.loaded_places: Places | None = None
+        """The parameters for which `loaded` was saved, if it says so."""
+        if not is_sharded(model):
+            keep_outside_local(model, optimizer, has_others=coordinator.communicator.size > 1)
+        refuse_only_local(model, optimizer)
+        self.conventions = Conventions(model)
+        with self.conventions.noting_overwritten(coordinator.communicator.rank):
+            super().__init__(self._claim_parameters(), build)
+
+    @property
+    def has_loaded_state(self) -> bool:
+        return self.loaded is not None
+
+    @property
+    def other_loaded_places(self) -> Places | None:
+        """The `loaded_places`, if `loaded` was saved while other parameters of this model were synchronised."""
+        if self.loaded is None or (saved := self.loaded_places) is None:
+            return None
+        own, names = places_in(self.algorithm), dict(unwrapped(self.model).named_parameters())
+        is_renamed = saved.keys() - names.keys() and [*own.values()] == [*saved.values()]
+        return None if own == saved or is_renamed else saved
+
+    @property
+    def syncs_after_backward(self) -> bool:
+        return not self._is_accumulating and self.conventions.requires_gradient_sync()
+
+    def of_same_model(self) -> list[ScriptWorker]:
+        """Returns this worker and the others that were created for the same model."""
+        return [each for each in self._open_workers() if each.model is self.model]
+
+    def _open_workers(self) -> list[ScriptWorker]:
+        return [each for each in self.coordinator.members.values() if isinstance(each, ScriptWorker)]
+
+    def _claim_parameters(self) -> list[nn.Parameter]:
+        """Returns the model's trainable parameters, except those that stay with earlier workers.
+
+        The first worker of a model takes all of them. A later worker takes its optimizer's parameters from the first.
+        """
+        own, of_others = set(parameters_of(self.optimizer)), rank_local_tensors(self.model)
+        for other in self._open_workers():
+            if not own.isdisjoint(other.parameters) and own.isdisjoint(parameters_of(other.optimizer)):
+                other._give_up(own)
+            if own.isdisjoint(other.parameters):
+                of_others.update(other.parameters)
+        return [each for each in self.model.parameters() if each.requires_grad and each not in of_others]
+
+    def _give_up(self, unwanted: set[nn.Parameter]) -> None:
+        # A state that was loaded before training is for the parameters that remain.
+        waiting, self.loaded = (None, self.loaded) if self.has_stepped else (self.loaded, None)
+        self.finish()
+        self.rebuild([each for each in self.parameters if each not in unwanted])
+        self.loaded = waiting
