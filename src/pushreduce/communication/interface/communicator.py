@@ -281,8 +281,8 @@ class Communicator(ABC):
     def open_byte_channel(self) -> ByteChannel:
         """Opens a new channel for background transfers. It is collective, and needs at least two ranks.
 
-        Checkpoint replication needs it, and `DistributedOptimizer` uses it for small messages if it exists. A simulated
-        cluster need not implement it.
+        Checkpoint replication and a loop with divided batches need it. Among real ranks, `DistributedOptimizer` also
+        uses it for small messages if it exists.
         """
         raise NotImplementedError(f"{type(self).__name__} must implement open_byte_channel for this use")
 

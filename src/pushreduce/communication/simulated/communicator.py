@@ -31,6 +31,7 @@ from pushreduce.communication.simulated.exchange import (
     AverageHandle,
     CompressedHandle,
     Exchange,
+    SimulatedByteChannel,
     SimulatedSideChannel,
 )
 from pushreduce.communication.simulated.locked_vectors import SimulatedVectors
@@ -223,6 +224,11 @@ class SimulatedCommunicator(Communicator):
     def open_side_channel(self) -> SimulatedSideChannel:
         channel = SimulatedSideChannel(self._exchange, self.rank)
         channel.connect(self._collective("open_side_channel", channel, 0))
+        return channel
+
+    def open_byte_channel(self) -> SimulatedByteChannel:
+        channel = SimulatedByteChannel(self._exchange, self.rank)
+        channel.by_rank = self._collective("open_byte_channel", channel, 0)
         return channel
 
     def split_by_host(self) -> HostSplit:

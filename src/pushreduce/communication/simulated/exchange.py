@@ -6,6 +6,7 @@ The handles decide which result a rank receives, and when. On the side channel, 
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence
 from functools import cache, partial
 from typing import Any
@@ -15,7 +16,7 @@ import torch
 from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.compressed_average import CompressedAverage
-from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES, SideChannel
+from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES, ByteChannel, SideChannel
 from pushreduce.communication.simulated.scheduler import Deadlock, Scheduler
 from pushreduce.communication.simulated.transport import Transport
 
@@ -354,6 +355,27 @@ class SimulatedSideChannel(SideChannel):
 
     def statuses(self) -> dict[int, Any]:
         return {rank: other._status() for rank, other in self._others.items() if other._status is not None}
+
+
+class SimulatedByteChannel(ByteChannel):
+    """A simulated `ByteChannel` for small messages. Each takes the link's latency."""
+
+    def __init__(self, exchange: Exchange, rank: int) -> None:
+        self._exchange = exchange
+        self._rank = rank
+        self._in_flight: defaultdict[int, deque[bytes]] = defaultdict(deque)
+        self._inbox: deque[tuple[int, bytes]] = deque()
+        self.by_rank: dict[int, SimulatedByteChannel] = {}
+
+    def send(self, to: int, message: bytes) -> None:
+        def deliver_oldest() -> None:  # Random delays must not change the order.
+            self.by_rank[to]._inbox.append((self._rank, self._in_flight[to].popleft()))
+
+        self._in_flight[to].append(message)
+        self._exchange.put_counter(self._rank, to, deliver_oldest)
+
+    def receive(self) -> list[tuple[int, bytes]]:
+        return [self._inbox.popleft() for _ in range(len(self._inbox))]
 
 
 class _Gathering:

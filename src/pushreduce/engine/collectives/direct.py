@@ -7,7 +7,7 @@ transfers that are in flight.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.side_channel import SideChannel
@@ -41,6 +41,13 @@ class DirectMessages:
         """Starts an all-gather."""
         self.send_to_all(topic, data)
         return self.receive_async(topic, range(self.communicator.size))
+
+    def take_arrived(self, topic: str) -> Iterator[tuple[int, bytes]]:
+        """Yields the messages of a topic that have arrived, each with its sender. It does not wait."""
+        self.poll()
+        for sender in range(self.communicator.size):
+            while inbox := self._inboxes[topic, sender]:
+                yield sender, inbox.popleft()
 
     def poll(self) -> None:
         """Moves the messages that have arrived into their inboxes."""
@@ -85,6 +92,6 @@ def open_direct_messages(communicator: Communicator, side_channel: SideChannel) 
         side_channel: Supplies the time limit.
     """
     has_channel = type(communicator).open_byte_channel is not Communicator.open_byte_channel
-    if has_channel and 1 < communicator.size <= _MAX_RANKS:
+    if has_channel and not side_channel.is_instant and 1 < communicator.size <= _MAX_RANKS:
         return DirectMessages(communicator, side_channel)
     return None
