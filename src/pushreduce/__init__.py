@@ -5,7 +5,9 @@ below are imported on first use, so `import pushreduce` is fast and does not sta
 
 - `init`, `rank`, `size`, `local_rank` and `local_size` start the ranks and identify this process.
 - `DistributedOptimizer` wraps a torch optimizer and synchronises the model with the algorithm that you choose.
-- `DividedBatchSampler` and `SharedBatchSampler` give a faster rank more of each batch, or more batches.
+  Its `prepare` gives each rank its part of one machine's batches.
+- `mark_loss` says how a loss was reduced, if a message asks for that.
+- `DividedBatchSampler` and `SharedBatchSampler` divide or assign the batches of a loader that is not prepared.
 - `host_mesh` returns the device mesh over which the ranks of a host can shard a model with FSDP2.
 - `mean` averages a number or a tensor over all ranks, for example a loss that you want to log.
 - `time_and_traffic` splits the process's time and traffic among start-up, training, evaluation and other phases.
@@ -38,6 +40,7 @@ from typing import TYPE_CHECKING, Any
 from pushreduce._compat import importer as _importer
 
 if TYPE_CHECKING:
+    from pushreduce.engine.batches.loss_terms import mark_loss
     from pushreduce.engine.divided_sampler import DividedBatchSampler
     from pushreduce.engine.optimizer import DistributedOptimizer
     from pushreduce.engine.process import (
@@ -88,6 +91,7 @@ __all__ = [
     "init",
     "local_rank",
     "local_size",
+    "mark_loss",
     "mean",
     "rank",
     "size",
@@ -102,7 +106,7 @@ def __getattr__(name: str) -> Any:
         return import_module(f"pushreduce.{name}")
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    in_engine = "process", "optimizer", "sampler", "divided_sampler"
+    in_engine = "process", "optimizer", "sampler", "divided_sampler", "batches.loss_terms"
     paths = *(f"engine.{each}" for each in in_engine), "integrations.horovod_style"
     modules = (import_module(f"pushreduce.{each}") for each in paths)
     value = next(getattr(module, name) for module in modules if hasattr(module, name))

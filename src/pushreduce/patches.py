@@ -16,6 +16,7 @@ COLLECTIVES = (
 
 TARGETS = (
     "sys:exit",
+    "torch.autograd:backward",
     "torch.nn:Module.load_state_dict",
     "torch.nn.utils:clip_grad_norm_",
     "torch.optim:Optimizer.state_dict",

@@ -24,6 +24,7 @@ foreach_lerp_, foreach_norm = torch._foreach_lerp_, torch._foreach_norm
 
 tree_leaves, tree_map_only = _pytree.tree_leaves, _pytree.tree_map_only
 inputs_to_device = _to_kwargs
+pin_batch = torch.utils.data._utils.pin_memory.pin_memory
 BatchNorm = nn.modules.batchnorm._BatchNorm
 NormWithStatistics = nn.modules.batchnorm._NormBase
 is_profiling = torch.autograd._profiler_enabled
@@ -46,6 +47,22 @@ def is_view(tensor: torch.Tensor) -> bool:
 def dtype_of_output(node: Any) -> torch.dtype:
     """Returns the dtype of the first result of the operation behind a node of the autograd graph."""
     return node._input_metadata[0].dtype
+
+
+def shape_of_input(node: Any) -> tuple[int, ...]:
+    """Returns the shape of the first input of a node's operation that needs a gradient."""
+    child, number = next(each for each in node.next_functions if each[0] is not None)
+    return tuple(child._input_metadata[number].shape)
+
+
+def saved_by(node: Any, name: str) -> Any:
+    """Returns an argument or a result that a node has saved for the backward pass, or None."""
+    return getattr(node, f"_saved_{name}", None)
+
+
+def schedulers_in(scheduler: object) -> list[Any]:
+    """Returns the parts of a `SequentialLR` or a `ChainedScheduler`."""
+    return list(getattr(scheduler, "_schedulers", ()))
 
 
 def free_cached_pinned_memory() -> None:

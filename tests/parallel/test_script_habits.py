@@ -133,7 +133,7 @@ def test_a_look_from_inside_the_loop_and_a_new_iterator_for_each_step_lose_nothi
 def test_the_length_is_refused_in_a_way_that_progress_bars_understand():
     def habit(script):
         loader = DataLoader(range(NUM_SAMPLES), batch_sampler=script.sampler)
-        with pytest.raises(UsageError, match=r"has no length.*global_samples.*DividedBatchSampler"):
+        with pytest.raises(UsageError, match=r"has no length.*global_samples.*prepare"):
             len(loader)
         assert script.sampler
         for batch in tqdm(loader, file=io.StringIO()):
@@ -204,7 +204,7 @@ def test_a_schedule_that_counts_one_ranks_steps_gets_a_warning(kind, is_wrong):
                 schedule.step()
 
     said = run(habit)[1]
-    assert ("global_samples" in said and "divide_batches=True" in said) if is_wrong else not said
+    assert ("global_samples" in said and "prepare()" in said) if is_wrong else not said
 
 
 def test_a_call_every_so_many_steps_is_blamed_on_the_pace():
@@ -214,7 +214,7 @@ def test_a_call_every_so_many_steps_is_blamed_on_the_pace():
             if index % 5 == 0:
                 pushreduce.mean(1.0, communicator=script.ranks)
 
-    with pytest.raises(CoordinationError, match=r"at their own pace.*between epochs.*divide_batches=True"):
+    with pytest.raises(CoordinationError, match=r"at their own pace.*between epochs.*prepare"):
         run(habit)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Collection
+from functools import partial
 from statistics import median_low
 from typing import Any, Literal, NamedTuple
 
@@ -24,12 +25,11 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.collectives.coordinator import RESTART, without_autograd
-from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.guards.rank_local import without_local
 from pushreduce.engine.guards.restart import broadcast_optimizer_state
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.sharding import is_sharded
-from pushreduce.engine.step_timer import StepTimer
+from pushreduce.engine.step_clock import NUM_TIMED_STEPS, StepClock
 from pushreduce.engine.trial_steps import LONG_PASS_SECONDS, TrialSteps
 
 _ASSUMED_STEP_SECONDS = 1.0
@@ -41,26 +41,6 @@ class Chosen(NamedTuple):
     algorithm: str
     settings: dict[str, Any]
     reason: str
-
-
-class _PassCounter:
-    """Counts the backward passes outside `no_sync()`. Under all-reduce SGD, each of them would send all gradients."""
-
-    def __init__(self, worker: GuardedWorker) -> None:
-        self._worker, self._count = worker, 0
-        self.by_step: list[int] = []
-        trainable = [each for each in worker.parameters if each.requires_grad]
-        self.hook = BackwardHook(trainable, -1, lambda: False, lambda _: None, self._after_backward)
-
-    def end_step(self) -> None:
-        self.by_step.append(self._count)
-        self._count = 0
-
-    def _after_backward(self) -> None:
-        worker = self._worker
-        self._count += worker.syncs_after_backward and worker.coordinator.communicator.can_wait_in_backward
-        if worker.is_closed:
-            self.hook.remove()
 
 
 class AutomaticChoice:
@@ -91,10 +71,12 @@ class AutomaticChoice:
                 self._chooser = kind(communicator, model, optimizer, pace=pace)
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
-        self._passes: _PassCounter | None = None
+        self._count_pass: Callable[[], None] | None = None
+        self._passes_by_step: list[int] = []
+        """The last entry is that of the coming step."""
         self.chosen = _as_data(self._choose())
         self.is_final, self._has_begun = joins, False
-        self._timer = StepTimer()
+        self._num_timed = 0
         self.seconds_of_batch: Callable[[], float] = lambda: 0.0
         """Returns the time in which this rank would compute a whole global batch, if that is not a step's."""
         self._own_seconds: float | None = None
@@ -112,10 +94,19 @@ class AutomaticChoice:
             self.chosen = _as_data(self._choose())
         return self.chosen
 
+    def divide_batches(self, worker: GuardedWorker) -> None:
+        """Chooses for the batches of one machine from now on, with the same measurements. It is collective."""
+        if self._divides_batches or worker.sharded:
+            return
+        self._divides_batches = True
+        self._chooser = GlobalBatchChooser.with_measurements_of(self._chooser)
+        if not self.is_final and (chosen := _as_data(self._choose()))[:2] != self.chosen[:2]:
+            worker.finish()
+            self._switch_to(worker, chosen)
+
     def describe(self, job: Job) -> None:
         """Tells the chooser about a job that has the batches of one machine."""
-        if self._for_joining is None:
-            assert isinstance(self._chooser, GlobalBatchChooser)
+        if self._for_joining is None and isinstance(self._chooser, GlobalBatchChooser):
             self._chooser.job = job
 
     def by_trial(self, trial: TrialSteps, whole: TrialSteps | None = None) -> Choice:
@@ -137,19 +128,19 @@ class AutomaticChoice:
             self.describe(chooser.job._replace(whole_seconds=whole.seconds_by_rank(*job, lambda _: True)))
         return self._choose_finally(seconds)
 
-    def after_step(self, worker: GuardedWorker) -> None:
-        """Times the step that has just ended, and makes the final choice when enough steps have been timed."""
+    def after_step(self, worker: GuardedWorker, clock: StepClock) -> None:
+        """Makes the final choice when enough steps have been timed."""
         if self.is_final:
             return
         self._has_begun = True
-        self._timer.end_step(worker)
-        if self._passes is None:
-            self._passes = _PassCounter(worker)
-        else:
-            self._passes.end_step()
-        if self._timer.seconds is None:
+        self._num_timed += 1
+        if self._count_pass is None:
+            self._count_pass = partial(self._add_pass, worker)
+            worker.passes.listen(self._count_pass)
+        self._passes_by_step.append(0)
+        if self._num_timed < NUM_TIMED_STEPS:
             return
-        self._own_seconds = self.seconds_of_batch() or self._timer.seconds
+        self._own_seconds = self.seconds_of_batch() or clock.typical_seconds()
         # Unlike other calls, this one does not fail if some rank has run out of data and waits in `finish()`.
         worker.coordinator.meet(RESTART, drains=[worker.algorithm.number])
         self._own_seconds = None
@@ -160,17 +151,21 @@ class AutomaticChoice:
             if choice.warning and self._communicator.rank == 0:
                 say(f"pushreduce: {choice.warning}")
 
+    def _add_pass(self, worker: GuardedWorker) -> None:
+        """Counts a backward pass outside `no_sync()`. Under all-reduce SGD, each would send all gradients."""
+        self._passes_by_step[-1] += worker.syncs_after_backward and self._communicator.can_wait_in_backward
+
     def at_drain(self) -> None:
         """Finds out whether all ranks are ready to choose. All ranks call it."""
         if self.is_final:
             return
-        num_passes = median_low(self._passes.by_step) if self._passes and self._passes.by_step else 1
-        own = self._own_seconds, self._timer.num_steps, num_passes
+        num_passes = median_low(self._passes_by_step[:-1] or [1])
+        own = self._own_seconds, self._num_timed, num_passes
         seconds, counts, passes = zip(*self._communicator.allgather(own), strict=True)
         self._num_passes = max(passes)
         self._seconds_by_rank = list(seconds)
         if len(set(counts)) > 1:  # All count again, so that they are ready in the same step.
-            self._timer = StepTimer()
+            self._num_timed = 0
 
     def suits(self, saved: Chosen) -> bool:
         """Returns whether a saved choice has the pace that the script asks for now."""
@@ -204,13 +199,18 @@ class AutomaticChoice:
     def _adopt(
         self, worker: GuardedWorker, chosen: Chosen, when: str = "", trained: Collection[str] = ()
     ) -> None:
-        before, self.chosen = self.chosen, chosen
         self.is_final = self._has_begun = True
         worker.at_growth = self._choose_again
-        if self._passes is not None:
-            self._passes.hook.remove()
+        if self._count_pass is not None:
+            worker.passes.stop_listening(self._count_pass)
+            self._count_pass = None
         if self._communicator.rank == 0:
             say(f"pushreduce: {when}{chosen.reason}")
+        self._switch_to(worker, chosen, trained)
+
+    def _switch_to(self, worker: GuardedWorker, chosen: Chosen, trained: Collection[str] = ()) -> None:
+        before = self.chosen
+        self.chosen = chosen
         if chosen[:2] == before[:2]:
             return
         were_identical = worker.algorithm.replicas_are_identical
@@ -227,7 +227,9 @@ class AutomaticChoice:
     def _choose_again(self) -> None:
         """Times further steps, because unfreezing has changed both the size of messages and the step time."""
         if self.is_final:
-            self.is_final, self._timer, self._passes = False, StepTimer(), None
+            self.is_final = False
+            self._num_timed = 0
+            self._passes_by_step = []
 
     def _choose_finally(self, seconds_by_rank: list[float]) -> Choice:
         self._chosen_for_seconds, self._chooser.is_timed = seconds_by_rank, True

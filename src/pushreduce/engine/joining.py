@@ -38,7 +38,7 @@ def warn_of_same_data(worker: GuardedWorker) -> None:
     leader = worker.live_leader
     if leader is not None and not worker.has_sampler and leader.stats.messages <= 1:
         warnings.warn(
-            "every host has a rank 0, so all may train on the same batches: draw them from a SharedBatchSampler, or "
+            "every host has a rank 0, so all may train on the same batches: give the loader to optimizer.prepare(), or "
             "give each host its own data",
             stacklevel=1,
         )

@@ -15,6 +15,7 @@ from typing import Any, Literal, NoReturn, cast
 
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce import algorithms, torch_private
@@ -26,10 +27,9 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine import joining, process, trainers
 from pushreduce.engine.automatic_choice import AutomaticChoice
+from pushreduce.engine.batches.script import ScriptBatches
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.division import Division
 from pushreduce.engine.guards.parameters import layout_of
-from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.guards.worker import GuardedWorker, refuse_unsupported_sharding
 from pushreduce.engine.keywords import (
     check_automatic,
@@ -42,7 +42,6 @@ from pushreduce.engine.membership.report import HostState
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import STATE_KEY, PartKeeper, is_own, keeping_own, outline_of, split
 from pushreduce.engine.sharding import is_sharded
-from pushreduce.engine.step_timer import EqualStepsNotice
 from pushreduce.engine.uncompiled import uncompiled, uncompiled_context
 from pushreduce.engine.worker import build_algorithm
 
@@ -63,6 +62,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         ```python
         pushreduce.init()
         optimizer = pushreduce.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, "auto")
+        loader = optimizer.prepare(loader)
         for inputs, targets in loader:
             optimizer.zero_grad()
             loss_function(model(inputs), targets).backward()
@@ -92,9 +92,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         join: The hosts of a job whose hosts come and go, such as "node0,node1,node2". Each host is started by itself,
             at any time, with the job's secret in `PUSHREDUCE_SECRET`. It needs `algorithm="auto"`, and implies
             `pace="own"`. The ranks, and so all collective calls, are then those of this host.
-        divide_batches: If it is True, the ranks run the job of one machine, and divide each of its batches by their
-            speeds. Draw the batches from a `DividedBatchSampler`, or with `join` from a `SharedBatchSampler`, and give
-            `step` the `num_samples` of this rank's part.
+        divide_batches: Announces a `DividedBatchSampler`, or with `join` a `SharedBatchSampler` whose batches the
+            hosts divide. `prepare` does not need it.
         **settings: The algorithm's settings, named like its command-line flags, with underscores. Several algorithms
             share the following ones. `compression` is the format of messages, such as "bfloat16", "2bit",
             "topk:0.03" or "lowrank:4". `staleness` is the number of steps that training may continue while a message is
@@ -102,16 +101,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
             `allreduce_warmup_steps` is the number of initial steps that average over all workers. `residual` ("late" or
             "feedback") says whether the part of a gradient that compression leaves out is applied one step late or is
             added to the next gradient. A setting that the chosen algorithm does not have is an error.
-            With `pace="own"`, which "auto" and "localsgd" accept, a fast rank takes more steps instead of waiting. Then
-            draw the batches from a `SharedBatchSampler`, and compute the learning rate from `global_samples`.
+            With `pace="own"`, which "auto" and "localsgd" accept, a fast rank takes more steps instead of waiting.
 
     Raises:
         ValueError: On all ranks, if a setting is invalid, if the arguments or models differ between ranks, if the
             model is sharded in another way, or if the algorithm does not support the model or the optimizer.
     """
-
-    _weighs_in_step = True
-    """With `divide_batches`, whether the size of this rank's part is unknown until `step`."""
 
     @refusing_named_parameters
     def __init__(
@@ -207,13 +202,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if is_automatic
             else None
         )
-        self._notice = notice = EqualStepsNotice()
         self.leave_trainers_consensus: Callable[[], None] = lambda: None
         """Set by a trainer that has entered `consensus()` for a script's hooks, which may go on training."""
-        self.division: Division | None = None
-        """It is None without `divide_batches`."""
-        self.schedule_check: ScheduleCheck | None = None
-        """It is None without a `SharedBatchSampler`."""
         self.trainer_unscales = False
         """Set by a trainer while it unscales the gradients itself, so that this optimizer does not claim to do so."""
 
@@ -241,21 +231,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     skip_non_finite=skip_non_finite,
                 )
 
-        def at_drain() -> None:
-            notice.at_drain(self._worker)
-            if self.schedule_check is not None:
-                self.schedule_check.allow_change()
-            if self.division is not None:
-                self.division.at_drain()
-            if automatic is not None:
-                automatic.at_drain()
-
         with keeping_own(model, wrapped, all(are_own)):
-            weighs = divide_batches and self._weighs_in_step
-            self._worker = GuardedWorker(coordinator, model, wrapped, build, weighs_in_step=weighs)
-            self._worker.at_drain = at_drain
+            self._worker = GuardedWorker(coordinator, model, wrapped, build)
             # With join, no state may bring back a choice that the other hosts do not have.
             self.part_keeper = PartKeeper(self._worker, self.name, automatic if join is None else None)
+            has_own_pace = join is not None or (settings.get("pace") == "own" and not divide_batches)
+            self.batches = ScriptBatches(
+                self, self.part_keeper, automatic, is_announced=divide_batches, has_own_pace=has_own_pace
+            )
             if outlines[0]:
                 self.part_keeper.load(loaded if all(are_own) or ranks.rank == 0 else outlines[0])
             elif plain_optimizer.has_trained(wrapped):
@@ -263,9 +246,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     "the optimizer was wrapped with a state that lacks the algorithm's part",
                     "load its state after pushreduce.init()",
                 )
-        if divide_batches:
-            self.division = Division(self._worker, automatic)
-            notice.withdraw()
         plain_optimizer.keepers.add(self.part_keeper)
         trainers.register(self)
 
@@ -281,10 +261,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         It is exact after `finish()`, and otherwise an estimate that may fall slightly. Use it for schedules and for the
         end of training if the ranks take different numbers of steps.
         """
-        if self.schedule_check is not None:
-            self.schedule_check.note_reading()
-        loaded = self._worker.loaded
-        return self.algorithm.progress.samples if loaded is None or loaded.samples is None else loaded.samples
+        return self.batches.global_samples()
 
     @property
     def hosts(self) -> list[HostState]:
@@ -360,13 +337,39 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
+    def prepare(self, loader: DataLoader[Any], *schedulers: Any, epochs: int | None = None) -> Any:
+        """Makes the ranks run the job of one machine together. All ranks must call it, and the loop stays as it is.
+
+        Fixed ranks divide each batch of the loader by their speeds, in the order in which rank 0 alone would draw
+        them. With `join` or `pace="own"`, each rank is assigned as many batches as it can train on, and the
+        schedulers follow the samples of all.
+
+        Example:
+            ```python
+            loader, scheduler = optimizer.prepare(loader, scheduler)
+            ```
+
+        Args:
+            loader: The training loader of one machine, with all the data and the whole batch size.
+            *schedulers: The learning-rate schedulers of one machine, if there are any.
+            epochs: The number of epochs of the whole run. Only `join` needs it.
+
+        Returns:
+            The loader and the schedulers to use from now on, or only the loader if no scheduler was passed.
+
+        Raises:
+            ValueError: On all ranks, if the loader's batches cannot be divided, or differ between the ranks.
+        """
+        prepared = self.batches.prepare(loader, schedulers, epochs)
+        return prepared if schedulers else prepared[0]
+
     def step(self, closure: Callable[[], Any] | None = None, *, num_samples: int | None = None) -> Any:
         """Takes one step of the algorithm with the gradients in `.grad`.
 
         Args:
             closure: A function that computes the loss and the gradients. It is called once, before the step.
-            num_samples: The number of samples that the gradients were averaged over. If it is None, `samples_per_step`
-                is used.
+            num_samples: The number of samples that the gradients were averaged over. If it is None, those of a
+                prepared loader are counted, and otherwise `samples_per_step` is used.
 
         Returns:
             The result of `closure`, or None if there is no closure.
@@ -391,19 +394,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             torch_private.mark_as_stepped(each)
         scaling = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
         is_usable = self.algorithm.updater.unscale(*scaling)
-        if self.schedule_check is not None:
-            self.schedule_check.before_step()
-        if self.division is not None:
-            self.division.take_step(num_samples, is_usable)
-        else:
-            num_samples = self.samples_per_step if num_samples is None else num_samples
-            self._worker.step(num_samples if is_usable else None)
-        self._notice.after_step(self._worker)
-        joining.warn_of_same_data(self._worker)
-        if self._automatic is not None:
-            self._automatic.after_step(self._worker)
-        if self.schedule_check is not None:
-            self.schedule_check.after_step()
+        self.batches.step(num_samples, is_usable=is_usable)
 
     @uncompiled
     def no_sync(self) -> AbstractContextManager[None]:
@@ -447,6 +438,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             *averages: Averages of the weights (EMA, SWA) that each rank updates from its own model. Each is a module, a
                 list or dictionary of tensors, or an object that holds one. All ranks get those of rank 0.
         """
+        self.batches.source.before_call()
         return uncompiled_context(lambda: self._worker.consensus(*averages))
 
     @uncompiled
@@ -457,6 +449,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         training. A second call does nothing, and training may continue afterwards.
         """
         self.leave_trainers_consensus()
+        self.batches.source.before_call()
         self._worker.finish()
 
     def drain(self) -> None:
@@ -475,8 +468,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         You need it only if the process continues with other work, because the resources are also released at exit. A
         second call does nothing.
         """
-        if self.division is not None and not self.is_closed:
-            self.division.close()
+        if not self.is_closed:
+            self.batches.source.close()
         self._worker.close()
 
     # -- state -----------------------------------------------------------------------------------------------------

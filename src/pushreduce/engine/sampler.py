@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sized
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import NoReturn
 
 import numpy as np
-from torch.utils.data import Sampler, Subset
+from torch.utils.data import Sampler
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batch_use import BatchUse
-from pushreduce.engine.collectives.coordinator import USE_DIVIDED_BATCHES
+from pushreduce.engine.batches.queued import Assigned, QueuedBatches
+from pushreduce.engine.batches.random_state import Generators
+from pushreduce.engine.batches.sampler_use import BatchUse
 from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.guards.worker import GuardedWorker
-from pushreduce.engine.membership.algorithm import Data
-from pushreduce.engine.membership.description import describe_samples, short_hash
-from pushreduce.engine.membership.host import LiveHost, rows_per_unit, units_of_rank
+from pushreduce.engine.membership.description import describe_samples, describe_split
+from pushreduce.engine.membership.host import rows_per_unit
 from pushreduce.engine.optimizer import DistributedOptimizer
 
 
@@ -35,17 +35,7 @@ class SharedBatchSampler(Sampler[list[int]]):
     were only looked at, or that the loader had drawn ahead of a `break`, come again. Their number is not known in
     advance, so the sampler has no length. Create one for each optimizer, on all ranks.
 
-    Example:
-        ```python
-        sampler = pushreduce.SharedBatchSampler(dataset, 32, optimizer)
-        loader = DataLoader(dataset, batch_sampler=sampler)
-        for epoch in range(epochs):
-            for inputs, targets in loader:
-                optimizer.zero_grad()
-                loss_function(model(inputs), targets).backward()
-                optimizer.step(num_samples=len(inputs))
-        optimizer.finish()
-        ```
+    `DistributedOptimizer.prepare` does the same for a loader of your own, and also follows its scheduler.
 
     Args:
         dataset: The training data. It must be the same on all ranks. Only hosts with `join` read a few samples.
@@ -76,53 +66,41 @@ class SharedBatchSampler(Sampler[list[int]]):
         epochs: int | None = None,
     ) -> None:
         self._worker = claim_optimizer(
-            self, optimizer, dataset, batch_size, seed, shuffle, first_epoch, epochs, _describe_split(dataset)
+            self, optimizer, dataset, batch_size, seed, shuffle, first_epoch, epochs, describe_split(dataset)
         )
         if first_epoch < 0:
             raise UsageError(f"SharedBatchSampler got {first_epoch=}: it must be at least 0")
-        self._whole_batch_size = None
-        if optimizer.division is not None:
-            if self._worker.live is None:
-                raise UsageError("with divide_batches=True and without join, use a DividedBatchSampler")
-            self._whole_batch_size, batch_size = batch_size, rows_per_unit(batch_size)
-        self._num_samples, self._batch_size, self._shuffle, self._seed = (
-            len(dataset),
-            batch_size,
-            shuffle,
-            seed,
-        )
-        self._epoch, self._epochs = first_epoch, epochs
-        self.num_batches = math.ceil(len(dataset) / batch_size)
+        is_divided = optimizer.batches.is_announced
+        if is_divided and self._worker.live is None:
+            raise UsageError("with divide_batches=True and without join, use a DividedBatchSampler")
+        self._epoch = first_epoch
+        self._epochs = epochs
+        unit = rows_per_unit(batch_size) if is_divided else batch_size
+        self.num_batches = math.ceil(len(dataset) / unit)
         """The number of batches in an epoch, for all ranks together."""
-        self._offset = first_epoch * self.num_batches
-        """The batches of the run that come before the queue's number 0."""
-        self._use = BatchUse(self._worker, type(self).__name__)
-        self._schedule = optimizer.schedule_check = ScheduleCheck(self._worker)
-        if (host := self._worker.live) is not None:
-            self._share_out(host, dataset)
+        order_of = lru_cache(2)(partial(order_of_epoch, dataset, seed=seed, shuffle=shuffle))
 
-    def _share_out(self, host: LiveHost, dataset: Sized) -> None:
-        if self._epochs is None or self._epochs < 1:
-            raise UsageError("with join, SharedBatchSampler must know where the run ends: pass epochs=N")
-        if host.has_joined:
-            raise UsageError("with join, create the SharedBatchSampler before the first step")
-        order = f"shuffled with seed {self._seed}" if self._shuffle else "in order"
-        description, first = (
-            f"{self._num_samples} samples in batches of {self._batch_size}, {order}",
-            self._offset,
-        )
-        end, samples_before = self._epochs * self.num_batches, self._epoch * self._num_samples
-        host.share_out(Data(description, end, lambda _: first, samples_before, describe_samples(dataset)), {})
-        self._offset = 0  # The hosts may have resumed from different epochs.
+        def rows_at(epoch: int, index: int) -> list[int]:
+            return order_of(epoch)[index * unit :][:unit].tolist()
+
+        divided_size = batch_size if is_divided else None
+        self._queue = QueuedBatches(self._worker, rows_at, self.num_batches, divided_size, first_epoch)
+        self._use = BatchUse(self._worker, type(self).__name__)
+        self._schedule = optimizer.batches.schedule_check = ScheduleCheck(self._worker)
+        if self._worker.live is not None:
+            if epochs is None or epochs < 1:
+                raise UsageError("with join, SharedBatchSampler must know where the run ends: pass epochs=N")
+            order = f"shuffled with seed {seed}" if shuffle else "in order"
+            description = f"{len(dataset)} samples in batches of {unit}, {order}"
+            self._queue.describe_run(description, epochs, len(dataset), describe_samples(dataset))
 
     def set_epoch(self, epoch: int) -> None:
         """Does nothing, because every epoch has its own order anyway. A resumed run passes `first_epoch`."""
 
     def __len__(self) -> NoReturn:
-        other = "" if self._worker.live else f", or {USE_DIVIDED_BATCHES}"
         raise NoLengthError(
             "a loader with a SharedBatchSampler has no length, because a faster rank gets more batches: count your own "
-            f"batches, and measure the progress by optimizer.global_samples{other}"
+            "batches and measure the progress by optimizer.global_samples, or use optimizer.prepare() instead"
         )
 
     def __bool__(self) -> bool:
@@ -134,47 +112,27 @@ class SharedBatchSampler(Sampler[list[int]]):
 
     def _new_batches(self) -> Iterator[list[int]]:
         epoch = self._epoch
-        order_of = lru_cache(2)(
-            lambda each: order_of_epoch(self._num_samples, each, self._seed, self._shuffle)
-        )
         if self._epochs is not None and epoch >= self._epochs:
             raise UsageError(f"SharedBatchSampler has completed its {self._epochs} epochs: raise epochs")
-
-        def batch_at(number: int) -> list[int]:
-            # A lost host's batch may be from an earlier epoch.
-            its_epoch, index = divmod(self._offset + number, self.num_batches)
-            return order_of(its_epoch)[index * self._batch_size :][: self._batch_size].tolist()
-
-        end = (epoch + 1) * self.num_batches - self._offset
-        while self._has_batch(before=end):
-            batch = self._worker.draw_batch(batch_at, end)
-            if self._whole_batch_size is not None:
-                for _ in range(units_of_rank(self._whole_batch_size, self._worker.algorithm) - 1):
-                    # At the end of the run, a host must use its batches before it waits for the others.
-                    queue = self._worker.batch_queue
-                    if queue.has_batch(end) or (queue.end < end and self._has_batch(before=end)):
-                        batch += self._worker.draw_batch(batch_at, end)
-            yield batch
+        while (assigned := self._draw(epoch)) is not None:
+            self._queue.commit(assigned)  # A sampler cannot see when the script trains on it.
+            yield assigned.rows
         self._epoch = epoch + 1
 
-    def _has_batch(self, before: int) -> bool:
+    def _draw(self, epoch: int) -> Assigned | None:
         if self._worker.is_in_consensus:
             raise UsageError(
                 "a SharedBatchSampler hands out each batch once, for training: inside consensus(), use another loader"
             )
-        return self._worker.await_batch(before)
+        return self._queue.draw(epoch)
 
 
-def _describe_split(dataset: Sized) -> str:
-    """Returns a hash of a `Subset`'s indices, which differs between the ranks after an unseeded `random_split`.
-
-    It reads no samples, because that could open files that a loader's processes must not share.
-    """
-    return short_hash(np.asarray(dataset.indices).tolist()) if isinstance(dataset, Subset) else ""
-
-
-def order_of_epoch(num_samples: int, epoch: int, seed: int, shuffle: bool) -> np.ndarray:
-    order = np.arange(num_samples)
+def order_of_epoch(dataset: Sized, epoch: int, seed: int, shuffle: bool) -> np.ndarray:
+    """Returns an epoch's indices. A sampler in place of the data set draws them itself, alike on all ranks."""
+    if isinstance(dataset, Sampler):
+        its_seed = int(np.random.default_rng([seed, epoch]).integers(1 << 32))
+        return np.array(Generators(dataset).draw_all(dataset, its_seed))
+    order = np.arange(len(dataset))
     if shuffle:
         np.random.default_rng([seed, epoch]).shuffle(order)
     return order

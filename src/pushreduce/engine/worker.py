@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms import spec
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.batch_queue import BatchQueue
@@ -58,6 +59,12 @@ class Worker:
         return self.algorithm.parameters.parameters
 
     @property
+    def gradients(self) -> list[torch.Tensor]:
+        """The gradients of those parameters, or of this rank's shards, as far as they exist."""
+        parameters = self.parameters if self.sharded is None else self.sharded.shards.parameters
+        return [each.grad for each in parameters if each.grad is not None]
+
+    @property
     def live(self) -> LiveHost | None:
         """This rank's side of a host that may come and go, or None if the job's hosts are fixed."""
         dealer = self.algorithm.dealer if isinstance(self.algorithm, HostWorker) else None
@@ -79,11 +86,17 @@ class Worker:
         """Whether a backward pass may communicate now."""
         return not self._is_accumulating
 
-    def step(self, num_samples: int | None, *, loss_divisor: int | None = None) -> None:
-        """Takes a step with the arguments of `Algorithm.step`. If `num_samples` is None, it has no gradient."""
+    def step(self, num_samples: int | None, *, loss_divisor: int | None = None, weight: float = 1.0) -> None:
+        """Takes a step with the arguments of `Algorithm.step`. If `num_samples` is None, it has no gradient.
+
+        Args:
+            weight: The gradients are first multiplied by this.
+        """
         if num_samples is None:
             self.algorithm.skip_step()
             return
+        if weight != 1.0:
+            torch_private.foreach_mul_(self.gradients, weight)
         self.batch_queue.count_step()
         if loss_divisor is None:  # A user's algorithm may override `step` without that argument.
             self.algorithm.step(num_samples)
@@ -124,22 +137,6 @@ class Worker:
         if self.sharded is None:
             return list(facts)
         return [any(each) for each in self.sharded.lockstep.gather(Activity.DRAW, *facts)]
-
-    def draw_batch(self, batch_at: Callable[[int], list[int]], before: float) -> list[int]:
-        """Returns the samples of the batch that `await_batch(before)` has promised, given those of each number.
-
-        The ranks of a sharded host divide their batches' samples evenly, because at an epoch's end some may have none.
-        """
-        queue, own = self.batch_queue, -1
-        if self.sharded is None or queue.has_batch(before):
-            queue.mark_used(own := queue.draw())
-        if self.sharded is None:
-            return batch_at(own)
-        (numbers,) = self.sharded.lockstep.gather(Activity.DRAW, own)
-        samples = [each for number in numbers if number >= 0 for each in batch_at(number)]
-        rank, size = self.sharded.lockstep.rank, len(numbers)
-        first, end = (len(samples) * each // size for each in (rank, rank + 1))
-        return samples[first : max(end, first + 1)]  # With fewer samples than ranks, some are used twice.
 
     @contextmanager
     def setting_gradients_aside(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:

@@ -100,7 +100,7 @@ def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: A
             is_repeated = (
                 self.step_scheduler_with_optimizer and self.num_processes > 1 and not self.split_batches
             )
-            if is_repeated and optimizer.division is not None:
+            if is_repeated and optimizer.batches.is_announced:
                 raise UsageError(
                     "Accelerate would advance the scheduler once for every rank, but ranks that divide each batch take "
                     "the steps of one machine: leave the scheduler out of prepare()"

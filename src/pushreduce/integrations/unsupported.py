@@ -11,7 +11,7 @@ def refuse_in_trainer(worker: GuardedWorker) -> None:
     if worker.live is not None:
         raise UsageError(
             "Lightning, Transformers and Accelerate would give all hosts that join the same batches: write the loop "
-            "yourself with a SharedBatchSampler, or remove join"
+            "yourself with optimizer.prepare(), or remove join"
         )
     if worker.sharded is not None:
         raise UsageError(

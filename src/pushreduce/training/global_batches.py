@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.base.shares import Shares, has_batch_statistics
+from pushreduce.algorithms.base.shares import fewest_rows, has_batch_statistics
+from pushreduce.engine.batches.divided import DividedBatches
 from pushreduce.engine.membership.host import rows_per_unit, units_of_rank
 from pushreduce.engine.worker import Worker
 from pushreduce.training.shared_data import SharedOrder
@@ -144,15 +144,18 @@ class DividedOrder(PartsOrder):
         ValueError: on all ranks, if the workload or the algorithm cannot divide such batches.
     """
 
-    def __init__(self, workload: Workload, algorithm: Algorithm, batch_size: int) -> None:
+    def __init__(self, workload: Workload, worker: Worker, batch_size: int) -> None:
         super().__init__(workload, batch_size)
+        algorithm = worker.algorithm
         whole, self._ranks = whole_stream_in(workload, batch_size), algorithm.communicator
         self._algorithm, self._workload = algorithm, workload
         self._order, self._samples_per_batch = whole.batches.order, whole.samples_per_batch
         self.batches = whole.batches.in_order(self)
         min_rows = 2 if has_batch_statistics(algorithm.model) and self._piece_size > 1 else 1
         self._typical_rows = len(self._order.request(0).rows)
-        self.shares = Shares(algorithm, self._typical_rows, min_rows)
+        fewest = fewest_rows(algorithm.model, self._typical_rows // self._ranks.size)
+        self.source = DividedBatches(worker, self._typical_rows, min(fewest, self._piece_size))
+        self.shares = self.source.shares
         if not algorithm.follows_shares and batch_size < min_rows * self._ranks.size:
             raise ValueError(
                 f"with this algorithm, each of the {self._ranks.size} ranks needs a part of every batch: raise "
@@ -194,9 +197,11 @@ class DividedOrder(PartsOrder):
 
     def _draw(self) -> Part:
         request = self._order.request(self._position_after(len(self._parts)))
-        counts, rank = self.shares.draw(num_rows := len(request.rows)), self._ranks.rank
-        own = np.arange(counts[rank]) + sum(counts[:rank]) if counts[rank] else np.arange(1)
-        return Part([each / num_rows for each in counts], counts[rank], self._cut(request, own, num_rows))
+        num_rows = len(request.rows)
+        counts = self.source.divide(num_rows)
+        own = np.arange(num_rows)[self.source.own_rows(counts)]
+        pieces = self._cut(request, own if len(own) else np.arange(1), num_rows)
+        return Part([each / num_rows for each in counts], len(own), pieces)
 
     def _position_after(self, further_steps: int) -> int:
         return self._origin + (self.shares.num_steps + further_steps) * self._order.stride

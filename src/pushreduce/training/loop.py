@@ -217,9 +217,8 @@ class TrainingLoop(Run):
 
     def _samples_so_far(self) -> int:
         """Ranks that divide each batch need the same count. All-reduce SGD has it, also if the batches differ."""
-        algorithm, order = self.algorithm, self.divided_order
-        is_exact = algorithm.follows_shares and algorithm.replicas_are_identical
-        return algorithm.progress.samples if order is None or is_exact else order.samples
+        order = self.divided_order
+        return self.algorithm.progress.samples if order is None or order.source.is_exact else order.samples
 
     def _is_at_milestone(self, *, is_timed: bool) -> bool:
         """Returns whether the ranks have reached the next milestone. All ranks call it after a drain."""
@@ -263,8 +262,6 @@ class TrainingLoop(Run):
             self._generation = self._worker.live.generation
             self._job_throughput.add(samples_before, clock.now(), has_rejoined=has_rejoined)
         part = None if self.parts is None else self.parts.begin_step()
-        if part is not None and self.algorithm.follows_shares:
-            self.algorithm.weigh_by(part.shares)
         with self._times.computing():
             learning_rate = self.learning_rate(samples_before)
             self._update_size.add_rate(learning_rate)
@@ -272,7 +269,10 @@ class TrainingLoop(Run):
                 group["lr"] = learning_rate
             loss, num_samples = self._forward_backward(part)
         with phase("algorithm_step"), self._measuring_last_update(samples_before):
-            self._worker.step(num_samples or None, loss_divisor=self.samples_per_step)
+            if self.divided_order is not None and part is not None:
+                self.divided_order.source.step(num_samples, part.shares, loss_divisor=self.samples_per_step)
+            else:
+                self._worker.step(num_samples or None, loss_divisor=self.samples_per_step)
         if self.moving_average is not None:
             self.moving_average.update()
         self._profile.end_step()

@@ -154,7 +154,7 @@ class Run:
             self.parts = dealt = DealtOrder(workload, self._worker, batch_size)
             self.shared_order, batches = dealt.units, dealt.batches
         elif batch_size is not None:
-            self.parts = self.divided_order = DividedOrder(workload, self.algorithm, batch_size)
+            self.parts = self.divided_order = DividedOrder(workload, self._worker, batch_size)
             batches = self.divided_order.batches
         elif self.algorithm.has_own_pace and settings.may_share_data and (whole := workload.whole_stream()):
             self.shared_order = SharedOrder(whole, self._worker, workload.batch_size_per_rank)

@@ -219,7 +219,7 @@ def test_gpus_get_parts_by_their_speeds():
     def body(communicator, gpu):
         model, plain = new_model(gpu)
         optimizer = DistributedOptimizer(plain, model, "auto", divide_batches=True, communicator=communicator)
-        for rows in DividedBatchSampler(range(480), 16, optimizer):
+        for rows in DividedBatchSampler(range(1920), 64, optimizer):
             optimizer.zero_grad()
             gpu.compute((0.01, 0.03)[communicator.rank] * len(rows))
             model(torch.randn(len(rows), 16).to(CUDA)).square().mean().backward()
@@ -227,7 +227,7 @@ def test_gpus_get_parts_by_their_speeds():
         optimizer.finish()
         return len(rows)
 
-    assert run_on_fake_gpus(SimulatedCluster(2), body, copy_seconds=0.0) == [12, 4]
+    assert run_on_fake_gpus(SimulatedCluster(2), body, copy_seconds=0.0) == [48, 16]
 
 
 @pytest.mark.slow
@@ -248,7 +248,7 @@ def test_a_loader_has_a_length_and_an_epoch():
 @pytest.mark.parametrize(
     ("action", "keywords", "remedy"),
     [
-        (lambda each: each.step(num_samples=1), {}, "draw the batches from a DividedBatchSampler"),
+        (lambda each: each.step(num_samples=1), {}, "give the loader to its prepare"),
         (lambda each: (DividedBatchSampler(DATA, 8, each), each.step()), {}, r"num_samples=len\(inputs\)"),
         (lambda each: (DividedBatchSampler(DATA, 8, each), each.step(num_samples=2.5)), {}, "class weights"),
         (

@@ -31,7 +31,7 @@ from pushreduce.algorithms.base.shares import Shares, Speed, divide, seconds_of_
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.dividing import DividingOptimizer
+from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.settings.section import SettingsError
 from pushreduce.simulation.simulated_run import train_simulated
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
@@ -348,19 +348,20 @@ def test_a_loader_that_draws_far_ahead_does_not_multiply_the_retries():
 def test_a_trainers_gpus_are_timed_also_after_a_pass_that_has_failed():
     def body(communicator, gpu):
         model, plain = new_model(gpu)
-        optimizer, parts = DividingOptimizer(plain, model, 8, communicator=communicator), []
+        optimizer = DistributedOptimizer(plain, model, "auto", divide_batches=True, communicator=communicator)
+        source, parts = optimizer.batches.divide_micro_batches(8), []
 
-        def run_piece(index):
+        def run_micro_batch(index):
             gpu.compute((0.1, 0.3)[communicator.rank])
             model(torch.randn(4, 16).to(CUDA)).square().mean().backward()
             parts[-1] += 1
 
         with pytest.raises(IndexError):
-            optimizer.accumulate(8, run_piece)
+            source.accumulate(8, run_micro_batch)
         for _ in range(14):
             parts.append(0)
             optimizer.zero_grad()
-            optimizer.accumulate(8, run_piece)
+            source.accumulate(8, run_micro_batch)
             optimizer.step()
         optimizer.finish()
         optimizer.close()

@@ -54,7 +54,7 @@ from pushreduce.algorithms.allreduce.control_messages import (
 )
 from pushreduce.algorithms.allreduce.running_statistics import RunningStatistics
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
-from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.algorithm import WEIGHTED, Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage, Gathered
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.local_update import rate_of
@@ -340,7 +340,7 @@ class AllReduceSGD(Algorithm):
     def _weight_by_samples(self, agreed: Round, num_samples: int) -> Round:
         """Weights unequal batches before they are compressed, because a later correction would be uncompressed."""
         sizes = batch_sizes(agreed.votes)
-        if not self._weights_before_sending or len(sizes) < 2 or agreed.loss_divisors > 0:
+        if not self._weights_before_sending or len(sizes) < 2 or agreed.loss_divisors != 0:
             return agreed
         self._loss_divisor = max(sizes)
         with torch.no_grad():
@@ -364,7 +364,9 @@ class AllReduceSGD(Algorithm):
                     index for index, total in enumerate(contributions[: len(averages)].tolist()) if not total
                 ]
                 self._buckets.keep_in_residuals({index: averages[index] for index in unused})
-            if divisors > 0:
+            if divisors == WEIGHTED * num_contributing:
+                torch_private.foreach_mul_(averages, self.communicator.size)
+            elif divisors > 0:
                 if num_samples > 0 and divisors != num_contributing * self._loss_divisor:
                     raise ValueError(
                         "ranks divide their losses by different numbers: give all one loss_divisor"

@@ -72,6 +72,13 @@ class _Option(NamedTuple):
 class GlobalBatchChooser(Chooser):
     job, _can_all_reduce = Job(), False  # The base class only proposes the local steps.
 
+    @classmethod
+    def with_measurements_of(cls, other: Chooser) -> GlobalBatchChooser:
+        """Returns a chooser for the same model and link, without measuring them again."""
+        chooser = cls.__new__(cls)
+        vars(chooser).update(vars(other))
+        return chooser
+
     def choose(
         self,
         step_seconds: float,

@@ -29,6 +29,8 @@ _SECONDS_BETWEEN_EXCHANGES, _MAX_STEPS_BETWEEN_EXCHANGES = 1.0, 50
 _MIN_GAIN, _MIN_SAVED_SECONDS = 1.03, 0.005
 """A new division must shorten the step by this much, so that noise leaves the parts of equal ranks equal."""
 _NUM_HURRIED_STEPS, _NUM_KEPT_DIVISIONS = 3, 256
+_MIN_NORMALISED_ROWS = 16
+"""BatchNorm over fewer samples harms the model, so only equal parts may be smaller."""
 _RETRY_SHARE = 0.02
 """A rank that was too slow for any part is timed again when that costs the others this share of their time."""
 
@@ -73,6 +75,11 @@ def has_batch_statistics(model: nn.Module) -> bool:
     return any(isinstance(each, torch_private.BatchNorm) for each in model.modules())
 
 
+def fewest_rows(model: nn.Module, equal_rows: int) -> int:
+    """Returns the size of the smallest part that a rank may get, where equal parts would have `equal_rows`."""
+    return max(min(equal_rows, _MIN_NORMALISED_ROWS), 2) if has_batch_statistics(model) else 1
+
+
 class _Division(NamedTuple):
     first_step: int
     speeds: tuple[Speed, ...]
@@ -106,7 +113,9 @@ class Shares:
         self.continue_with(algorithm)
         self._divisions = deque([_Division(0, (Speed(),) * self._ranks.size)], _NUM_KEPT_DIVISIONS)
         self._agreed = self._divisions[0].speeds
-        self._num_drawn = self.num_steps = self._first_open_step = 0
+        self.num_drawn = self.num_steps = self._first_open_step = 0
+        self.first_timed_batch: int | None = None
+        """The number of the first batch that is divided by the times of steps, once the ranks have agreed on it."""
         self._pending: Handle | None = None
         self._next_exchange, self._interval, self._sent_at = 1, 1, 0
         self._num_timed, self._timed_at = 0, self._ranks.clock.now()
@@ -164,8 +173,8 @@ class Shares:
         Args:
             step: the batch's number, if it is not the next. All ranks get the same result for the same number.
         """
-        step = self._num_drawn if step is None else step
-        self._num_drawn = max(self._num_drawn, step + 1)
+        step = self.num_drawn if step is None else step
+        self.num_drawn = max(self.num_drawn, step + 1)
         if step >= self._first_open_step:
             self.settle()
         begun = (each for each in reversed(self._divisions) if each.first_step <= step)
@@ -211,7 +220,7 @@ class Shares:
         self.settle()
         self._agreed, self._sent_at = self._divisions[-1].speeds, self.num_steps
         # The first divisions are guesses, so waiting for a better one costs less than another step with them.
-        self._first_open_step = after(self._num_drawn, self._lag * (self.num_steps > _NUM_HURRIED_STEPS))
+        self._first_open_step = after(self.num_drawn, self._lag * (self.num_steps > _NUM_HURRIED_STEPS))
         rows = torch.zeros(self._ranks.size, 6, dtype=torch.float64, device="cpu")
         rows[self._ranks.rank] = rows.new_tensor(
             [
@@ -259,6 +268,7 @@ class Shares:
             for each, worker in zip(own_speeds, workers, strict=True)
         )
         first_step = round(max(each[3] for each in rows))
+        self.first_timed_batch = self.first_timed_batch or first_step
         retried = frozenset(rank for rank, each in enumerate(rows) if each[2] > 0.5)
         self._add_division(first_step, speeds, retried)
         wanted = math.ceil(_SECONDS_BETWEEN_EXCHANGES / self._step_seconds)

@@ -33,7 +33,8 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import CoordinationError, RankEndedError, TimeLimitError
 from pushreduce.communication.interface.side_channel import Gathering
 from pushreduce.communication.runtime.accounting import account_of
-from pushreduce.engine.collectives.direct import open_direct_messages
+from pushreduce.communication.runtime.waiting import waited_too_long
+from pushreduce.engine.collectives.direct import DirectMessages, open_direct_messages
 
 RESTART = "the restart after weights or a state were loaded"
 """The one call that a rank may make alone. The others join it at their next step or call."""
@@ -48,7 +49,7 @@ _LIBRARIES = tuple(
 _SAME_CALLS = (
     "every rank must make the same calls in the same order, so move the call out of any `if rank == 0`"
 )
-USE_DIVIDED_BATCHES = 'replace pace="own" by divide_batches=True, with a DividedBatchSampler'
+USE_DIVIDED_BATCHES = 'remove pace="own", so that optimizer.prepare() can divide each batch'
 _AT_OWN_PACE = (
     "at their own pace, the ranks take different numbers of steps, so they cannot make a call every so many steps. "
     f"Make it between epochs and on all ranks, or {USE_DIVIDED_BATCHES}"
@@ -173,6 +174,16 @@ class Member(Protocol):
         """
 
 
+class Caller(Protocol):
+    """A script's loop, whose ranks may be waiting for each other when one of them makes a call."""
+
+    def before_call(self) -> None:
+        """Runs before a call. It may take steps."""
+
+    def entering_call(self) -> None:
+        """Runs whenever this rank sends a header."""
+
+
 class _Activity(NamedTuple):
     """A step or a call in progress."""
 
@@ -194,6 +205,7 @@ class Coordinator:
         """The members by algorithm number. They are held strongly, as ranks collect garbage at different times."""
         self.before_call: Callable[[], object] = lambda: None
         """Runs at the start of every call. It may raise if it knows that some rank will not make the call."""
+        self.callers: list[Caller] = []
         self.num_vector_calls = 0
         """The reductions and gathers outside `consensus()` that had more than one number from a rank."""
         self.waited_seconds = 0.0
@@ -257,6 +269,23 @@ class Coordinator:
                 return f"rank {rank} waits in {status.call}"
         return ""
 
+    def open_direct(self) -> DirectMessages:
+        """Returns direct messages, however many ranks there are. It is collective."""
+        return self.direct or DirectMessages(self.communicator, self._channel)
+
+    def wait_assisting(self, is_done: Callable[[], bool]) -> None:
+        """Waits between two steps, and meanwhile assists the ranks whose step needs that."""
+        ranks = self.communicator
+        limit = math.inf if self._left_step_at is None else self._channel.time_limit_seconds
+        while not is_done():
+            stood_still = ranks.stood_still_seconds
+            has_news = ranks.wait_until(lambda: is_done() or self._to_assist() is not None, limit)
+            if not has_news and ranks.stood_still_seconds == stood_still:
+                raise waited_too_long(ranks.rank, limit, self._channel.time_limit_setting)
+            with self.lock, without_autograd():
+                if (algorithm := self._to_assist()) is not None:
+                    algorithm.assist()
+
     # -- calls -----------------------------------------------------------------------------------------------------
 
     @property
@@ -279,6 +308,8 @@ class Coordinator:
             CoordinationError: If the ranks make different calls, or if one rank never makes the call.
         """
         self.before_call()
+        for caller in self.callers if name != RESTART else ():  # A restart is part of a step.
+            caller.before_call()
         data, deserialise = self.communicator.serialise(value), self.communicator.deserialise
         inline = data if len(data) <= _MAX_INLINE_BYTES else None
         is_direct = inline is None and self.direct is not None and len(data) <= _MAX_DIRECT_BYTES
@@ -300,6 +331,8 @@ class Coordinator:
 
     def _exchange(self, own: Header, data: bytes) -> list[Header]:
         """Returns all ranks' headers, completed by the values that were sent directly."""
+        for caller in self.callers:
+            caller.entering_call()
         if self.direct is not None and own.is_sent_directly:
             self.direct.send_to_all("value", data)
         gathering = self._channel.gather_async(self.communicator.serialise(tuple(own)))

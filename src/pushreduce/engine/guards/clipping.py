@@ -70,16 +70,29 @@ class DeferredClipping(Guard):
         self._local = rank_local_tensors(algorithm.model)
         self.request: _Request | None = None
         """The call that the next step carries out."""
+        self._adopted: float | None = None
         self._num_suspected, self._has_warned = 0, False
         patches.install("torch.nn.utils:clip_grad_norm_", _clip_later)
         _in_use.add(self)
 
+    @property
+    def limit(self) -> float | None:
+        return self._adopted if self.request is None else self.request.limit
+
+    def adopt(self, limit: float | None) -> None:
+        """Takes the other ranks' limit for a step in which this rank has had nothing to clip."""
+        self.request = None
+        self._adopted = limit
+
+    def continue_from(self, earlier: DeferredClipping) -> None:
+        self.request = earlier.request
+        self._adopted = earlier._adopted
+
     def before_step(self) -> None:
-        request, self.request = self.request, None
-        limits = [] if self._own_limit is None else [self._own_limit]
-        if request is not None:
-            self._warn_if_changed(request)
-            limits.append(request.limit)
+        if self.request is not None:
+            self._warn_if_changed(self.request)
+        limits = [each for each in (self._own_limit, self.limit) if each is not None]
+        self.adopt(None)
         self._algorithm.updater.max_grad_norm = min(limits, default=None)
 
     def close(self) -> None:

@@ -7,7 +7,6 @@ import warnings
 import torch
 
 from pushreduce import torch_private
-from pushreduce.engine.collectives.coordinator import USE_DIVIDED_BATCHES
 from pushreduce.engine.guards.worker import GuardedWorker
 
 
@@ -36,8 +35,8 @@ class ScheduleCheck:
         if self._num_changes == 2 and (worker.live or worker.coordinator.communicator.size > 1):
             warnings.warn(
                 "the learning rate changes between steps, of which the ranks take different numbers. If it follows "
-                "their count, a fast rank runs past its end and a slow one never reaches that: compute the rate from "
-                "optimizer.global_samples" + f", or {USE_DIVIDED_BATCHES}" * (worker.live is None),
+                "their count, a fast rank runs past its end and a slow one never reaches that: use the scheduler that "
+                "optimizer.prepare() returns, or compute the rate from optimizer.global_samples",
                 stacklevel=1,
             )
 

@@ -15,10 +15,10 @@ from pushreduce.algorithms.base.differing import checksums_of
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.guard import Guard
 from pushreduce.engine.guards.master_weights import MasterWeights
+from pushreduce.engine.guards.pass_counter import PassCounter
 from pushreduce.engine.guards.rank_local import LocalParameters
 
 _COMPARED_PASSES = (13, 25)
@@ -35,10 +35,16 @@ class Updates(Guard):
     Args:
         drift: The check to notify before every update.
         is_averaged_in_backward: Whether `backward()` averages the gradients, so that a direct `step()` is harmless.
+        passes: The worker's counter, to which it listens until the first step.
     """
 
     def __init__(
-        self, algorithm: Algorithm, drift: DriftCheck | None, *, is_averaged_in_backward: bool
+        self,
+        algorithm: Algorithm,
+        drift: DriftCheck | None,
+        *,
+        is_averaged_in_backward: bool,
+        passes: PassCounter | None = None,
     ) -> None:
         self._optimizer, self._drift = algorithm.optimizer, drift
         self._parts, has_others = parts_of(self._optimizer), algorithm.communicator.size > 1
@@ -57,13 +63,12 @@ class Updates(Guard):
             for each in self._parts
             if self._needs_the_algorithm and torch_private.has_step_hooks(each)
         ]
-        watched = algorithm.parameters.parameters if self._needs_the_algorithm else []
-        self._watched = [each for each in watched if each.requires_grad]
-        self._num_passes, self._checksums = 0, list[int]()
-        self._passes: BackwardHook | None = BackwardHook(
-            self._watched, -1, lambda: False, lambda _: None, self._warn_if_by_hand
-        )
-        """It watches the backward passes before the first step."""
+        self._watched = [each for each in algorithm.parameters.parameters if each.requires_grad]
+        self._checksums: list[int] = []
+        self._passes = passes or PassCounter()
+        self._passes_at_start = self._passes.count
+        if self._needs_the_algorithm:
+            self._passes.listen(self._warn_if_by_hand)
         algorithm.active_updater.step_optimizer = self._update
 
     def guarded(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -121,10 +126,10 @@ class Updates(Guard):
             warn_of_direct_step(optimizer)
 
     def _warn_if_by_hand(self) -> None:
-        self._num_passes += 1
-        if self._num_passes == _COMPARED_PASSES[0]:
+        num_passes = self._passes.count - self._passes_at_start
+        if num_passes == _COMPARED_PASSES[0]:
             self._checksums = checksums_of(self._watched)
-        elif self._num_passes == _COMPARED_PASSES[1] and checksums_of(self._watched) != self._checksums:
+        elif num_passes == _COMPARED_PASSES[1] and checksums_of(self._watched) != self._checksums:
             warnings.warn(
                 "the script changes its weights between backward passes, but has not called step() of the "
                 "DistributedOptimizer, so this rank trains alone and exchanges nothing: let step() make the update",
@@ -132,9 +137,7 @@ class Updates(Guard):
             )
 
     def _stop_watching(self) -> None:
-        if self._passes is not None:
-            self._passes.remove()
-            self._passes = None
+        self._passes.stop_listening(self._warn_if_by_hand)
 
 
 def warn_of_direct_step(optimizer: torch.optim.Optimizer) -> None:

@@ -10,7 +10,6 @@ from functools import partial
 import torch
 from torch import nn
 
-from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.initial_model import keeping
@@ -26,7 +25,7 @@ from pushreduce.engine.guards.clipping import DeferredClipping
 from pushreduce.engine.guards.consensus import adapters_unmerged
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.early_average import AverageInBackward
-from pushreduce.engine.guards.guard import Drain
+from pushreduce.engine.guards.guard import Drain, Guard
 from pushreduce.engine.guards.known_parameters import KnownParameters
 from pushreduce.engine.guards.parameters import refuse_sharded, warn_of_uncovered
 from pushreduce.engine.guards.rank_local import without_local
@@ -42,11 +41,7 @@ from pushreduce.engine.sharding import is_sharded
 
 
 class GuardedWorker(ScriptWorker):
-    """The worker of a user's script, which runs a list of guards (`guard.py`). The constructor is collective.
-
-    Args:
-        weighs_in_step: Whether the ranks' batches differ in size, so that `backward()` must not average the gradients.
-    """
+    """The worker of a user's script, which runs a list of guards (`guard.py`). The constructor is collective."""
 
     def __init__(
         self,
@@ -54,10 +49,8 @@ class GuardedWorker(ScriptWorker):
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
         build: Callable[[list[nn.Parameter]], Algorithm],
-        *,
-        weighs_in_step: bool = False,
     ) -> None:
-        self._weighs_in_step = weighs_in_step
+        self._averages_in_step = False
         self.has_sampler = False
         self.at_drain: Callable[[], None] = lambda: None
         """Called on all ranks at the end of every drain."""
@@ -100,26 +93,61 @@ class GuardedWorker(ScriptWorker):
         build_on_all(communicator, partial(super()._start, parameters))
         algorithm = self.algorithm
         self.coordinator.members[algorithm.number] = self
-        self.early_average = early = algorithm if isinstance(algorithm, EarlyAverage) else None
-        if early is not None and self._weighs_in_step:
-            early.averages_early = early.sends_tentatively = False
-        self.known, self.drift, self._clipping, is_like_ddp = KnownParameters(algorithm), None, None, False
+        self.early_average = algorithm if isinstance(algorithm, EarlyAverage) else None
+        self.known = KnownParameters(algorithm)
+        self.passes.watch(self.parameters)
+        self.drift = None
         if algorithm.replicas_are_identical and communicator.size > 1:
             name = f"drift.{algorithm.number}"
             self.drift = DriftCheck(communicator, algorithm.parameters, name, algorithm.name_of)
-            is_like_ddp = early is not None and early.averages_early and communicator.can_wait_in_backward
-            self._clipping = None if is_like_ddp else DeferredClipping(algorithm)
-        self.updates = Updates(algorithm, self.drift, is_averaged_in_backward=is_like_ddp)
-        # The method is looked up at each call, because a benchmark wraps it in a timer.
-        averaging = (
-            None if early is None else AverageInBackward(self, early, lambda: self.average_gradients())
+        self._guard_gradients()
+        self._of_weights = self._weights.begin()
+
+    def _guard_gradients(self) -> None:
+        """Creates the guards that depend on when the gradients are averaged."""
+        early = self.early_average
+        is_like_ddp = False
+        self._averaging = None
+        if early is not None:
+            if self._averages_in_step:
+                early.averages_early = False
+                early.sends_tentatively = False
+            is_like_ddp = early.averages_early and self.coordinator.communicator.can_wait_in_backward
+            # The method is looked up at each call, because a benchmark wraps it in a timer.
+            self._averaging = AverageInBackward(self, early, lambda: self.average_gradients())
+        self._clipping = None if is_like_ddp or self.drift is None else DeferredClipping(self.algorithm)
+        self.updates = Updates(
+            self.algorithm, self.drift, is_averaged_in_backward=is_like_ddp, passes=self.passes
         )
-        guards = averaging, *self._weights.begin(), self._clipping, self.updates
-        self._guards = [each for each in guards if each is not None]
+
+    @property
+    def _guards(self) -> list[Guard]:
+        guards = self._averaging, *self._of_weights, self._clipping, self.updates
+        return [each for each in guards if each is not None]
+
+    def average_in_step(self) -> None:
+        """Keeps `backward()` from averaging the gradients, because the ranks' weights differ. All ranks call it."""
+        self._averages_in_step = True
+        if self.early_average is not None:
+            for guard in self._guards:
+                if guard not in self._of_weights:
+                    guard.close()
+            self._guard_gradients()
+
+    @property
+    def clipping_limit(self) -> float | None:
+        """The norm to which the script wants the coming step to clip the mean gradient."""
+        return None if self._clipping is None else self._clipping.limit
+
+    @clipping_limit.setter
+    def clipping_limit(self, limit: float | None) -> None:
+        if self._clipping is not None:
+            self._clipping.adopt(limit)
 
     def _stop(self) -> None:
         for guard in self._guards:
             guard.close()
+        self.passes.watch(())
         super()._stop()
         self.coordinator.members.pop(self.algorithm.number)
 
@@ -150,7 +178,7 @@ class GuardedWorker(ScriptWorker):
         with keeping(self.known.buffers()):
             super().rebuild(parameters)
         if clipping is not None and self._clipping is not None:
-            self._clipping.request = clipping.request
+            self._clipping.continue_from(clipping)
 
     def parameters_with(self, names: Collection[str]) -> list[nn.Parameter]:
         """Returns the parameters to synchronise, including the named ones even if they are still frozen."""
@@ -160,8 +188,7 @@ class GuardedWorker(ScriptWorker):
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
-    def step(self, num_samples: int | None, *, loss_divisor: int | None = None) -> None:
-        """A script's gradients are a mean. With `loss_divisor`, they are rescaled once the guards have seen them."""
+    def step(self, num_samples: int | None, *, loss_divisor: int | None = None, weight: float = 1.0) -> None:
         self.refuse_closed()
         with self.coordinator.lock:
             if not self.has_stepped:
@@ -175,13 +202,8 @@ class GuardedWorker(ScriptWorker):
             if self._weights.steps_to_skip > 0:
                 self._weights.steps_to_skip -= 1
                 return
-            gradients = (
-                [each.grad for each in self.parameters if each.grad is not None] if loss_divisor else []
-            )
-            if num_samples and loss_divisor and gradients and num_samples != loss_divisor:
-                torch_private.foreach_mul_(gradients, num_samples / loss_divisor)
             with self.coordinator.stepping(self.algorithm, "step()"):
-                super().step(num_samples, loss_divisor=loss_divisor)
+                super().step(num_samples, loss_divisor=loss_divisor, weight=weight)
             for guard in reversed(self._guards):
                 guard.after_step()
             if num_samples is not None and (self.algorithm.progress.size > 1 or self.live is not None):

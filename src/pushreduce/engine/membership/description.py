@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 from torch import nn
+from torch.utils.data import Subset
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.differing import checksums_of, is_plain
@@ -100,6 +101,18 @@ def describe_samples(dataset: Any) -> dict[str, str]:
     # An augmentation with a generator of its own would differ between the hosts too.
     steady = sorted(each for each in first.items() if second.get(each[0]) == each[1])
     return {"the checksum of some samples of the sampler's data set": short_hash(steady)}
+
+
+def describe_split(dataset: object) -> str:
+    """Returns a hash of a `Subset`'s indices, which differs between the ranks after an unseeded `random_split`.
+
+    It reads no samples, because that could open files that a loader's processes must not share.
+    """
+    return short_hash(np.asarray(dataset.indices).tolist()) if isinstance(dataset, Subset) else ""
+
+
+def describe_sample(sample: Any) -> str:
+    return short_hash(list(_summaries_of(sample, "")))
 
 
 def _summaries_of(value: Any, field: str) -> Iterator[tuple[str, str]]:

@@ -23,6 +23,7 @@ Part = dict[str, Any]
 STATE_KEY = "pushreduce"
 """The key of the part, beside torch's "state" and "param_groups"."""
 _CHOSEN = "chosen"
+_EPOCHS = "completed_epochs"
 
 
 class PartKeeper:
@@ -30,6 +31,8 @@ class PartKeeper:
 
     def __init__(self, worker: GuardedWorker, name: str, automatic: AutomaticChoice | None) -> None:
         self.worker, self._given_name, self._automatic = worker, name, automatic
+        self.completed_epochs: int | None = None
+        """The epochs of a prepared loader whose ranks take unequal steps, which their samples do not tell."""
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
@@ -47,6 +50,8 @@ class PartKeeper:
         )
         if self._automatic is not None and self._automatic.is_final:
             part[_CHOSEN] = self._automatic.chosen._asdict()
+        if self.completed_epochs is not None:
+            part[_EPOCHS] = self.completed_epochs
         return part
 
     def load(self, part: Part | None, *, is_strict: bool = False) -> None:
@@ -61,6 +66,7 @@ class PartKeeper:
             )
         else:
             check_format(part, "the optimizer's state")
+            self.completed_epochs = part.get(_EPOCHS, self.completed_epochs)
             if self._automatic is not None:
                 part = self._return_to_choice(self._automatic, part)
             if not is_strict and part["algorithm"] != self._name:

@@ -1,7 +1,8 @@
 """Follows what a script does with the batches of a sampler, of which each is handed out only once.
 
 A loader draws batches ahead, a script may look at one or leave its loop early, and a library may shard the loader
-again. All that the sampler can see is how its draws alternate with the steps and the backward passes.
+again. All that the sampler can see is how its draws alternate with the steps and the backward passes. A prepared
+loader needs none of this.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from collections.abc import Iterator
 from fractions import Fraction
 from itertools import pairwise
 
-from pushreduce.engine.guards.backward_hook import BackwardHook
 from pushreduce.engine.guards.worker import GuardedWorker
 
 _NUM_COMPARED_PASSES, _MAX_BATCHES_PER_PASS = 4, 1.75
@@ -58,13 +58,16 @@ class BatchUse:
         self._worker, self._sampler = worker, sampler
         self._unused = deque[list[int]]()
         self._last = Iteration(0)
-        self._num_passes = 0
+        self._passes_at_start = worker.passes.count
         self._drawn_by_pass: list[int] = []
         self._steps_at_start = self._steps_at_pass = 0
         self._has_leftover = False
         """Whether the last epoch has ended in the middle of an accumulation."""
-        trainable = [each for each in worker.parameters if each.requires_grad]
-        self._hook = BackwardHook(trainable, -1, self._check_leftover, lambda _: None, self._count_pass)
+        worker.passes.listen(self._after_pass, self._check_leftover)
+
+    @property
+    def _num_passes(self) -> int:
+        return self._worker.passes.count - self._passes_at_start
 
     @property
     def _now(self) -> int:
@@ -104,7 +107,7 @@ class BatchUse:
                 self._last = own
         own.is_complete = True
 
-    def _check_leftover(self) -> bool:
+    def _check_leftover(self) -> None:
         if self._has_leftover and all(each.grad is None for each in self._worker.parameters):
             warnings.warn(
                 f"a {self._sampler} may give a rank any number of batches in an epoch, and the script has dropped the "
@@ -112,12 +115,9 @@ class BatchUse:
                 stacklevel=1,
             )
         self._has_leftover = False
-        return False
 
-    def _count_pass(self) -> None:
-        self._num_passes, self._steps_at_pass = self._num_passes + 1, self._worker.batch_queue.num_steps
-        if self._worker.is_closed:
-            self._hook.remove()
+    def _after_pass(self) -> None:
+        self._steps_at_pass = self._worker.batch_queue.num_steps
         if len(drawn := self._drawn_by_pass) > _NUM_COMPARED_PASSES:
             return
         drawn.append(self._last.num_drawn)

@@ -1,0 +1,13 @@
+"""The source of a rank's batches, which also weighs its steps.
+
+A *batch* is what one machine's loader yields, and a *part* is one rank's rows of it. A *micro-batch* is what one
+forward and backward pass computes. There are two policies:
+
+| Policy | The ranks | A loop |
+| --- | --- | --- |
+| `divided.py` | Take equal steps, and divide every batch by their speeds | `divided_loop.py` |
+| `queued.py` | Take unequal steps, and are assigned their batches from a queue | `queued_loop.py` |
+
+`loader.py` connects a script's `DataLoader` to either. A trainer whose micro-batches cannot be cut uses
+`micro_batches.py`.
+"""

@@ -1,0 +1,128 @@
+"""The policy of equal steps: the ranks divide every batch by their speeds, and together take one machine's step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from pushreduce.algorithms.auto.global_batch_choice import Job
+from pushreduce.algorithms.base.shares import Shares
+from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.errors import CoordinationError
+from pushreduce.communication.runtime.health.shutdown import say
+from pushreduce.engine.automatic_choice import AutomaticChoice
+from pushreduce.engine.batches.source import BatchSource
+from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.step_clock import StepClock
+from pushreduce.engine.worker import Worker
+
+
+class DividedBatches:
+    """One rank's side of the policy, for `train`, loops and trainers. See `Shares` for the arguments."""
+
+    def __init__(
+        self,
+        worker: Worker,
+        batch_size: int,
+        min_rows: int = 1,
+        *,
+        wait: Callable[[Handle], object] = lambda _: None,
+    ) -> None:
+        self.worker = worker
+        self.ranks = worker.algorithm.communicator
+        self.batch_size = batch_size
+        self.shares = Shares(worker.algorithm, batch_size, min_rows, wait=wait)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether all ranks update with the gradient of the whole batch."""
+        algorithm = self.worker.algorithm
+        return algorithm.follows_shares and algorithm.replicas_are_identical
+
+    def divide(self, num_rows: int, number: int | None = None) -> tuple[int, ...]:
+        """Returns each rank's rows of the next batch, or of the batch with that number."""
+        self.shares.continue_with(self.worker.algorithm)
+        return self.shares.draw(num_rows, number)
+
+    def own_rows(self, counts: Sequence[int]) -> slice:
+        """Returns the place of this rank's part in a batch, given each rank's rows."""
+        first = sum(counts[: self.ranks.rank])
+        return slice(first, first + counts[self.ranks.rank])
+
+    def step(
+        self,
+        num_samples: int,
+        shares: Sequence[float] | None = None,
+        *,
+        loss_divisor: int | None = None,
+        weight: float = 1.0,
+    ) -> None:
+        """Takes a step with this rank's part, which may have no samples. See `Worker.step` for the keywords.
+
+        Args:
+            shares: Each rank's share of the batch. By default, it is that of a typical batch.
+        """
+        algorithm = self.worker.algorithm
+        self.shares.continue_with(algorithm)
+        if algorithm.follows_shares:
+            algorithm.weigh_by(shares or self.shares.recent_shares)
+        self.worker.step(num_samples or None, loss_divisor=loss_divisor, weight=weight)
+
+
+class DividedScript(DividedBatches, BatchSource):
+    """The policy in a script, whose algorithm `auto` may replace, and whose ranks may stop at different steps."""
+
+    worker: GuardedWorker
+
+    def __init__(
+        self, worker: GuardedWorker, clock: StepClock, automatic: AutomaticChoice | None, batch_size: int
+    ) -> None:
+        super().__init__(worker, batch_size, wait=self._wait_for_speeds)
+        self.clock = clock
+        self._automatic = automatic
+        self.give_each(0)
+        if automatic is not None:
+            automatic.seconds_of_batch = lambda: self.shares.own_speed.seconds_for(batch_size)
+        elif not worker.algorithm.follows_shares:
+            self._say(
+                "this algorithm divides each batch equally, and its result is not that of one machine: pass "
+                'algorithm="auto" for that'
+            )
+
+    def give_each(self, least: int) -> None:
+        """Changes the rows that every rank computes at least. All ranks call it before the same batch."""
+        self.shares.least = least
+        if self._automatic is not None:
+            self._automatic.describe(Job(self.batch_size, least_rows=least))
+
+    def announce_equal_parts(self) -> None:
+        self._say(
+            "the ranks compute equal parts of each batch, because the model or its loss makes collective calls: "
+            "remove those to let a fast host compute more"
+        )
+
+    def _say(self, notice: str) -> None:
+        if self.ranks.rank == 0 and self.ranks.size > 1:
+            say(f"pushreduce: {notice}")
+
+    def _wait_for_speeds(self, handle: Handle) -> None:
+        coordinator = self.worker.coordinator
+        self.ranks.wait_until(lambda: handle.done() or bool(coordinator.left_behind()))
+        if not handle.done() and (who := coordinator.left_behind()):
+            raise CoordinationError(
+                f"{who} after fewer steps than rank {self.ranks.rank}, but ranks that divide each batch must all "
+                "take every step: end training on all ranks at once"
+            )
+
+    def at_drain(self) -> None:
+        """Completes the exchange of speeds, unless a rank has taken fewer steps and so may not have begun it."""
+        if self.shares.follow_speeds and len(set(self.ranks.allgather(self.shares.num_steps))) == 1:
+            self.shares.settle()
+
+    def close(self) -> None:
+        self.settle_at(max(self.worker.coordinator.meet("close()", self.shares.num_steps)))
+
+    def settle_at(self, num_steps: int) -> None:
+        """Completes the exchanges of speeds up to that step. A rank that has stopped early still owes its times."""
+        for _ in range(self.shares.num_steps, num_steps):
+            self.shares.end_step()
+        self.shares.settle()

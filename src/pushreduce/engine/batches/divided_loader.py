@@ -1,0 +1,82 @@
+"""The prepared loaders of ranks that divide each batch. All draw one machine's batches from rank 0's random state."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from pushreduce import torch_private
+from pushreduce.engine.batches.divided_loop import DividedLoop, Iteration
+from pushreduce.engine.batches.loader import PreparedLoader, batch_sampler_of, changed
+from pushreduce.engine.batches.random_state import State
+from pushreduce.engine.batches.weighing import Part
+from pushreduce.engine.membership.description import describe_sample, short_hash
+
+
+class DividedLoader(PreparedLoader):
+    """A loader that divides the indices of each batch, so that a rank loads only its own samples."""
+
+    def __init__(self, loader: DataLoader[Any], loop: DividedLoop) -> None:
+        super().__init__(loader)
+        self._loop = loop
+
+    def __iter__(self) -> Iterator[Any]:
+        # As torch's loader does, one with processes draws its order now, and any other at the first batch.
+        return self._begin() if self.original.num_workers else self._begin_later()
+
+    def _begin_later(self) -> Iterator[Any]:
+        yield from self._begin()
+
+    def _begin(self) -> Iterator[Any]:
+        iteration = self._loop.begin_iteration(self._generators.state())
+        if iteration.epoch is None:  # An evaluation, or a look by one rank, gets whole batches.
+            return self._loop.hand_out(iteration, ((Part(1, 1), each) for each in self.original))
+        return self._loop.hand_out(iteration, self._parts(iteration, list(iteration.epoch.order)))
+
+    def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[Part, Any]]:
+        drawn: deque[Part] = deque()
+        is_starting = True
+
+        def own_indices(batches: Iterator[Any]) -> Iterator[list[Any]]:
+            later = self._generators.iterate(batches, shared)
+            index = 0
+            while (batch := next(batches if is_starting else later, None)) is not None:
+                rows = batch.tolist() if hasattr(batch, "tolist") else list(batch)
+                part, own = self._loop.cut(iteration, index, rows, short_hash(list(map(str, rows))))
+                drawn.append(part)
+                index += 1
+                yield own
+
+        with self._generators.continuing(shared):
+            loaded = self._load(lambda: own_indices(iter(batch_sampler_of(self.original))))
+        is_starting = False
+        return ((drawn.popleft(), each) for each in loaded)
+
+
+class CollatingLoader(DividedLoader):
+    """A loader that reads all samples of each batch, and collates this rank's. See `reads_whole_batches`."""
+
+    def __init__(self, loader: DataLoader[Any], loop: DividedLoop) -> None:
+        super().__init__(loader, loop)
+        self._of_samples: Any = changed(loader, collate_fn=list, pin_memory=False)
+        if hasattr(loader, "state_dict"):
+            self.state_dict = self._of_samples.state_dict
+            self.load_state_dict = self._of_samples.load_state_dict
+
+    def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[Part, Any]]:
+        with self._generators.continuing(shared):
+            batches = iter(self._of_samples)
+        return self._collated(iteration, self._generators.iterate(batches, shared))
+
+    def _collated(self, iteration: Iteration, batches: Iterator[list[Any]]) -> Iterator[tuple[Part, Any]]:
+        checksum = ""
+        is_pinned = self.original.pin_memory and torch.cuda.is_available()
+        for index, samples in enumerate(batches):
+            checksum = checksum or describe_sample(samples[0])
+            part, own = self._loop.cut(iteration, index, samples, checksum)
+            batch = self.original.collate_fn(own)
+            yield part, torch_private.pin_batch(batch) if is_pinned else batch

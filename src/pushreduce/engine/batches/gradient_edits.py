@@ -1,0 +1,55 @@
+"""Warns if a script clips the gradients of its part in a way that cannot be deferred to those of the whole batch."""
+
+from __future__ import annotations
+
+import math
+import warnings
+
+import torch
+from torch import nn
+
+from pushreduce.engine.worker import Worker
+
+_ROUNDING = 0.02
+"""Rounding in bfloat16 may change the binary logarithm of a norm this much."""
+
+
+class GradientEdits:
+    """A comparison of the gradients' norms after the last backward pass with those in the step."""
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+        self._norms: dict[nn.Parameter, torch.Tensor] = {}
+        self._first_exponent: float | None = None
+
+    def after_pass(self, step: int) -> None:
+        is_checked = (step + 1).bit_count() == 1  # The check waits for a GPU, so it gets rarer.
+        self._norms = (
+            self._read_norms() if is_checked and self._worker.algorithm.replicas_are_identical else {}
+        )
+
+    def before_step(self) -> None:
+        """A constant factor is the same for a part as for the whole batch. A loss scale is a power of two."""
+        before = self._norms
+        self._norms = {}
+        now = self._read_norms() if before else {}
+        factors = (float(now[each] / norm) for each, norm in before.items() if each in now)
+        if not (exponents := [math.log2(each) for each in factors if 0 < each < math.inf]):
+            return
+        if self._first_exponent is None:
+            self._first_exponent = exponents[0]
+        if any(abs(math.remainder(each - self._first_exponent, 1.0)) > _ROUNDING for each in exponents):
+            warnings.warn(
+                "the gradients were changed before step(), when they still belong to this rank's part of the batch. "
+                "Masks and constant factors are fine, but clipping then differs from one machine's: clip only with "
+                "clip_grad_norm_ over all parameters, in its default norm",
+                stacklevel=1,
+            )
+
+    def _read_norms(self) -> dict[nn.Parameter, torch.Tensor]:
+        gradients = ((each, each.grad) for each in self._worker.parameters)
+        return {
+            each: torch.linalg.vector_norm(its.detach(), dtype=torch.promote_types(its.dtype, torch.float32))
+            for each, its in gradients
+            if its is not None and not its.is_sparse
+        }

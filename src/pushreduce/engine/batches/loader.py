@@ -1,0 +1,138 @@
+"""The loader that `prepare` returns, and what it needs to know about the script's own."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sized
+from copy import copy
+from itertools import islice
+from typing import Any
+
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.batches.random_state import Generators
+from pushreduce.engine.membership.description import describe_samples, describe_split
+
+_NUM_MEASURED_BATCHES = 32
+
+
+class PreparedLoader(ABC):
+    """A loader of this rank's parts. Its length and its other attributes are those of one machine's loader."""
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self.original = loader
+        self._generators = Generators(loader)
+        self._indices = _Indices(loader)
+        name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+        self._of_indices = changed(loader, **{name: self._indices})
+
+    @abstractmethod
+    def __iter__(self) -> Iterator[Any]: ...
+
+    def __len__(self) -> int:
+        return len(self.original)
+
+    def __bool__(self) -> bool:
+        return True  # A stream has no length.
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("original"), name)
+
+    def _load(self, indices: Callable[[], Iterator[list[Any]]]) -> Iterator[Any]:
+        """Starts to load the batches with these indices, in the way of the script's loader and with its processes."""
+        self._indices.begin = indices
+        return iter(self._of_indices)
+
+
+class _Indices:
+    """The batch sampler of the loader's copy. It stays the same object, because persistent workers keep it."""
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self._loader = loader
+        self.begin: Callable[[], Iterator[list[Any]]] = lambda: iter(())
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return self.begin()
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+
+def changed(loader: DataLoader[Any], **attributes: object) -> DataLoader[Any]:
+    """Returns a copy of a loader with other attributes, which a loader refuses to have assigned."""
+    result = copy(loader)
+    vars(result).update(attributes, in_order=True, _iterator=None)
+    return result
+
+
+def is_stream(loader: DataLoader[Any]) -> bool:
+    return isinstance(loader.dataset, IterableDataset)
+
+
+def reads_whole_batches(loader: DataLoader[Any]) -> bool:
+    """A stream has no indices, and a loader with a state must see one machine's batches in order to save its place."""
+    return is_stream(loader) or (hasattr(loader, "state_dict") and loader.batch_sampler is not None)
+
+
+def batch_sampler_of(loader: DataLoader[Any]) -> Iterable[Any]:
+    """Returns what yields the indices of each batch. A data set that takes a list of them gets it from the sampler."""
+    return loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+
+
+def batch_size_of(loader: DataLoader[Any]) -> int:
+    """Returns the rows of a typical batch."""
+    sampler = batch_sampler_of(loader)
+    if isinstance(size := getattr(sampler, "batch_size", None), int):
+        return size
+
+    def first_batches() -> Iterator[Any]:
+        yield from islice(copy(sampler), _NUM_MEASURED_BATCHES)  # A sampler may count its iterations.
+
+    return max(map(len, Generators(loader).draw_all(first_batches(), 0)), default=0)
+
+
+def _describe_data(loader: DataLoader[Any]) -> object:
+    """It reads samples only if the loader does so in this process, which must otherwise not open their files."""
+    has_items = isinstance(loader.dataset, Sized) and len(loader.dataset) and loader.batch_sampler is not None
+    may_read = has_items and not loader.num_workers and not is_stream(loader)
+    return describe_samples(loader.dataset) if may_read else None
+
+
+def describe_loader(loader: object) -> dict[str, object]:
+    """Returns what must be the same on all ranks. Raises UsageError unless this is a loader of one machine."""
+    if isinstance(loader, PreparedLoader):
+        raise UsageError("the loader has been prepared already: call prepare() once for each loader")
+    if not isinstance(loader, DataLoader):
+        raise UsageError(
+            f"prepare() divides the batches of a DataLoader, but got a {type(loader).__name__}: pass the DataLoader, "
+            "and wrap the result in anything else"
+        )
+    if any(
+        isinstance(each, Iterator)
+        for name, each in vars(loader).items()
+        if name not in ("_iterator", "dataset")
+    ):
+        raise UsageError(
+            f"the {type(loader).__name__} keeps an iterator of its own, whose batches cannot be divided: use a "
+            "DataLoader, with persistent_workers=True if its processes should last"
+        )
+    if loader.batch_sampler is None and not isinstance(loader.sampler, BatchSampler):
+        raise UsageError(
+            "the loader has batch_size=None, so the samples of its batches are unknown: let the data set yield single "
+            "samples, and give the DataLoader a batch_size or a batch_sampler"
+        )
+    sampler = getattr(batch_sampler_of(loader), "sampler", None)
+    if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
+        raise UsageError(
+            "the loader has a DistributedSampler, but the ranks divide the batches of one machine: replace it by "
+            "shuffle=True, and give the batch size of all ranks together"
+        )
+    return {
+        "the batch size": batch_size_of(loader),
+        "the number of samples": len(loader.dataset) if isinstance(loader.dataset, Sized) else 0,
+        "the split of the data": describe_split(loader.dataset),
+        "the training data": _describe_data(loader),
+        "num_workers, which decides the batches of this loader,": loader.num_workers
+        * reads_whole_batches(loader),
+    }

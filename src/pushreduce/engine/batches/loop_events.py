@@ -1,0 +1,138 @@
+"""Tells the other ranks what a script's loop does with each batch.
+
+The ranks run the same loop on different parts, so one may skip a backward pass or a step, and a collective call would
+then wait for ever. Instead, each rank sends its events to all others, labelled with their places in the loop. A rank
+that needs an answer reads each other rank's events until that one has reached its place or has passed it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from pushreduce.algorithms.base.progress import Timed
+from pushreduce.communication.runtime.health import shutdown
+from pushreduce.engine.collectives.direct import DirectMessages
+from pushreduce.engine.guards.worker import GuardedWorker
+
+
+class Event(IntEnum):
+    """What a rank is about to do. Between two backward passes, the events come in this order."""
+
+    CALL = 0
+    NEXT_BATCH = 1
+    ITERATION = 2
+    BACKWARD = 3
+    STEP = 4
+
+
+class Place(NamedTuple):
+    """The place of an event in the loop. Places compare in the order in which a rank gets to them."""
+
+    num_calls: int
+    num_iterations: int = 0
+    has_ended: bool = False
+    num_batches: int = 0
+    num_steps: int = 0
+    is_step: bool = False
+    """A step follows all passes, of which the ranks may make different numbers."""
+    num_passes: int = 0
+    event: int = int(Event.CALL)
+
+
+class _Message(NamedTuple):
+    place: Place
+    value: Any
+    schedule: dict[str, int]
+
+
+class LoopEvents:
+    """One rank's place in the loop, and the events of the others. The constructor is collective."""
+
+    def __init__(self, worker: GuardedWorker) -> None:
+        self._worker = worker
+        self._ranks = ranks = worker.coordinator.communicator
+        self._topic = f"loop.{worker.algorithm.number}"
+        self._direct: DirectMessages | None = worker.coordinator.open_direct() if ranks.size > 1 else None
+        self._inboxes = {rank: deque[_Message]() for rank in range(ranks.size) if rank != ranks.rank}
+        self._num_calls = 0
+        self.num_batches = 0
+        self.num_steps = 0
+        self.num_passes = 0
+        """The backward passes since the last batch or step."""
+        self._num_iterations = 0
+        self.has_ended = False
+        """Whether the script has left its iteration, and has not trained or made a call since."""
+        self.schedule: dict[str, int] = {}
+        """The positions of this rank's schedulers after its last step, which go with every event."""
+
+    def tell(self, event: Event, value: Any = None) -> Place:
+        """Sends an event without waiting, and returns its place."""
+        is_step = event is Event.STEP
+        self.has_ended &= event < Event.BACKWARD
+        place = Place(
+            self._num_calls,
+            self._num_iterations,
+            self.has_ended,
+            self.num_batches,
+            self.num_steps,
+            is_step,
+            0 if is_step or self.has_ended else self.num_passes,
+            int(event),
+        )
+        self._send(place, value)
+        return place
+
+    def tell_of_call(self) -> None:
+        """Releases the ranks that wait for this one, which enters a collective call instead."""
+        self._num_calls += 1
+        self.has_ended = False
+        self._send(Place(self._num_calls), None)
+
+    def count_iteration(self) -> None:
+        """Records that all ranks have begun an iteration."""
+        self._num_iterations += 1
+        self.has_ended = False
+        self.num_passes = 0
+
+    def hear(self, place: Place) -> dict[int, Any]:
+        """Returns the values of the ranks that have an event at this place. It returns early after a `missed_step`."""
+
+        def is_answered() -> bool:
+            self._read_up_to(place)
+            has_left = shutdown.has_exiting_rank()
+            return all(self._inboxes.values()) or self.missed_step(place) is not None or has_left
+
+        algorithm = self._worker.algorithm
+        with Timed(algorithm.stats, "blocked_seconds", self._ranks.clock, algorithm.device_timer):
+            self._worker.coordinator.wait_assisting(is_answered)
+        return {rank: each.value for rank, each in self._next_messages().items() if each.place == place}
+
+    def missed_step(self, place: Place) -> Any:
+        """Returns the value of a step before this place that another rank has taken without this one, or None."""
+        return next((each.value for each in self._next_messages().values() if each.place < place), None)
+
+    def schedules_of_others(self) -> list[dict[str, int]]:
+        """Returns the `schedule` of the ranks that have answered."""
+        return [each.schedule for each in self._next_messages().values()]
+
+    def _next_messages(self) -> dict[int, _Message]:
+        return {rank: inbox[0] for rank, inbox in self._inboxes.items() if inbox}
+
+    def _send(self, place: Place, value: Any) -> None:
+        if self._direct is not None:
+            self._direct.send_to_all(self._topic, self._ranks.serialise([list(place), value, self.schedule]))
+            self._read_up_to(place)
+
+    def _read_up_to(self, place: Place) -> None:
+        """Drops the events before a place, except for steps that this rank has yet to take."""
+        for sender, data in self._direct.take_arrived(self._topic) if self._direct else ():
+            if sender in self._inboxes:
+                its_place, value, schedule = self._ranks.deserialise(data)
+                self._inboxes[sender].append(_Message(Place(*its_place), value, schedule))
+        for inbox in self._inboxes.values():
+            while inbox and inbox[0].place < place:
+                if inbox[0].place.is_step and inbox[0].place.num_steps >= self.num_steps:
+                    break
+                inbox.popleft()

@@ -1,0 +1,111 @@
+"""Divided batches for a trainer whose ranks all have the micro-batches of each step.
+
+A micro-batch is never cut, so any loss keeps its meaning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+
+from pushreduce import torch_private
+from pushreduce.algorithms.base.batch_queue import deal
+from pushreduce.algorithms.base.shares import has_batch_statistics
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.automatic_choice import AutomaticChoice
+from pushreduce.engine.batches.divided import DividedScript
+from pushreduce.engine.collectives.coordinator import call_site
+from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.step_clock import StepClock
+
+
+class WholeMicroBatches(DividedScript):
+    """A source whose rows are whole micro-batches. All ranks call `accumulate` once before each step."""
+
+    def __init__(
+        self, worker: GuardedWorker, clock: StepClock, automatic: AutomaticChoice | None, batch_size: int
+    ) -> None:
+        super().__init__(worker, clock, automatic, batch_size)
+        # The ranks' running statistics are averaged with equal weights, so none may be outdated.
+        self._least = int(has_batch_statistics(worker.model))
+        self.communicates: bool | None = None
+        """Whether the passes make collective calls, so that all ranks need equal parts. It is None at first."""
+        self._num_samples = 1
+        self._shares_of_step: list[float] = []
+        self._used: list[nn.Parameter] = []
+        """The parameters that got a gradient from this rank's last micro-batch."""
+
+    def accumulate(self, count: int, run: Callable[[int], object], factor: float = 1.0) -> None:
+        """Runs this rank's part of `count` micro-batches, and leaves the gradients as DDP's last pass would.
+
+        Args:
+            run: Runs the forward and backward pass of the micro-batch with this index.
+            factor: The gradient of the batch is this multiple of the sum over all passes, over the number of ranks.
+        """
+        worker = self.worker
+        size = self.ranks.size
+        self.give_each(count if self.communicates else self._least)
+        counts = self.divide(count)
+        own = deal(range(count), dict(enumerate(map(range, counts))))[self.ranks.rank]
+        timed = self.clock.computing(lambda seconds: self.shares.add_times(len(own), seconds, 0.0))
+        with worker.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), timed:
+            for index in own:
+                run(index)
+        if own:
+            self._used = [each for each in worker.parameters if each.grad is not None]
+        elif worker.early_average is not None:
+            worker.early_average.before_accumulating()  # After an overflow, no step has used the last mean.
+        if not self.communicates:
+            self.shares.end_step()
+        if (
+            worker.algorithm.replicas_are_identical
+        ):  # The plain mean of the ranks' gradients is the right one.
+            self._num_samples = max(count // size, 1)
+            self._shares_of_step = [1 / size] * size
+        else:
+            self._num_samples = len(own)
+            self._shares_of_step = [each / count for each in counts]
+            factor *= count / (size * len(own) or 1)
+        if factor != 1.0 and worker.gradients:
+            torch_private.foreach_mul_(worker.gradients, factor)
+        worker.average_gradients()
+        is_averaged = worker.early_average is not None and worker.early_average.is_averaged
+        # Clipping and loss scaling must run on all ranks or on none, and skip a rank without gradients.
+        if not (is_averaged or worker.gradients):
+            for each in self._used or worker.parameters:
+                each.grad = torch.zeros_like(each) if each.requires_grad else None
+
+    def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        count = self._num_samples if is_usable else 0
+        early = self.worker.early_average
+        # With a divisor, all-reduce SGD sends the gradients without first comparing the ranks' batch sizes.
+        is_final = early is not None and not early.averages_early
+        self.step(count, self._shares_of_step, loss_divisor=count if is_final else None)
+
+    @contextmanager
+    def _watching_calls(self, *, are_equal: bool) -> Iterator[None]:
+        """Keeps the parts equal from the first pass that makes a collective call. With unequal ones, it is too late."""
+        coordinator = self.worker.coordinator
+        did_communicate = self.communicates
+        check = coordinator.before_call
+
+        def before_call() -> None:
+            if not are_equal:
+                raise UsageError(
+                    f"the loss makes a collective call{call_site()}, but the ranks compute unequal parts of this "
+                    "batch: make the call outside the loss, or in every step from the first"
+                )
+            self.communicates = True
+            check()
+
+        self.communicates = bool(did_communicate)
+        coordinator.before_call = before_call
+        try:
+            yield
+        finally:
+            coordinator.before_call = check
+        if self.communicates and not did_communicate:
+            self.announce_equal_parts()

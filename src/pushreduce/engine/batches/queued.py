@@ -1,0 +1,114 @@
+"""The policy of unequal steps: the algorithm's rounds assign numbered units of data to each rank's queue.
+
+A unit is a whole batch. Hosts that come and go may instead take several smaller units in a step, as many as their
+share of the job's speed, so that their steps together have about the batch of one machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.membership.algorithm import Data
+from pushreduce.engine.membership.host import units_of_rank
+from pushreduce.engine.sharding.lockstep import Activity
+
+
+class Assigned(NamedTuple):
+    """The data of one micro-batch."""
+
+    numbers: list[int]
+    """The numbers of its units in this rank's queue."""
+    rows: list[Any]
+
+
+class QueuedBatches:
+    """One rank's side of the policy in a script.
+
+    Args:
+        rows_at: Takes an epoch and the index of one of its `units_per_epoch` units, and returns the unit's rows.
+        divided_size: The batch size that the hosts divide, or None if a unit is a whole batch.
+    """
+
+    def __init__(
+        self,
+        worker: GuardedWorker,
+        rows_at: Callable[[int, int], list[Any]],
+        units_per_epoch: int,
+        divided_size: int | None,
+        first_epoch: int,
+    ) -> None:
+        self._worker = worker
+        self._rows_at = rows_at
+        self._units_per_epoch = units_per_epoch
+        self._divided_size = divided_size
+        self._first_epoch = first_epoch
+        # Hosts that join may have resumed from different epochs, so they count from the start of the run.
+        self._offset = 0 if worker.live else first_epoch * units_per_epoch
+        """The units of the run that come before the queue's number 0."""
+
+    def describe_run(
+        self, description: str, epochs: int, samples_per_epoch: int, checksums: Mapping[str, str]
+    ) -> None:
+        """Tells hosts that come and go what they share. Call it before the first step."""
+        host = self._worker.live
+        assert host is not None
+        if host.has_joined:
+            raise UsageError(
+                "with join, the hosts must know their data first: set up the loader before the first step"
+            )
+        first = self._first_epoch * self._units_per_epoch
+        end = epochs * self._units_per_epoch
+        samples_before = self._first_epoch * samples_per_epoch
+        host.share_out(Data(description, end, lambda _: first, samples_before, checksums), {})
+
+    def draw(self, epoch: int, *, holds_units: bool = False) -> Assigned | None:
+        """Returns this rank's next micro-batch of an epoch, or None. It may take part in rounds without a step.
+
+        Args:
+            holds_units: Whether the caller has units that it has yet to `commit`. A run does not end before that, so
+                the result may then be None although a lost host's units will follow.
+        """
+        end = (epoch + 1) * self._units_per_epoch - self._offset
+        if not self._has_unit(end, holds_units=holds_units):
+            return None
+        numbers, rows = self._draw_unit(end)
+        count = units_of_rank(self._divided_size, self._worker.algorithm) if self._divided_size else 1
+        while self._divided_size and len(numbers) < count and self._has_unit(end, holds_units=True):
+            further = self._draw_unit(end)
+            numbers += further.numbers
+            rows += further.rows
+        return Assigned(numbers, rows)
+
+    def commit(self, assigned: Assigned) -> None:
+        """Records that the coming step trains on a micro-batch, so that no other host gets it if this one is lost."""
+        for number in assigned.numbers:
+            self._worker.batch_queue.mark_used(number)
+
+    def _has_unit(self, end: int, *, holds_units: bool) -> bool:
+        worker = self._worker
+        if not (holds_units and worker.live):
+            return worker.await_batch(before=end)
+        if worker.batch_queue.end < end:
+            worker.await_batch()
+        return worker.on_any_shard(worker.batch_queue.has_batch(end))[0]
+
+    def _draw_unit(self, end: int) -> Assigned:
+        """The ranks of a sharded host divide their units' rows evenly, because at an epoch's end some may have none."""
+        queue = self._worker.batch_queue
+        own = [queue.draw()] if queue.has_batch(end) else []
+        if (sharded := self._worker.sharded) is None:
+            return Assigned(own, self._rows_of(own[0]))
+        (numbers,) = sharded.lockstep.gather(Activity.DRAW, max(own, default=-1))
+        rows = [each for number in numbers if number >= 0 for each in self._rows_of(number)]
+        first = len(rows) * sharded.lockstep.rank // len(numbers)
+        last = len(rows) * (sharded.lockstep.rank + 1) // len(numbers)
+        return Assigned(
+            own, rows[first : max(last, first + 1)]
+        )  # With fewer rows than ranks, some are used twice.
+
+    def _rows_of(self, number: int) -> list[Any]:
+        """A lost host's unit may be from an earlier epoch."""
+        return list(self._rows_at(*divmod(self._offset + number, self._units_per_epoch)))

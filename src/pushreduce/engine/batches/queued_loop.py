@@ -1,0 +1,223 @@
+"""The prepared loader of ranks that take unequal steps, with `join` or at their own pace."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Sized
+from functools import lru_cache
+from itertools import chain
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader
+
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.batches.loader import PreparedLoader, batch_sampler_of, batch_size_of, is_stream
+from pushreduce.engine.batches.passes import Passes
+from pushreduce.engine.batches.queued import Assigned, QueuedBatches
+from pushreduce.engine.batches.schedulers import JobScheduler
+from pushreduce.engine.batches.source import BatchSource
+from pushreduce.engine.batches.weighing import Part, RunPass, send_passes_to, stop_sending_passes_to
+from pushreduce.engine.guards.schedule import ScheduleCheck
+from pushreduce.engine.membership.description import describe_samples, short_hash
+from pushreduce.engine.membership.host import rows_per_unit
+from pushreduce.engine.resuming.part import PartKeeper
+
+
+class QueuedLoop(PreparedLoader, BatchSource):
+    """A loader whose iterations each yield this rank's micro-batches up to the end of an epoch.
+
+    A host may be assigned any epoch's batches, and cannot ask the others for their random state. So the script's
+    sampler draws each epoch with that epoch's number as the seed.
+
+    Args:
+        keeper: It saves the number of completed epochs with the optimizer's state.
+        global_samples: Returns the samples that all ranks have trained on.
+        epochs: The epochs of the whole run.
+    """
+
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        keeper: PartKeeper,
+        global_samples: Callable[[], int],
+        epochs: int | None,
+    ) -> None:
+        super().__init__(loader)
+        self._worker = worker = keeper.worker
+        self._keeper = keeper
+        self._global_samples = global_samples
+        self._epochs = epochs
+        self._sampler = batch_sampler_of(loader)
+        self._refuse_unsuitable()
+        # A batch sampler of the script's may have grouped the samples, so its batches stay whole.
+        is_divided = worker.live and not worker.sharded and type(self._sampler) is BatchSampler
+        self._divided_size = batch_size_of(loader) if is_divided else None
+        self._units_of = lru_cache(2)(self._draw_units)
+        first = self._units_of(0)
+        if first != self._draw_units(0):
+            raise UsageError(
+                f"the {type(self._sampler).__name__} cannot draw an epoch's batches a second time, which ranks with "
+                "unequal steps need: let it draw from torch's generator, or seed its own in set_epoch()"
+            )
+        self._units_per_epoch = len(first)
+        self._samples_per_epoch = sum(map(len, first))
+        self._queue: QueuedBatches | None = None
+        self._open: deque[Assigned] = deque()
+        """The micro-batches that have been drawn but not trained on. Every iteration begins with them."""
+        self._held: list[Assigned] = []
+        """Those that the script has got from its latest iteration."""
+        self._passes = Passes(worker, is_strict=True)
+        self._num_committed = 0
+        self._num_loops = 0
+        self._num_completed = 0
+        self.schedule_check = ScheduleCheck(worker)
+        keeper.completed_epochs = keeper.completed_epochs or 0
+        send_passes_to(self._run_pass)
+
+    def _refuse_unsuitable(self) -> None:
+        reason = "join" if self._worker.live else 'pace="own"'
+        if is_stream(self.original) or not isinstance(self._sampler, Sized) or not len(self._sampler):
+            raise UsageError(
+                f"with {reason}, a rank may be assigned any batch, but this loader has no indices or no length: use a "
+                f"data set that has both, or remove {reason}"
+            )
+        if self._worker.live and self._epochs is None:
+            raise UsageError("with join, the hosts must know where the run ends: pass epochs=N to prepare()")
+
+    def _draw_units(self, epoch: int) -> list[list[Any]]:
+        for each in (self._sampler, getattr(self._sampler, "sampler", None)):
+            getattr(each, "set_epoch", lambda _: None)(epoch)
+        drawn = self._generators.draw_all(self._sampler, epoch)
+        batches = [each.tolist() if hasattr(each, "tolist") else list(each) for each in drawn]
+        if self._divided_size is None:
+            return batches
+        return list(BatchSampler(chain(*batches), rows_per_unit(self._divided_size), drop_last=False))
+
+    def _rows_at(self, epoch: int, index: int) -> list[Any]:
+        if len(units := self._units_of(epoch)) != self._units_per_epoch:
+            raise UsageError(
+                f"the loader's length changes in epoch {epoch}, but ranks with unequal steps number the batches in "
+                "advance: make the batch sampler yield equally many in every epoch"
+            )
+        return units[index]
+
+    def _open_queue(self) -> QueuedBatches:
+        """It runs at the first batch, because the script may load a state after `prepare`."""
+        is_live = self._worker.live is not None
+        # A host's loop may be ahead of the shared model.
+        first = (
+            self._global_samples() // self._samples_per_epoch if is_live else self._keeper.completed_epochs
+        )
+        queue = QueuedBatches(
+            self._worker, self._rows_at, self._units_per_epoch, self._divided_size, first or 0
+        )
+        if is_live and self._epochs:
+            order = short_hash([str(each) for each in chain(*self._units_of(0))])
+            checksums = {"the checksum of the loader's order": order, **describe_samples(self.dataset)}
+            description = f"{self._samples_per_epoch} samples in {len(self)} batches"
+            queue.describe_run(description, self._epochs, self._samples_per_epoch, checksums)
+        return queue
+
+    # -- batches ---------------------------------------------------------------------------------------------------
+
+    def __iter__(self) -> Iterator[Any]:
+        if self._worker.is_closed or self._worker.is_in_consensus or not torch.is_grad_enabled():
+            return iter(
+                self.original
+            )  # An evaluation gets all the data, and must not use up an epoch of the job.
+        self.schedule_check.allow_change()
+        return self._iterate()
+
+    def _iterate(self) -> Iterator[Any]:
+        if self._epochs is not None and self._num_completed >= self._epochs:
+            raise UsageError(
+                f"the loop has completed the {self._epochs} epochs that prepare() was told of: raise that number, or "
+                "evaluate under torch.no_grad()"
+            )
+        queue = self._queue = self._queue or self._open_queue()
+        # A resumed script may loop over all epochs again. The last ones are then empty.
+        epoch = int(min(self._keeper.completed_epochs or 0, (self._epochs or math.inf) - 1))
+        num_committed = self._num_committed
+        self._num_loops += 1
+        try:
+            while self._open or self._draw(queue, epoch):
+                held: list[Assigned] = []
+                yield from self._load_open(queue, epoch, held)
+                if self._num_committed == num_committed and len(held) > 1:
+                    return  # The script has only looked at them.
+                self._commit(held)
+        finally:
+            self._num_loops -= 1
+        self._num_completed += 1
+        self._keeper.completed_epochs = epoch + 1
+
+    def _load_open(self, queue: QueuedBatches, epoch: int, held: list[Assigned]) -> Iterator[Any]:
+        """Yields the open micro-batches, and those that can be drawn without waiting for the end of the run."""
+        loading: deque[Assigned] = deque()
+
+        def indices() -> Iterator[list[Any]]:
+            while True:
+                taken = set(map(id, chain(held, loading)))
+                if (
+                    assigned := next((each for each in self._open if id(each) not in taken), None)
+                ) is not None:
+                    loading.append(assigned)
+                    yield assigned.rows
+                elif not self._draw(queue, epoch):
+                    return
+
+        for batch in self._load(indices):
+            held.append(loading.popleft())
+            self._held = held
+            num_rows = len(held[-1].rows)
+            self._passes.hand_out(Part(num_rows, self._divided_size or num_rows))
+            yield batch
+
+    def _draw(self, queue: QueuedBatches, epoch: int) -> bool:
+        if (assigned := queue.draw(epoch, holds_units=bool(self._open))) is not None:
+            self._open.append(assigned)
+        return assigned is not None
+
+    def _commit(self, held: list[Assigned]) -> None:
+        while held and self._queue is not None:
+            if (assigned := held.pop(0)) in self._open:  # Two iterations may both have yielded it.
+                self._open.remove(assigned)
+                self._queue.commit(assigned)
+                self._num_committed += 1
+
+    # -- steps -----------------------------------------------------------------------------------------------------
+
+    def _run_pass(self, loss: torch.Tensor | None, run: RunPass) -> None:
+        if self._worker.is_in_consensus:
+            run()
+            return
+        self._passes.run_locally(loss, run)
+        self._passes.count += 1
+        self._passes.count_part()
+        self._commit(self._held)
+
+    def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        """It counts rows whatever the script says, because they measure the job's progress."""
+        if not self._passes.count:
+            self._passes.count_part()
+        self._commit(self._held)
+        count = max(self._passes.num_rows, 1)
+        self._passes.clear()
+        self._worker.step(count if is_usable and self._worker.gradients else None)
+
+    def close(self) -> None:
+        stop_sending_passes_to(self._run_pass)
+
+    # -- the schedule ----------------------------------------------------------------------------------------------
+
+    def follow(self, scheduler: Any) -> JobScheduler:
+        """Returns a scheduler that follows the job's progress."""
+        return JobScheduler(
+            scheduler, lambda: self._num_committed if self._num_loops else None, self._steps_of_job
+        )
+
+    def _steps_of_job(self, batches_per_step: int) -> int:
+        epochs = min(self._global_samples() / self._samples_per_epoch, self._epochs or math.inf)
+        return round(epochs * max(len(self) // batches_per_step, 1))

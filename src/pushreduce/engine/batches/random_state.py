@@ -1,0 +1,76 @@
+"""Lets the loaders of all ranks draw the same random numbers, although their models draw different ones."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+
+T = TypeVar("T")
+State = list[Any]
+"""The states of the global generators of Python and NumPy, and then those of torch's, as plain data."""
+_NUM_GLOBAL = 3
+
+
+class Generators:
+    """The global generators, and the torch generators of a loader or sampler and of the samplers in it."""
+
+    def __init__(self, loader: Any) -> None:
+        samplers = [getattr(loader, name, None) for name in ("sampler", "batch_sampler")]
+        owners = [loader, *samplers, *(getattr(each, "sampler", None) for each in samplers)]
+        found = (getattr(each, "generator", None) for each in owners)
+        own = [each for each in found if isinstance(each, torch.Generator)]
+        self._of_torch = list(dict.fromkeys([torch.default_generator, *own]))
+
+    def state(self) -> State:
+        name, keys, *rest = np.random.get_state()
+        of_numpy = name, np.asarray(keys).tobytes(), *rest
+        return [random.getstate(), of_numpy, *(each.get_state().numpy().tobytes() for each in self._of_torch)]
+
+    def _set(self, state: State) -> None:
+        of_python, (name, keys, *rest), *of_torch = state
+        random.setstate(of_python)
+        np.random.set_state((name, np.frombuffer(keys, np.uint32), *rest))
+        for generator, its in zip(self._of_torch, of_torch, strict=True):
+            generator.set_state(torch.frombuffer(bytearray(its), dtype=torch.uint8))
+
+    @contextmanager
+    def continuing(self, shared: State) -> Iterator[None]:
+        """Draws from the `shared` state, and advances it in place.
+
+        A global generator that was in that state advances too, as it would on one machine. The others are restored.
+        """
+        own = self.state()
+        are_kept = [index < _NUM_GLOBAL and own[index] != its for index, its in enumerate(shared)]
+        self._set(shared)
+        try:
+            yield
+        finally:
+            shared[:] = self.state()
+            self._set([own[index] if are_kept[index] else its for index, its in enumerate(shared)])
+
+    def iterate(self, items: Iterator[T], shared: State) -> Iterator[T]:
+        """Yields the items, and draws each from the `shared` state."""
+        while True:
+            with self.continuing(shared):
+                try:
+                    item = next(items)
+                except StopIteration:
+                    return
+            yield item
+
+    def draw_all(self, items: Iterable[T], seed: int) -> list[T]:
+        """Returns the items as they come after seeding all generators, and leaves those as they were."""
+        before = self.state()
+        random.seed(seed)
+        np.random.seed(seed)
+        for each in self._of_torch:
+            each.manual_seed(seed)
+        try:
+            return list(items)
+        finally:
+            self._set(before)

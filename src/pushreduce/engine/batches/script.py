@@ -1,0 +1,172 @@
+"""Chooses the source of a script's batches, and times the steps that it takes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from pushreduce.communication.interface.agreement import agree, build_on_all
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine import joining
+from pushreduce.engine.automatic_choice import AutomaticChoice
+from pushreduce.engine.batches.divided import DividedScript
+from pushreduce.engine.batches.divided_loader import CollatingLoader, DividedLoader
+from pushreduce.engine.batches.divided_loop import DividedLoop, whole_number
+from pushreduce.engine.batches.loader import batch_size_of, describe_loader, reads_whole_batches
+from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.engine.batches.queued_loop import QueuedLoop
+from pushreduce.engine.batches.source import BatchSource
+from pushreduce.engine.batches.unequal_speeds import EqualStepsNotice
+from pushreduce.engine.guards.schedule import ScheduleCheck
+from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.resuming.part import PartKeeper
+from pushreduce.engine.step_clock import StepClock
+
+
+class _OwnBatches(BatchSource):
+    """The source of a script that draws its batches itself, or from a `SharedBatchSampler`."""
+
+    def __init__(self, optimizer: Any, worker: GuardedWorker, *, are_parts: bool) -> None:
+        self._optimizer = optimizer
+        self._worker = worker
+        self._are_parts = are_parts
+
+    def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        if self._are_parts and not (self._worker.live and self._worker.has_sampler):
+            raise UsageError(
+                "this optimizer is to divide batches, but has none: give the loader to its prepare(). One loader "
+                "cannot serve two such optimizers: wrap a list of both in one"
+            )
+        if self._are_parts:
+            num_samples = whole_number(num_samples) or None
+        elif num_samples is None:
+            num_samples = self._optimizer.samples_per_step
+        self._worker.step(num_samples if is_usable else None)
+        joining.warn_of_same_data(self._worker)
+
+
+class ScriptBatches:
+    """The side of a `DistributedOptimizer` that concerns its batches. The methods that set a source are collective.
+
+    Args:
+        is_announced: Whether the script has passed `divide_batches=True`.
+        has_own_pace: Whether it has asked for unequal steps.
+    """
+
+    def __init__(
+        self,
+        optimizer: Any,
+        keeper: PartKeeper,
+        automatic: AutomaticChoice | None,
+        *,
+        is_announced: bool,
+        has_own_pace: bool,
+    ) -> None:
+        self._optimizer = optimizer
+        self._keeper = keeper
+        self._worker = worker = keeper.worker
+        self._automatic = automatic
+        self.is_announced = is_announced
+        self._has_own_pace = has_own_pace
+        self._clock = StepClock(worker)
+        self._notice = EqualStepsNotice(worker, self._clock, is_automatic=automatic is not None)
+        self.source: BatchSource = _OwnBatches(optimizer, worker, are_parts=is_announced)
+        self.schedule_check: ScheduleCheck | None = None
+        """The check of the learning rate of ranks that are assigned their batches."""
+        worker.at_drain = self._at_drain
+
+    @property
+    def are_divided(self) -> bool:
+        return self.is_announced or isinstance(self.source, DividedScript)
+
+    def prepare(
+        self, loader: DataLoader[Any], schedulers: Sequence[Any], epochs: int | None
+    ) -> tuple[Any, ...]:
+        """Returns the loader and the schedulers. See `DistributedOptimizer.prepare`."""
+        worker = self._worker
+        worker.refuse_closed()
+        worker.coordinator.meet("prepare()")
+        ranks = worker.coordinator.communicator
+        first, *others = agree(ranks, lambda: self._describe(loader, schedulers, epochs))
+        for name, value in first.items():
+            if value is not None and any(each[name] not in (None, value) for each in others):
+                raise UsageError(
+                    f"{name} differs between the ranks: give all the same loader of one machine, with all the data, "
+                    "split with the same seed"
+                )
+        if self._has_own_pace:
+            queued = build_on_all(
+                ranks, lambda: QueuedLoop(loader, self._keeper, self.global_samples, epochs)
+            )
+            self.source = queued
+            self.schedule_check = queued.schedule_check
+            worker.has_sampler = True
+            return queued, *(None if each is None else queued.follow(each) for each in schedulers)
+        loop = self.source
+        if not isinstance(loop, DividedLoop):
+            loop = self.divide_in_loop(batch_size_of(loader), has_loader=True)
+        loop.add_schedulers(schedulers)
+        kind = CollatingLoader if reads_whole_batches(loader) else DividedLoader
+        return kind(loader, loop), *schedulers
+
+    def _describe(self, loader: object, schedulers: Sequence[Any], epochs: int | None) -> dict[str, object]:
+        """Returns what must be the same on all ranks, or raises UsageError."""
+        facts = describe_loader(loader)
+        for each in schedulers:
+            if each is not None and not (hasattr(each, "step") and hasattr(each, "optimizer")):
+                raise UsageError(
+                    f"prepare() takes the training loader and its schedulers, but got a {type(each).__name__} too: "
+                    "leave that out"
+                )
+        if epochs is not None and not (isinstance(epochs, int) and epochs >= 1):
+            raise UsageError(f"prepare() got {epochs=}: it must be a whole number of at least 1")
+        if self._worker.has_sampler and not (isinstance(self.source, DividedLoop) and self.source.has_loader):
+            raise UsageError(
+                "the optimizer has its batches already: iterate over the same loader in every epoch"
+            )
+        return {**facts, "epochs": epochs}
+
+    def divide_in_loop(self, batch_size: int, *, has_loader: bool) -> DividedLoop:
+        if self._automatic is not None:
+            self._automatic.divide_batches(self._worker)
+        self.source = loop = DividedLoop(
+            self._worker, self._clock, self._automatic, self._optimizer, batch_size, has_loader=has_loader
+        )
+        self._worker.has_sampler = True
+        return loop
+
+    def divide_micro_batches(self, count: int) -> WholeMicroBatches:
+        """Divides the `count` micro-batches of each step. The optimizer needs `divide_batches=True`."""
+        self.source = source = WholeMicroBatches(self._worker, self._clock, self._automatic, count)
+        return source
+
+    def global_samples(self) -> int:
+        if self.schedule_check is not None:
+            self.schedule_check.note_reading()
+        loaded = self._worker.loaded
+        if loaded is None or loaded.samples is None:
+            return self._worker.algorithm.progress.samples
+        return loaded.samples
+
+    def step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        self._worker.refuse_closed()
+        if self.schedule_check is not None:
+            self.schedule_check.before_step()
+        self.source.take_step(num_samples, is_usable=is_usable)
+        self._clock.end_step(waits_for_gpu=self._automatic is not None and not self._automatic.is_final)
+        self.source.after_step()
+        if self._automatic is not None:
+            self._automatic.after_step(self._worker, self._clock)
+        if self.schedule_check is not None:
+            self.schedule_check.after_step()
+
+    def _at_drain(self) -> None:
+        if not self.are_divided:
+            self._notice.at_drain()
+        if self.schedule_check is not None:
+            self.schedule_check.allow_change()
+        self.source.at_drain()
+        if self._automatic is not None:
+            self._automatic.at_drain()

@@ -1,0 +1,50 @@
+"""Says once what equal batches cost if the ranks' speeds differ."""
+
+from __future__ import annotations
+
+from pushreduce.algorithms.auto.speeds import speeds_of
+from pushreduce.communication.runtime.health.shutdown import say
+from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.step_clock import StepClock
+
+_MIN_GAIN = 1.25
+_MIN_SECONDS = 0.05
+"""The notice needs that gain, and this difference between two ranks' steps. Smaller ones may be noise."""
+
+
+class EqualStepsNotice:
+    """A comparison of the ranks' step times, at the first drain at which they are known."""
+
+    def __init__(self, worker: GuardedWorker, clock: StepClock, *, is_automatic: bool) -> None:
+        self._worker = worker
+        self._clock = clock
+        self._is_automatic = is_automatic
+        self._has_compared = False
+
+    def at_drain(self) -> None:
+        """Compares the times. It is collective."""
+        algorithm = self._worker.algorithm
+        ranks = algorithm.communicator
+        if self._has_compared or algorithm.has_own_pace or ranks.size == 1:
+            return
+        own = self._clock.typical_seconds(), self._clock.num_steps
+        seconds, counts = zip(*ranks.allgather(own), strict=True)
+        if None in seconds:
+            return
+        self._has_compared = True
+        gain = speeds_of(seconds).gain
+        is_costly = gain >= _MIN_GAIN and max(seconds) - min(seconds) >= _MIN_SECONDS
+        if is_costly and len(set(counts)) == 1 and ranks.rank == 0:
+            say(
+                f"pushreduce: rank {seconds.index(max(seconds))} takes {max(seconds):.3g} s per step and rank "
+                f"{seconds.index(min(seconds))} takes {min(seconds):.3g} s, so equal steps waste "
+                f"{100 * (1 - 1 / gain):.0f} % of the ranks' capacity: {self._remedy()}"
+            )
+
+    def _remedy(self) -> str:
+        if self._worker.sharded:
+            remedy = 'pass pace="own", and give one machine\'s loader to optimizer.prepare()'
+        else:
+            remedy = "give one machine's loader to optimizer.prepare(), or divide_batches=True to a trainer"
+        is_suitable = self._is_automatic or self._worker.algorithm.follows_shares
+        return remedy if is_suitable else f'choose algorithm="auto", and {remedy}'

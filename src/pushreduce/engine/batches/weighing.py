@@ -1,0 +1,231 @@
+"""Gives each backward pass of a script the weight that this rank's part has in the whole batch."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from pushreduce import patches, torch_private
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.batches.loss_terms import Kind, Term
+from pushreduce.engine.uncompiled import uncompiled
+from pushreduce.engine.worker import without_gradients
+
+RunPass = Callable[[], None]
+Weigher = Callable[[torch.Tensor | None, RunPass], None]
+
+_weigher: ContextVar[Weigher | None] = ContextVar("weigher", default=None)
+"""Simulated ranks share a process, but not a context."""
+_MARK_AS_MEAN = "loss = pushreduce.mark_loss(loss, n), with the number of samples or tokens"
+
+
+def send_passes_to(weigher: Weigher) -> None:
+    """Makes the following calls of `backward()` go through a function that takes the loss and runs the pass."""
+    patches.install("torch.autograd:backward", _backward, in_all_modules=False)
+    _weigher.set(weigher)
+
+
+def stop_sending_passes_to(weigher: Weigher) -> None:
+    if _weigher.get() == weigher:
+        _weigher.set(None)
+
+
+@uncompiled
+def _backward(original: Callable[..., None], tensors: Any, *arguments: Any, **keywords: Any) -> None:
+    run = partial(original, tensors, *arguments, **keywords)
+    weigher = _weigher.get()
+    if (
+        weigher is None or torch_private.current_backward_pass() != -1
+    ):  # Activation checkpointing nests passes.
+        run()
+    else:
+        weigher(tensors if isinstance(tensors, torch.Tensor) else None, run)
+
+
+class Part(NamedTuple):
+    """This rank's part of one batch."""
+
+    num_rows: int
+    rows_of_batch: int
+    num_copies: int = 1
+    """The number of ranks that compute the same rows, because the batch is too small to divide."""
+    checksum: str = ""
+    """It describes the whole batch."""
+
+
+class Divisors(NamedTuple):
+    """What a rank tells the others about one backward pass."""
+
+    num_rows: int
+    values: list[float]
+    are_counts: list[bool]
+    terms_per_row: int
+    """It is 0 unless the script seems to take the mean of a separate loss for each of its samples."""
+
+
+class ExactWeights:
+    """The weights that make the sum of the ranks' gradients that of one machine."""
+
+    def __init__(self) -> None:
+        self._counts: set[tuple[int, int]] = set()
+        """The number of terms and the index of each whose divisor has differed between ranks, so that it is a count."""
+
+    def describe(self, terms: Sequence[Term], num_rows: int) -> Divisors:
+        # Multipliers of several terms say how those are mixed, which may differ between ranks as it does in mixup.
+        values = [terms[0].net_divisor] if len(terms) == 1 else [each.divisor for each in terms]
+        are_counts = [
+            each.kind is Kind.COUNTED or (len(terms), index) in self._counts
+            for index, each in enumerate(terms)
+        ]
+        per_row, rest = divmod(len(terms), num_rows)
+        are_alike = len({(each.multiplier, len(each.divisors)) for each in terms}) <= per_row
+        is_per_row = not rest and are_alike and all(num_rows in each.divisors[:-1] for each in terms)
+        return Divisors(num_rows, values, are_counts, per_row if is_per_row else 0)
+
+    def of_terms(
+        self, terms: Sequence[Term], part: Part, own: Divisors, others: Collection[Divisors]
+    ) -> list[float | None]:
+        """Returns each term's weight, or None where its divisor says nothing about the part."""
+        if not any(own.values):
+            return [0.0] * len(terms)
+        told = [own, *(each for each in others if any(each.values))]
+        is_per_row = own.terms_per_row and all(each.terms_per_row == own.terms_per_row for each in told)
+        is_per_row = is_per_row and any(each.num_rows > 1 for each in told)
+        are_comparable = not is_per_row and all(len(each.values) == len(terms) for each in told)
+        weights: list[float | None] = []
+        for index, term in enumerate(terms):
+            if term.kind is Kind.SUM:
+                weights.append(1 / part.num_copies)
+            elif are_comparable:
+                weights.append(self._share_of_divisor(index, told))
+            else:
+                weights.append(None if term.divisor else 0.0)
+        return weights
+
+    def _share_of_divisor(self, index: int, told: list[Divisors]) -> float | None:
+        values = [each.values[index] for each in told]
+        if not math.isclose(min(values), max(values)):
+            self._counts.add((len(told[0].values), index))
+        elif len(told) > 1 and not any(each.are_counts[index] for each in told):
+            return None
+        return values[0] / sum(values) if sum(values) > 0 else None
+
+
+def local_weights(terms: Sequence[Term], part: Part) -> list[float]:
+    """Returns the weights that make this rank's gradient an estimate of the whole batch's, for a local step."""
+    of_sum = part.rows_of_batch / part.num_rows
+    return [of_sum if each.kind is Kind.SUM else float(each.divisor > 0) for each in terms]
+
+
+@contextmanager
+def weighing_terms(loss: torch.Tensor, terms: Sequence[Term], weights: Sequence[float]) -> Iterator[None]:
+    """Surrounds a backward pass, and multiplies the gradient of each term of its loss."""
+
+    def weigh_input(index: int, weight: float, gradients: tuple[Any, ...], _: object) -> tuple[Any, ...]:
+        return *gradients[:index], _weighted(weight, gradients[index]), *gradients[index + 1 :]
+
+    with ExitStack() as hooks:
+        for term, weight in zip(terms, weights, strict=True):
+            if weight == 1.0:
+                continue
+            if term.parent is None:
+                hooks.enter_context(loss.register_hook(partial(_weighted, weight)))
+            else:
+                hooks.enter_context(term.parent.register_hook(partial(weigh_input, term.index, weight)))
+        yield
+
+
+def _weighted(weight: float, gradient: torch.Tensor | None) -> torch.Tensor | None:
+    if gradient is None:
+        return None
+    return gradient * weight if weight else torch.zeros_like(gradient)  # A mean over nothing is not finite.
+
+
+def gradients_of_pass(parameters: Sequence[nn.Parameter], run: RunPass) -> dict[nn.Parameter, torch.Tensor]:
+    """Runs a backward pass, and returns its gradients instead of adding them to `.grad`."""
+    with without_gradients(parameters):
+        run()
+        return {each: each.grad for each in parameters if each.grad is not None}
+
+
+@torch.no_grad()
+def add_gradients(gradients: dict[nn.Parameter, torch.Tensor], weight: float) -> None:
+    """Adds a multiple of the result of `gradients_of_pass` to `.grad`."""
+    if gradients and not weight:
+        torch_private.foreach_zero_(list(gradients.values()))
+    elif gradients and weight != 1.0:
+        torch_private.foreach_mul_(list(gradients.values()), weight)
+    for parameter, gradient in gradients.items():
+        if parameter.grad is None:
+            parameter.grad = gradient
+        else:
+            parameter.grad.add_(gradient)
+
+
+class UnclearLoss:
+    """The messages for a loss whose graph does not tell how to weigh it.
+
+    A sum over the samples looks like one over features or weights. It shows by growing with the part, while its
+    divisor stays the same. The script may still have normalised the summands, so only it can say which is meant.
+
+    Args:
+        is_strict: Whether such a sum is an error. The released samplers only warn.
+    """
+
+    def __init__(self, *, is_strict: bool) -> None:
+        self._is_strict = is_strict
+        self._first_rows: int | None = None
+        self._num_parts = 0
+        self._num_passes = 0
+        self._last_pass = math.inf
+        """The pass by which the script has trained on parts of two sizes, however far it reads ahead."""
+        self._first: list[tuple[int, float]] = []
+        self._resized: set[int] = set()
+        self._normalised: set[int] = set()
+
+    def add_part(self, part: Part) -> None:
+        self._num_parts += 1
+        self._first_rows = self._first_rows or part.num_rows
+        if part.num_rows != self._first_rows:
+            self._last_pass = min(self._last_pass, self._num_parts)
+
+    def add_pass(self, terms: Sequence[Term]) -> None:
+        self._num_passes += 1
+        if self._num_passes > self._last_pass:
+            return
+        if not self._first:
+            self._first = [(each.size, each.net_divisor) for each in terms]
+            self._warn_of_unknown(terms)
+        for index, (term, (size, divisor)) in enumerate(zip(terms, self._first, strict=False)):
+            if term.size != size:
+                self._resized.add(index)
+            if term.kind is not Kind.REDUCED or not math.isclose(term.net_divisor, divisor):
+                self._normalised.add(index)
+        if self._num_passes == self._last_pass and self._resized - self._normalised:
+            self._report_sum()
+
+    def _warn_of_unknown(self, terms: Sequence[Term]) -> None:
+        if operations := [each.operation for each in terms if each.kind is Kind.UNKNOWN]:
+            warnings.warn(
+                f"the loss comes from {operations[0]}, which does not show what it is a mean over, so each rank's "
+                f"part counts by its samples: to confirm or change that, add {_MARK_AS_MEAN}",
+                stacklevel=1,
+            )
+
+    def _report_sum(self) -> None:
+        message = (
+            "the loss, or a term of it, adds up the samples without dividing by their number, but each rank has only "
+            'a part of the batch: add loss = pushreduce.mark_loss(loss, "sum") for that term, or if it is a mean '
+            f"after all, {_MARK_AS_MEAN}"
+        )
+        if self._is_strict:
+            raise UsageError(message)
+        warnings.warn(message, stacklevel=1)
