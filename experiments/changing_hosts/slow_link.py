@@ -27,7 +27,7 @@ from experiments.task_suite.plan import TASKS
 from experiments.task_suite.training import rate_factor, validate
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.host_network import SimulatedHosts, SimulatedNetwork
-from pushreduce.engine.membership import host, nearby
+from pushreduce.engine.membership import grouping, host
 
 HERE = Path(__file__).parent
 _TASKS = "convolutional", "recurrent", "perceptron"
@@ -90,7 +90,7 @@ def train(name: str, fleet: Fleet, seed: int) -> tuple[float, float]:
 
     with (
         patch.object(host, "connect", lambda _: world.hosts[world.scheduler.running_rank()]),
-        nullcontext() if fleet.has_groups else patch.object(nearby, "_LONG_SECONDS", math.inf),
+        nullcontext() if fleet.has_groups else patch.object(grouping, "_LONG_SECONDS", math.inf),
     ):
         model, seconds = world.run(on_host)[0] or (initial, math.nan)
     return validate(problem, model)["loss"], seconds

@@ -27,8 +27,8 @@ from experiments.harness.table_files import markdown_table, write_table
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.engine.membership.host import connect
 from pushreduce.engine.membership.ledger import Ledger, Version
+from pushreduce.engine.membership.recovery.transfers import Download, RoundLog, Upload
 from pushreduce.engine.membership.shared_model import SharedModel
-from pushreduce.engine.membership.transfers import Download, RoundLog, Upload
 
 HERE = Path(__file__).parent
 _LINKS = {"100 Mbit/s, 50 ms": ("100mbit", "50", 72), "1 Gbit/s": ("1gbit", "0", 360)}

@@ -72,7 +72,7 @@ def summarise(leader: ChangingRounds, throughput: JobThroughput) -> dict[str, An
         "samples_per_second_first_epoch": None,
         "samples_per_second_later": None,
         "dropped_samples": leader.num_dropped_samples,
-        "missing_samples": leader.num_skipped_samples,
+        "missing_samples": leader.rejections.num_skipped_samples,
         "split": split and {name: each for name, each in split._asdict().items() if name != "names"},
     }
 

@@ -109,7 +109,7 @@ def count_work(model_name, mode, monkeypatch, mesh):
         )
         if network:
             algorithm.dealer.leader.announce = lambda _: None
-            algorithm.dealer.leader._handover.lock = VirtualLock(network[0])
+            algorithm.dealer.leader._channel.lock = VirtualLock(network[0])
         for each in model:
             each.grad = like(each, torch.randn(each.shape, generator=generator))
         gpus.append(gpu)

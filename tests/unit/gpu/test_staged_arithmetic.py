@@ -111,7 +111,7 @@ def run_joining(*, on_gpu, num_steps=9, labels="ab"):
         model, optimizer = new_model(gpu)
         settings = replace(AUTO, pace="own")
         host = build_algorithm("localsgd", model, optimizer, communicator, settings, join=lambda: network)
-        host.dealer.leader.announce, host.dealer.leader._handover.lock = lambda _: None, VirtualLock(network)
+        host.dealer.leader.announce, host.dealer.leader._channel.lock = lambda _: None, VirtualLock(network)
         train(host, gpu, world.hosts.index(network), num_steps, network.sleep)
         num_rounds = host.stats.messages
         host.finish()
@@ -208,7 +208,7 @@ def test_hosts_that_join_only_store_and_send_and_take_the_local_steps_of_a_cpu()
 def test_the_rounds_of_a_group_run_on_a_gpu_beside_those_of_all(monkeypatch):
     def counted(group, offered, take_round=Group.take_round):
         take_round(group, offered)
-        steps.append(sum(row.num_steps for row in group.rows.values()))
+        steps.append(sum(each.num_steps for each in group.headers.values()))
 
     steps = []
     monkeypatch.setattr(Group, "take_round", counted)

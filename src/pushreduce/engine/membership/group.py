@@ -1,4 +1,4 @@
-"""The rounds that a group of hosts takes by itself, with the rule of the membership's rounds (`nearby.py`).
+"""The rounds that a group of hosts takes by itself, with the rule of the membership's rounds (`grouping.py`).
 
 They change only each host's own weights x, and the membership's rounds carry the result to the shared model. So they
 need no ledger, and no step is lost if one of them breaks off. Each host has a y and a u of its own for them. Whenever
@@ -14,20 +14,20 @@ import torch
 
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD, gain_of
 from pushreduce.engine.membership import screening
-from pushreduce.engine.membership.handover import Contribution, Handover
-from pushreduce.engine.membership.ledger import Row
+from pushreduce.engine.membership.channel import Channel, Contribution
+from pushreduce.engine.membership.ledger import Header
 from pushreduce.engine.membership.members import Members, MembershipLostError
 
 _MAX_GAINED_STEPS = 1 << 20
-"""Another host's count must not make this host's rows invalid."""
+"""A limit that keeps another host's count from making this host's headers invalid."""
 
 
 class HugeChangeError(Exception):
-    """One host's change must not reach the others. All hosts of the group raise it."""
+    """The error for a change that must not reach the other hosts. All hosts of the group raise it."""
 
 
 class Group:
-    """One host's side. Training calls `count_step` and `exchange`, and the background thread `take_round`.
+    """One host's state in a group. Training calls `count_step` and `exchange`, and the background thread the rest.
 
     Args:
         interval: the least number of steps between two offers.
@@ -37,30 +37,38 @@ class Group:
         self,
         members: Members,
         rule: StreamingLocalSGD,
-        handover: Handover,
+        channel: Channel,
         interval: int,
         record: Callable[..., None],
     ) -> None:
-        self.members, self._rule, self._handover = members, rule, handover
-        self._interval, self._record = interval, partial(record, group=members.membership.token)
-        self.generation = handover.generation
-        self.offer: Contribution | None = None
-        self.rows: Mapping[str, Row] = {}
-        """These two are like those of the `Handover`, and have its lock."""
-        self.num_parts = len(rule.fragments)
-        self._parts, self._sizes = rule.fragments, screening.ChangeSizes(rule.staging.device)
-        for each in self._parts:
+        self.members = members
+        self._rule = rule
+        self._channel = channel
+        self._interval = interval
+        self._record = partial(record, group=members.membership.token)
+        self.generation = channel.generation
+        self.contribution: Contribution | None = None
+        """The contribution to the group's next round. The channel's lock guards it."""
+        self.headers: Mapping[str, Header] = {}
+        """The headers of the group's last round, by the hosts' names."""
+        self.num_fragments = len(rule.fragments)
+        self._fragments = rule.fragments
+        self._sizes = screening.ChangeSizes(rule.staging.device)
+        for each in self._fragments:
             each.floor.previous = torch.empty(0, device="cpu")
-        self.round = self._next_part = self._num_steps = 0
-        self._samples, self._rates = [0] * len(self._parts), [0.0] * len(self._parts)
-        self._moved = set(range(len(self._parts)))
+        self.round = 0
+        self._next_index = 0
+        self._num_steps = 0
+        self._samples = [0] * len(self._fragments)
+        self._rates = [0.0] * len(self._fragments)
+        self._moved = set(range(len(self._fragments)))
         self._gained_steps: dict[int, int] = {}
         self._is_in_round = False
 
     @property
-    def part(self) -> int:
+    def fragment_index(self) -> int:
         """The fragment of the next round."""
-        return self.round % len(self._parts)
+        return self.round % len(self._fragments)
 
     def count_step(self, num_samples: int, rate: float) -> None:
         self._record("group step", num_samples=num_samples)
@@ -80,44 +88,57 @@ class Group:
             For each fragment that has changed, how many more steps than its own it now stands for.
         """
         self._moved.update(moved)
-        for part in self._rule.follow():
-            self._record("group follow", part=self._parts.index(part))
-        gained, self._gained_steps = self._gained_steps, {}
-        if self.offer is None and self._num_steps >= self._interval:
-            index, self._next_part = self._next_part, (self._next_part + 1) % len(self._parts)
-            part, offer = self._parts[index], self._rule.offer(self._parts[index])
+        for fragment in self._rule.follow():
+            self._record("group follow", part=self._fragments.index(fragment))
+        gained = self._gained_steps
+        self._gained_steps = {}
+        if self.contribution is None and self._num_steps >= self._interval:
+            index = self._next_index
+            self._next_index = (self._next_index + 1) % len(self._fragments)
+            fragment = self._fragments[index]
+            offer = self._rule.offer(fragment)
             counts = {
                 "num_steps": offer.num_steps,
                 "num_samples": self._samples[index],
                 "learning_rate": self._rates[index],
             }
-            self._num_steps, self._samples[index], self._rates[index] = 0, 0, 0.0
-            self.offer = Contribution(
+            self._num_steps = 0
+            self._samples[index] = 0
+            self._rates[index] = 0.0
+            self.contribution = Contribution(
                 index, offer, {} if index in self._moved else counts, partial(check, offer)
             )
             self._moved.discard(index)
-            self._record("group offer", part=index, first=part.elements.start, end=part.elements.stop)
+            self._record("group offer", part=index, first=fragment.elements.start, end=fragment.elements.stop)
         return gained
 
-    def take_round(self, offered: Contribution | None) -> None:
+    def take_round(self, contribution: Contribution | None) -> None:
         """Raises MembershipLostError if a host has left the group, or HugeChangeError."""
-        rule, members, index, lock = self._rule, self.members, self.part, self._handover.lock
-        part, offer = self._parts[index], offered.offer if offered and offered.counts else None
-        if offered is not None:
-            offered.check()
+        rule = self._rule
+        members = self.members
+        index = self.fragment_index
+        lock = self._channel.lock
+        fragment = self._fragments[index]
+        offer = contribution.offer if contribution and contribution.counts else None
+        if contribution is not None:
+            contribution.check()
         if offer is not None:
-            self._sizes.measure(offer, rule.outer.weights[part.elements])
-        own = Row("", step_seconds=self._handover.own.step_seconds, **(offered.counts if offered else {}))
+            self._sizes.measure(offer, rule.outer.weights[fragment.elements])
+        own = Header(
+            "", step_seconds=self._channel.own.step_seconds, **(contribution.counts if contribution else {})
+        )
         self._is_in_round = True
-        rows = members.allgather(self._sizes.completed(own, is_alone=False), Row)
-        if any(row.is_switching for row in rows):
+        headers = members.allgather(self._sizes.fill_in(own, is_alone=False), Header)
+        if any(header.is_switching for header in headers):
             raise MembershipLostError
-        if screening.find_huge(rows):
+        if screening.find_huge(headers):
             raise HugeChangeError
         self._record("group send", round=self.round, has_offer=offer is not None)
-        samples, members.means, sent = [row.num_samples for row in rows], [], None
-        if (gain := gain_of(samples, [row.num_steps for row in rows], max(samples))).factor:
-            sent = rule.send(members, "change of a group", part, offer, own.num_samples / max(samples))
+        samples = [header.num_samples for header in headers]
+        members.means = []
+        sent = None
+        if (gain := gain_of(samples, [header.num_steps for header in headers], max(samples))).factor:
+            sent = rule.send(members, "change of a group", fragment, offer, own.num_samples / max(samples))
             with rule.staging.aside():
                 sent.handle.wait()
         self._is_in_round = False
@@ -127,14 +148,15 @@ class Group:
                 self._gained_steps[index] = min(gain.num_steps - offer.num_steps, _MAX_GAINED_STEPS)
                 self._record("group round", round=self.round, part=index)
             else:  # The membership's rounds will bring this host the others' steps.
-                rule.pass_over(part, sent, takes_offer=offered is not None)
-            self.offer = None if offered else self.offer
+                rule.pass_over(fragment, sent, takes_offer=contribution is not None)
+            self.contribution = None if contribution else self.contribution
         rule.staging.wait()
         rule.late_reads.read_all()
-        self._sizes.count(rows, own, is_left_out=False)
-        self.round, self.rows = self.round + 1, dict(zip(members.membership.hosts, rows, strict=True))
+        self._sizes.count(headers, own, is_rejected=False)
+        self.round = self.round + 1
+        self.headers = dict(zip(members.membership.hosts, headers, strict=True))
 
-    def say_goodbye(self) -> None:
-        """The others may be waiting for a row. Whatever has ended this host's round early also ends theirs."""
+    def leave(self) -> None:
+        """Tells the hosts that wait for a header. Within a round, whatever has ended it here also ends it there."""
         if not self._is_in_round:
-            self.members.post(Row("", is_switching=True))
+            self.members.post(Header("", is_switching=True))

@@ -53,10 +53,13 @@ class LiveQueue(BatchQueue):
 
     def __init__(self) -> None:
         super().__init__(0, 1)
-        self.numbers, self.end = deque(), 0
+        self.numbers = deque()
+        self.end = 0
         self.end_of_run = math.inf
-        self.is_complete = self.has_ended = False
-        """Whether no other host has a batch of the run left, and whether this rank has had its last one."""
+        self.is_complete = False
+        """Whether no other host has a batch of the run left."""
+        self.has_ended = False
+        """Whether this rank has had its last batch of the run."""
         self.used: list[int] = []
 
     def awaits_deal(self, before: float) -> bool:
@@ -66,18 +69,19 @@ class LiveQueue(BatchQueue):
             return True
         return not self.is_complete if before >= self.end_of_run else not self.numbers
 
-    def keep_share(self, share: float, num_steps: float, steps_of_deal: float) -> tuple[int, list[int]]:
+    def keep_share(self, share: float, num_steps: float, reassignment_steps: float) -> tuple[int, list[int]]:
         """Returns how many further batches this rank wants for that many steps, and those that it gives up.
 
         Near the end of the run, it keeps only its `share` of the rest, and those that no host could use sooner.
         """
-        wanted, returned = self.num_wanted(num_steps), list[int]()
+        wanted = self.num_wanted(num_steps)
+        released = list[int]()
         if share < len(self.numbers) + wanted:
-            num_kept = math.ceil(max(share, self.batches_in(steps_of_deal)))
+            num_kept = math.ceil(max(share, self.batches_in(reassignment_steps)))
             if len(self.numbers) > num_kept + 1 and self.numbers[num_kept + 1] < self.end_of_run:
-                returned = [self.numbers.pop() for _ in range(len(self.numbers) - num_kept)]
+                released = [self.numbers.pop() for _ in range(len(self.numbers) - num_kept)]
             wanted = max(math.ceil(share) - len(self.numbers), self.num_wanted(0))
-        return wanted, returned
+        return wanted, released
 
     def mark_used(self, number: int) -> None:
         self.used.append(number)
@@ -89,16 +93,18 @@ class LiveQueue(BatchQueue):
         """Does nothing, because no host waits for another in a drain."""
 
 
-class _Deal(NamedTuple):
-    is_void: bool
-    """Whether the host has started again from the job's model, so that the ranks' batches and buffers are outdated."""
+class _Update(NamedTuple):
+    """The leader's message to the ranks of its host after a step."""
+
+    has_restarted: bool
+    """Whether the host has restarted from the job's model, so that the ranks' batches and buffers are outdated."""
     batches: list[int]
     end: int
     is_complete: bool
     reserve: tuple[float, float, float]
     """The arguments of `LiveQueue.keep_share`."""
     is_stopping: bool
-    num_left_out: int
+    num_rejected: int
 
 
 class LiveHost:
@@ -129,21 +135,28 @@ class LiveHost:
             raise UsageError("hosts can join only Local SGD at its own pace: choose the algorithm auto")
         self.leader: ChangingRounds | None = None
         """The algorithm, on the host's first rank."""
-        self._model, self._ranks, self._settings, self._hosts = model, communicator, settings, hosts
-        self._optimizer, self.queue = optimizer, LiveQueue()
-        self.has_joined = self.is_stopping = False
-        """The second says that the run must stop, so that no rank may wait for the other hosts."""
+        self._model = model
+        self._ranks = communicator
+        self._settings = settings
+        self._hosts = hosts
+        self._optimizer = optimizer
+        self.queue = LiveQueue()
+        self.has_joined = False
+        self.is_stopping = False
+        """Whether the run must stop, so that no rank may wait for the other hosts."""
         self.generation = 0
-        """It grows whenever the host starts again from the job's model."""
-        self._leaders_generation = self._num_dealt = self._num_left_out = 0
+        """The number of times that the host has restarted from the job's model."""
+        self._leaders_generation = 0
+        self._num_distributed = 0
+        self._num_rejected = 0
         self._reserve = math.inf, 2.0, 0.0
-        self._dealt: frozenset[int] = frozenset()
+        self._distributed: frozenset[int] = frozenset()
         account_of(communicator).bytes_by_process = lambda: 0
 
     def build_leader(self, sharded: Sharded | None, shared: Shared, alone: Communicator) -> ChangingRounds:
         """Creates `leader`. Raises ValueError if the list of hosts or the secret does not suit."""
         network = connect(self._hosts) if isinstance(self._hosts, str) else self._hosts()
-        self.leader = leader = ChangingRounds(
+        leader = ChangingRounds(
             self._model,
             self._optimizer,
             alone,
@@ -153,6 +166,7 @@ class LiveHost:
             sharded=sharded,
             **shared,
         )
+        self.leader = leader
         if self._ranks.is_real:
             shutdown.before_shut_down(leader.close, first=True)
         rounds = leader.rounds
@@ -160,56 +174,69 @@ class LiveHost:
         return leader
 
     def share_out(self, data: Data, job: Mapping[str, str]) -> None:
-        """Makes the rounds deal batches. All ranks call it before the host joins. See `HostNetwork.start` for `job`."""
+        """Makes the rounds assign batches. All ranks call it before joining. See `HostNetwork.start` for `job`."""
         assert not self.has_joined
         self.queue.end_of_run = data.end
         if self.leader is not None:
-            self.leader.data, self.leader.job = data, dict(job)
+            self.leader.data = data
+            self.leader.job = dict(job)
 
     def publish_needs(self, *, finishing: bool) -> None:
         self.has_joined |= not finishing
-        queue, leader = self.queue, self.leader
+        queue = self.queue
+        leader = self.leader
         if queue.end_of_run == math.inf:
             return
-        own, queue.used = (queue.used, *queue.keep_share(*self._reserve), finishing and queue.has_ended), []
-        used, wanted, returned, have_ended = zip(*self._among_ranks(own), strict=True)
+        num_wanted, surplus = queue.keep_share(*self._reserve)
+        own = (queue.used, num_wanted, surplus, finishing and queue.has_ended)
+        queue.used = []
+        used, wanted, released, have_ended = zip(*self._among_ranks(own), strict=True)
         if leader is not None:
-            leader.used_batches += [each for its in used for each in its]
-            leader.num_batches_wanted, leader.has_all_batches = len(wanted) * max(wanted), all(have_ended)
-            if freed := {each for its in returned for each in its}:
-                leader.give_back(freed)
-                self._dealt -= freed
+            leader.step_log.used_batches += [each for its in used for each in its]
+            leader.assignment.num_wanted = len(wanted) * max(wanted)
+            leader.assignment.has_ended = all(have_ended)
+            if freed := {each for its in released for each in its}:
+                leader.assignment.release(freed)
+                self._distributed -= freed
 
     def _among_ranks(self, value: T) -> list[T]:
         return self._ranks.allgather(value) if self._ranks.size > 1 else [value]
 
-    def _deal(self, leader: ChangingRounds) -> _Deal:
-        is_void, self._leaders_generation = leader.generation != self._leaders_generation, leader.generation
-        new, self._dealt = leader.batches - (frozenset() if is_void else self._dealt), leader.batches
-        return _Deal(
-            is_void,
-            sorted(new - leader.skipped),
-            leader.end_of_deals,
-            leader.has_last_deal,
-            (leader.fair_share / self._ranks.size, leader.reserve_steps, leader.steps_of_deal),
+    def _next_update(self, leader: ChangingRounds) -> _Update:
+        assignment = leader.assignment
+        has_restarted = assignment.generation != self._leaders_generation
+        self._leaders_generation = assignment.generation
+        new = assignment.batches - (frozenset() if has_restarted else self._distributed)
+        self._distributed = assignment.batches
+        share = assignment.fair_share(leader.data.end) if leader.data else math.inf
+        return _Update(
+            has_restarted,
+            sorted(new - leader.rejections.skipped),
+            assignment.first_unassigned,
+            assignment.is_final,
+            (share / self._ranks.size, assignment.reserve_steps, assignment.reassignment_steps),
             leader.is_stopping,
-            leader.num_left_out,
+            leader.rejections.count,
         )
 
     def take_share(self) -> None:
-        deal = self._among_ranks(self._deal(self.leader) if self.leader else None)[0]
-        assert deal is not None
-        queue, ranks, self.is_stopping = self.queue, self._ranks, deal.is_stopping
-        self.generation += deal.is_void
-        if deal.is_void and ranks.size > 1:
+        update = self._among_ranks(self._next_update(self.leader) if self.leader else None)[0]
+        assert update is not None
+        queue = self.queue
+        ranks = self._ranks
+        self.is_stopping = update.is_stopping
+        self.generation += update.has_restarted
+        if update.has_restarted and ranks.size > 1:
             broadcast_tensors(ranks, shared_buffers(self._model), "joined.buffers")
-        if deal.num_left_out != self._num_left_out:  # The momentum would repeat the huge step.
-            self._num_left_out = deal.num_left_out
+        if update.num_rejected != self._num_rejected:  # The momentum would repeat the huge step.
+            self._num_rejected = update.num_rejected
             for state in (each for part in parts_of(self._optimizer) for each in part.state.values()):
                 if isinstance(momentum := state.get("momentum_buffer"), torch.Tensor):
                     momentum.zero_()
-        own = deal.batches[(ranks.rank - self._num_dealt) % ranks.size :: ranks.size]
-        self._num_dealt += len(deal.batches)
-        if deal.is_void or own:
-            queue.numbers = deque(sorted([*(() if deal.is_void else queue.numbers), *own]))
-        queue.end, queue.is_complete, self._reserve = deal.end, deal.is_complete, deal.reserve
+        own = update.batches[(ranks.rank - self._num_distributed) % ranks.size :: ranks.size]
+        self._num_distributed += len(update.batches)
+        if update.has_restarted or own:
+            queue.numbers = deque(sorted([*(() if update.has_restarted else queue.numbers), *own]))
+        queue.end = update.end
+        queue.is_complete = update.is_complete
+        self._reserve = update.reserve

@@ -23,7 +23,7 @@ from pushreduce.engine.membership.roster import Membership
 
 T = TypeVar("T")
 _SMALL_BYTES = 1 << 14
-"""Up to this size, every host receives and sums the whole vector, which saves the second stage of an average."""
+"""The size up to which every host receives and sums the whole vector, which saves an average's second stage."""
 
 
 class MembershipLostError(Exception):
@@ -35,11 +35,11 @@ class _Averages(ABC):
 
     rank: int
     size: int
-    rounds_alone = True
+    compresses_alone = True
     """Whether a host without others compresses its change, so that it can be sent later."""
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor) -> Handle:
-        """A large vector is overwritten."""
+        """Averages `buffer` into `out`. A large buffer is overwritten."""
         own = buffer.cpu()
         if own.nbytes <= _SMALL_BYTES:
             return self._average_small(own, out)
@@ -50,7 +50,7 @@ class _Averages(ABC):
         self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
     ) -> Handle:
         average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
-        if self.size == 1 and not self.rounds_alone:
+        if self.size == 1 and not self.compresses_alone:
             for mean, values in Staging(average.device, len(buffer)).pieces(out, buffer, writes=2, creates=1):
                 mean.copy_(values)
                 values.zero_()
@@ -92,9 +92,13 @@ class Members(_Averages):
         wait: Callable[[Callable[[], bool]], object],
         count_bytes: Callable[[int], None],
     ) -> None:
-        self.membership, self._mesh, self._exclude = membership, mesh, exclude
-        self._wait, self._count_bytes = wait, count_bytes
-        self.rank, self.size = self.membership.hosts.index(name), len(self.membership.hosts)
+        self.membership = membership
+        self._mesh = mesh
+        self._exclude = exclude
+        self._wait = wait
+        self._count_bytes = count_bytes
+        self.rank = self.membership.hosts.index(name)
+        self.size = len(self.membership.hosts)
         self.means: list[bytes] = []
         """The messages from which a `Replay` gets the same averages. The caller replaces the list."""
         self.delays = [0.0] * self.size
@@ -123,21 +127,25 @@ class Members(_Averages):
             raise MembershipLostError from error
 
     def _average_small(self, own: torch.Tensor, out: torch.Tensor) -> Handle:
-        transfer, means = self._start([bytes_of(own)] * self.size), self.means
+        transfer = self._start([bytes_of(own)] * self.size)
+        means = self.means
         place = len(means)
         means.append(b"")
 
         def complete() -> torch.Tensor:
-            self._receive_rows(transfer, rows := own.new_empty(self.size, len(own)), with_own=True)
+            rows = own.new_empty(self.size, len(own))
+            self._receive_rows(transfer, rows, with_own=True)
             self._note_delays(transfer)
-            means[place] = bytes_of(mean := sum(rows[1:], rows[0]) / self.size)
+            mean = sum(rows[1:], rows[0]) / self.size
+            means[place] = bytes_of(mean)
             return out.copy_(mean)
 
         return CombinedHandle([], complete)
 
     def _exchange(self, batches: Sequence[chunk_batches.Batch | _OnCpu], average: CompressedAverage) -> None:
-        """Hosts with any kind of device send the same messages in the same order."""
-        parts, means = deque[Transfer](), deque[Transfer]()
+        """Runs both stages of an average. Hosts with any kind of device send the same messages in the same order."""
+        parts = deque[Transfer]()
+        means = deque[Transfer]()
         for batch in batches:
             batch.encode()
             synchronise_stream(average.device)
@@ -147,7 +155,8 @@ class Members(_Averages):
                 parts.append(self._start([b"" if rank == self.rank else bytes_of(row) for rank, row in rows]))
         for batch in batches:
             for chunk in batch.chunks:
-                self._receive_rows(transfer := parts.popleft(), chunk.incoming)
+                transfer = parts.popleft()
+                self._receive_rows(transfer, chunk.incoming)
                 self._note_delays(transfer)
             batch.reduce()
             synchronise_stream(average.device)
@@ -158,7 +167,8 @@ class Members(_Averages):
             batch.decode()
 
     def _receive_rows(self, transfer: Transfer, rows: torch.Tensor, *, with_own: bool = False) -> list[bytes]:
-        received, transfer.received = self._result(transfer), []
+        received = self._result(transfer)
+        transfer.received = []
         for rank, (row, data) in enumerate(zip(rows, received, strict=True)):
             if with_own or rank != self.rank:
                 with self._checking(rank):
@@ -181,15 +191,18 @@ class Members(_Averages):
 
 
 class Replay(_Averages):
-    """Gives a host the averages of a round in which it took no part, or raises BadMessageError."""
+    """The recorded averages of a round that this host has missed. Its methods may raise BadMessageError."""
 
     def __init__(self, size: int, means: Sequence[bytes]) -> None:
         if not 0 < size <= MAX_HOSTS:
             raise BadMessageError("a round without hosts or with too many")
-        self.rank, self.size, self._means = 0, size, iter(means)
+        self.rank = 0
+        self.size = size
+        self._means = iter(means)
 
     def _average_small(self, own: torch.Tensor, out: torch.Tensor) -> Handle:
-        fill(mean := torch.empty_like(own), next(self._means, b""))
+        mean = torch.empty_like(own)
+        fill(mean, next(self._means, b""))
         return SingleRankHandle(out.copy_(mean))
 
     def _exchange(self, batches: Sequence[chunk_batches.Batch | _OnCpu], average: CompressedAverage) -> None:
@@ -203,10 +216,12 @@ class Replay(_Averages):
 
 
 class _OnCpu:
-    """Gives a chunk the methods of a GPU's batch."""
+    """A chunk on the CPU, with the methods of a GPU's batch."""
 
     def __init__(self, chunk: Chunk) -> None:
-        self.chunks, self.encode, self.decode = [chunk], chunk.encode, chunk.decode
+        self.chunks = [chunk]
+        self.encode = chunk.encode
+        self.decode = chunk.decode
 
     def write_parts(self) -> None:
         """Does nothing, because `encode` has written them."""

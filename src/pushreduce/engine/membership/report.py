@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from pushreduce.engine.membership.ledger import Ledger, Row, Version, indices_in, labels_in
+from pushreduce.engine.membership.ledger import Header, Ledger, Version, indices_in, labels_in
 from pushreduce.engine.membership.roster import Membership
 from pushreduce.engine.membership.split import Split
 from pushreduce.settings.error_text import listed
@@ -27,7 +27,7 @@ class HostState(NamedTuple):
 
 
 class Report:
-    """The background thread writes it, and training reads `lines` and `hosts`."""
+    """The messages and the table of hosts for the user. The background thread writes them, and training reads them."""
 
     def __init__(self) -> None:
         self.lines: deque[str] = deque()
@@ -35,7 +35,7 @@ class Report:
         self.hosts: list[HostState] = []
         """All hosts that have been members. They have the same order on all hosts."""
         self.labels: dict[str, str] = {}
-        """Those of the last membership that has taken up its rounds, by name."""
+        """The labels of the last membership that has taken up its rounds, by name."""
         self._silent_since: dict[str, int] = {}
         """The job's samples when each host that is still missing fell silent, by label."""
         self._shown_groups: set[str] = set()
@@ -48,8 +48,10 @@ class Report:
         self, membership: Membership, labels: Sequence[str], silent: Sequence[str], version: Version
     ) -> None:
         """Reports a membership. `silent` are the names of lost hosts that may still be running."""
-        before, now = self.labels, dict(zip(membership.hosts, labels, strict=True))
-        self.labels, self._shown_groups = now, set()
+        before = self.labels
+        now = dict(zip(membership.hosts, labels, strict=True))
+        self.labels = now
+        self._shown_groups = set()
         missing = {before[name]: version.samples for name in silent} | self._silent_since
         self._silent_since = {label: each for label, each in missing.items() if label not in labels}
         text = f"membership {membership.number} has {_some(labels)}"
@@ -60,7 +62,7 @@ class Report:
             self._is_minority = len(now) <= len(lost) if silent else self._is_minority and len(now) == 1
 
     def warn_of_minority(self) -> None:
-        """Call it when a round takes place."""
+        """Warns once that this side of a partition may lose its steps. Call it when a round takes place."""
         if self._is_minority:
             self._is_minority = False
             self.lines.append("if the others still train elsewhere, only one side's steps will be kept")
@@ -77,7 +79,7 @@ class Report:
                 f"{holder} has brought a more advanced model of this job, with {best.samples:,} samples, which "
                 f"replaces this host's with {own.samples:,}"
             )
-        drops = "drops the steps that the others lack, and " * has_trained
+        drops = "drops the steps that the others lack, and " if has_trained else ""
         self.lines.append(f"this host {drops}fetches the model from the other hosts")
 
     def show_fetched(self, share: float, is_behind: bool) -> None:
@@ -96,22 +98,22 @@ class Report:
                 f"{names} also average among themselves, because the rounds of all hosts are long"
             )
 
-    def leave_out(self, label: str, factor: float) -> None:
+    def warn_of_rejection(self, label: str, factor: float) -> None:
         self.warn(
             f"the change of {label} is {factor:.3g} times as large as the recent ones, so it is left out, and that "
             "host continues from the shared model"
         )
 
-    def count(self, ledger: Ledger, rows: Mapping[str, Row]) -> None:
+    def count(self, ledger: Ledger, headers: Mapping[str, Header]) -> None:
         """Updates `hosts` after a round."""
-        names = {index: name for name, index in indices_in(ledger.labels, labels_in(rows)).items()}
+        names = {index: name for name, index in indices_in(ledger.labels, labels_in(headers)).items()}
         hosts = []
         for index, (label, samples) in enumerate(zip(ledger.labels, ledger.samples_by_host, strict=True)):
             state: State = "joining" if index in names else "lost"
-            if row := rows.get(names.get(index, "")):
-                state = "paused" if row.is_absent else "training"
-            row = row or Row(label)
-            hosts.append(HostState(label, state, row.samples_per_second, samples, row.blocked_share))
+            if header := headers.get(names.get(index, "")):
+                state = "paused" if header.is_paused else "training"
+            header = header or Header(label)
+            hosts.append(HostState(label, state, header.samples_per_second, samples, header.blocked_share))
         self.hosts = hosts
 
 

@@ -10,12 +10,13 @@ from pushreduce.algorithms.streaming.algorithm import OuterState
 from pushreduce.engine.membership.ledger import Fingerprint, Ledger
 from pushreduce.engine.membership.members import bytes_of, fill
 
-_NUM_SUMS, _NUM_COMPARED = 4, 512
+_NUM_SUMS = 4
+_NUM_COMPARED = 512
 
 
 @dataclass(eq=False)
 class SharedModel(OuterState):
-    """Both tensors are in host memory."""
+    """The committed weights and momentum, both in host memory, with their ledger."""
 
     ledger: Ledger
 

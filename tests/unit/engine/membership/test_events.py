@@ -11,7 +11,8 @@ from torch import nn
 from pushreduce import DistributedOptimizer, SharedBatchSampler
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.simulated.host_network import SimulatedHosts
-from pushreduce.engine.membership import host, transfers
+from pushreduce.engine.membership import host
+from pushreduce.engine.membership.recovery import transfers
 
 WIDTH = 256
 MODEL_BYTES = 6 * WIDTH * WIDTH
@@ -125,7 +126,7 @@ def test_a_huge_change_does_not_spread_in_a_group(run, factor):
     run(starts := [Start("a"), huge, Start("s", bytes_per_second=SLOW)], 1800, "abs")
     assert_one_good_model(starts, 1800)
     assert starts[0].said("also average among themselves")[0] < huge.times[250]
-    assert [each.leader.num_left_out for each in starts] == [0, 1, 0]
+    assert [each.leader.rejections.count for each in starts] == [0, 1, 0]
 
 
 @pytest.mark.slow
@@ -224,7 +225,7 @@ def test_a_huge_change_is_left_out_and_its_batches_are_used_again(run, factor):
 def test_a_batch_that_always_gives_a_huge_change_is_skipped(run):
     starts = [Start(each, factor=lambda _, batch: 1e6 if batch == 120 else 1.0) for each in "ab"]
     run(starts, 200, "ab", width=8)
-    num_skipped = sum(each.leader.num_skipped_samples for each in starts)
+    num_skipped = sum(each.leader.rejections.num_skipped_samples for each in starts)
     assert 0 < num_skipped < 20
     assert_one_good_model(starts, 200 - num_skipped)
 

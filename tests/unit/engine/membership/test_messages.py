@@ -14,16 +14,16 @@ from pushreduce.communication.encrypted.messages import Card, Frame, Hello, Neig
 from pushreduce.communication.interface.peer_messages import BadMessageError, decode, encode
 from pushreduce.compression.formats import format_named
 from pushreduce.engine.membership import screening
-from pushreduce.engine.membership.ledger import Claim, Ledger, Row, Version, elect
+from pushreduce.engine.membership.ledger import Claim, Header, Ledger, Version, elect
 from pushreduce.engine.membership.members import Replay
+from pushreduce.engine.membership.recovery.transfers import Change, Download, Position, Record
 from pushreduce.engine.membership.report import Report
 from pushreduce.engine.membership.roster import Membership, Status
 from pushreduce.engine.membership.shared_model import SharedModel
-from pushreduce.engine.membership.transfers import Change, Download, Position, Record
 
 VERSION, PLACE = Version("a 1 7", 80, 2, 64, "a 1"), ("10.0.0.1", 29600)
 LEDGER = Ledger(VERSION, 8, 14, {"a": [10, 12], "b": [11], "": [13]}, ["x", "y"], [40, 40], 1.0, {"a": 40})
-ROW = Row(
+HEADER = Header(
     "x",
     2,
     16,
@@ -61,15 +61,15 @@ RECORD = Record(
 )
 
 
-def use_row(row):
-    rows = {"a": row, "b": ROW._replace(label="y")}
-    screening.find_drifted([row, ROW])
-    screening.find_huge([row, ROW])
-    samples = [row.num_samples, ROW.num_samples]
-    assert math.isfinite(gain_of(samples, [row.num_steps, ROW.num_steps], max(samples)).factor)
-    if row.num_batches < 1000:  # More only take longer.
-        Report().count(after := LEDGER.after("a 1", rows), rows)
-        batches = [each for own in after.held.values() for each in own]
+def use_header(header):
+    headers = {"a": header, "b": HEADER._replace(label="y")}
+    screening.find_drifted([header, HEADER])
+    screening.find_huge([header, HEADER])
+    samples = [header.num_samples, HEADER.num_samples]
+    assert math.isfinite(gain_of(samples, [header.num_steps, HEADER.num_steps], max(samples)).factor)
+    if header.num_batches < 1000:  # More only take longer.
+        Report().count(after := LEDGER.after("a 1", headers), headers)
+        batches = [each for own in after.assigned.values() for each in own]
         assert len(batches) == len(set(batches))
 
 
@@ -85,7 +85,7 @@ def use_record(record):
         Download(model, b"0000", replay)._take(record)
         pytest.fail("a change with a wrong checksum was applied") if record.change else None
     Download(model, b"0000", replay)._take(record._replace(change=None))
-    Report().count(model.ledger.after("a 1", {"a": ROW}), {"a": ROW})
+    Report().count(model.ledger.after("a 1", {"a": HEADER}), {"a": HEADER})
 
 
 CASES = {
@@ -103,7 +103,7 @@ CASES = {
         Claim(VERSION, VERSION, True, False),
         lambda each: elect({0: each, 1: Claim(VERSION, None, True, False)}),
     ),
-    "row": (ROW, use_row),
+    "header": (HEADER, use_header),
     "record": (RECORD, use_record),
 }
 LEAVES = st.one_of(
@@ -147,7 +147,7 @@ def test_a_damaged_message_is_refused_or_safe(case, data):
     [b"\x91" * 10**6, b"\xdd\xff\xff\xff\xff", b"\x91\xdb\xff\xff\xff\xff", b"\x91\xa1\xff"],
     ids=range(4),
 )
-@pytest.mark.parametrize("kind", [Frame, Hello, Row, Record], ids=lambda each: each.__name__)
+@pytest.mark.parametrize("kind", [Frame, Hello, Header, Record], ids=lambda each: each.__name__)
 def test_depths_and_lengths_that_are_not_there_cost_nothing(data, kind):
     with pytest.raises(BadMessageError):
         decode(data, kind)
@@ -155,4 +155,4 @@ def test_depths_and_lengths_that_are_not_there_cost_nothing(data, kind):
 
 def test_a_label_cannot_control_the_terminal():
     with pytest.raises(BadMessageError):
-        decode(encode(Row("\x1b[2J")), Row)
+        decode(encode(Header("\x1b[2J")), Header)

@@ -13,8 +13,9 @@ from live_oracle import Oracle
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.simulated.host_network import SimulatedHosts
-from pushreduce.engine.membership import members, rounds, transfers
+from pushreduce.engine.membership import members, rounds
 from pushreduce.engine.membership.algorithm import Data
+from pushreduce.engine.membership.recovery import transfers
 from pushreduce.engine.membership.roster import Roster
 from pushreduce.engine.worker import Worker, build_algorithm
 
@@ -208,7 +209,7 @@ def test_a_fast_host_that_returns_from_a_partition_does_not_replace_the_majority
 
 @pytest.mark.slow_except("0")
 @pytest.mark.parametrize("sleeper", range(2))
-def test_of_two_hosts_the_one_that_has_slept_gives_way(sleeper):
+def test_of_two_hosts_the_one_that_was_suspended_gives_way(sleeper):
     job = Job([Start("a"), Start("b")], listed="ab")
     job.at(10, job.world.suspend, job.hosts[sleeper], 15)
     job.run().assert_one_model()
@@ -216,7 +217,7 @@ def test_of_two_hosts_the_one_that_has_slept_gives_way(sleeper):
 
 
 @pytest.mark.slow
-def test_a_majority_that_has_slept_gives_way_too():
+def test_a_majority_that_was_suspended_gives_way_too():
     job = three(1, 1, 1, num_batches=500)
     for index in (1, 2):
         job.at(10, job.world.suspend, job.hosts[index], 30)
@@ -361,14 +362,14 @@ def test_a_host_that_leaves_its_group_at_any_stage_of_a_round_is_not_blamed(monk
 
 
 def test_a_host_whose_weights_have_drifted_fetches_them_again(monkeypatch):
-    job, apply = three(1, 1, 1), rounds.Rounds._apply
+    job, commit = three(1, 1, 1), rounds.Rounds._commit
 
     def damage(self, pending):
-        apply(self, pending)
-        if pending.ledger.round == 30 and self._network.name == next(iter(pending.rows)):
-            self._handover.model.weights.add_(0.1)
+        commit(self, pending)
+        if pending.ledger.round == 30 and self._network.name == next(iter(pending.headers)):
+            self._channel.model.weights.add_(0.1)
 
-    monkeypatch.setattr(rounds.Rounds, "_apply", damage)
+    monkeypatch.setattr(rounds.Rounds, "_commit", damage)
     results = job.world.run(job.train)
     assert all(np.array_equal(results[0][0], weights) for weights, _ in results)
     assert sum(job.restarts_of(index) for index in range(3)) == 1

@@ -27,18 +27,23 @@ from pushreduce.communication.interface.peer_messages import (
 from pushreduce.engine.membership.ledger import Bits, Ledger
 from pushreduce.engine.membership.shared_model import SharedModel
 
-_NUM_IN_FLIGHT, _NUM_AWAITED = 8, 2
-_SLICE_BYTES, _SECONDS_IN_FLIGHT = (1 << 13, 1 << 22), (1.0, 3.0)
-"""Slices grow and shrink between these sizes, so that each is confirmed after a time between these limits."""
+_NUM_IN_FLIGHT = 8
+_NUM_AWAITED = 2
+_SLICE_BYTES = (1 << 13, 1 << 22)
+"""The smallest and the largest size of a slice."""
+_SECONDS_IN_FLIGHT = (1.0, 3.0)
+"""The range of times within which a slice should be confirmed. Slices grow and shrink to stay in it."""
 _NUM_TIMED_SLICES = 32
-_MIN_LOG_BYTES, _ENTRY_BYTES = 32 << 20, 200
-_MORE, _LAST = b"+", b"."
+_MIN_LOG_BYTES = 32 << 20
+_ENTRY_BYTES = 200
+_MORE = b"+"
+_LAST = b"."
 
 
 class Change(NamedTuple):
-    """All that is needed to apply a round."""
+    """A committed round, with all that is needed to replay it."""
 
-    part: Count
+    fragment_index: Count
     bits: Bits
     gain: Amount
     num_steps: Count
@@ -53,7 +58,7 @@ class Change(NamedTuple):
 
 
 class Position(NamedTuple):
-    """What a host has of the model."""
+    """The version of the model that a host has, and the number of its weights that have arrived."""
 
     tag: Label
     num_weights: Count
@@ -67,7 +72,7 @@ class Record(NamedTuple):
     piece: bytes = b""
     buffers: bytes | None = None
     ledger: Ledger | None = None
-    """It says that the host has the sender's whole model."""
+    """The sender's ledger, which is sent once the host has the whole model."""
 
 
 class _Entry(NamedTuple):
@@ -88,11 +93,13 @@ class RoundLog:
         self.clear()
 
     def clear(self) -> None:
-        self._entries, self._num_bytes = deque[_Entry](), 0
+        self._entries = deque[_Entry]()
+        self._num_bytes = 0
 
     def add(self, before: str, after: str, change: Change | None, *, is_expected: bool) -> None:
-        """The last round is always kept, because a host that falls silent may not have applied it."""
-        self._entries.append(entry := _Entry(before, after, change))
+        """Logs a round. The last is always kept, because a host that falls silent may not have committed it."""
+        entry = _Entry(before, after, change)
+        self._entries.append(entry)
         self._num_bytes += entry.num_bytes
         while len(self._entries) > 1 and self._num_bytes > self._max_bytes * is_expected:
             self._num_bytes -= self._entries.popleft().num_bytes
@@ -110,18 +117,22 @@ class Upload:
     """
 
     def __init__(self, mesh: Mesh, log: RoundLog, starts: Sequence[int], clock: Clock) -> None:
-        self.mesh, self._log, self._starts, self._clock = mesh, log, starts, clock
+        self.mesh = mesh
+        self._log = log
+        self._starts = starts
+        self._clock = clock
         self._request: Transfer | None = None
         self._position: Position | None = None
         self._sent_ledger: Ledger | None = None
-        self._unsent, self._slice_bytes = memoryview(b""), _SLICE_BYTES[0]
+        self._unsent = memoryview(b"")
+        self._slice_bytes = _SLICE_BYTES[0]
         self._in_flight: deque[tuple[Transfer, int, float]] = deque()
         self._confirmed_at = 0.0
         self._timed: deque[tuple[int, float]] = deque([(1, 0.0)], maxlen=_NUM_TIMED_SLICES)
 
     @property
     def seconds_per_byte(self) -> float:
-        """It includes the time that the other host needs to apply the rounds."""
+        """The recent time per byte, including the time that the other host needs to apply the rounds."""
         sizes, seconds = zip(*self._timed, strict=True)
         return float(sum(seconds) / max(sum(sizes), _SLICE_BYTES[0]))
 
@@ -140,15 +151,18 @@ class Upload:
             if not self._unsent:
                 if (record := self._next_record(self._position, model, buffers)) is None:
                     break
-                self._position, self._unsent = record.after, memoryview(encode(record))
-            data, self._unsent = self._unsent[: self._slice_bytes], self._unsent[self._slice_bytes :]
+                self._position = record.after
+                self._unsent = memoryview(encode(record))
+            data = self._unsent[: self._slice_bytes]
+            self._unsent = self._unsent[self._slice_bytes :]
             transfer = self.mesh.exchange([b"", (_MORE if self._unsent else _LAST) + data])
             self._in_flight.append((transfer, len(data), self._clock.now()))
             num_bytes += len(data)
         return num_bytes
 
     def _count_confirmed(self) -> None:
-        now, (low, high) = self._clock.now(), _SECONDS_IN_FLIGHT
+        now = self._clock.now()
+        low, high = _SECONDS_IN_FLIGHT
         while self._in_flight and self._in_flight[0][0].received is not None:
             _, size, sent_at = self._in_flight.popleft()
             if size >= _SLICE_BYTES[0]:  # A short one shows only the latency.
@@ -169,10 +183,11 @@ class Upload:
         return given if is_worth_it else Position("", 0)
 
     def _concerns(self, entry: _Entry, position: Position) -> bool:
-        return entry.change is not None and self._starts[entry.change.part] < position.num_weights
+        return entry.change is not None and self._starts[entry.change.fragment_index] < position.num_weights
 
     def _next_record(self, position: Position, model: SharedModel, buffers: bytes) -> Record | None:
-        tag, first = model.ledger.version.tag, position.num_weights
+        tag = model.ledger.version.tag
+        first = position.num_weights
         if position.tag != tag:
             entries = self._log.since(position.tag)
             if entry := next((each for each in entries if self._concerns(each, position)), None):
@@ -198,15 +213,19 @@ class Download:
     def __init__(
         self, model: SharedModel, buffers: bytes, apply: Callable[[Change, SharedModel], None]
     ) -> None:
-        self.model, self.buffers, self._apply = model, buffers, apply
+        self.model = model
+        self.buffers = buffers
+        self._apply = apply
         self.position = Position(model.ledger.version.tag, len(model.weights))
-        self.source, self.num_bytes = "", 0
-        """The bytes are those that this source has sent."""
+        self.source = ""
+        self.num_bytes = 0
+        """The bytes that this source has sent."""
         self._mesh: Mesh | None = None
         self.has_caught_up = False
         """Whether the copy has been the source's whole model. It has followed that since."""
-        self.num_restarts, self._has_received = 0, False
-        """How often the source has no longer had the rounds that followed what it had sent."""
+        self.num_retries = 0
+        """The number of times that the transfer began again, because the source no longer had the rounds for it."""
+        self._has_received = False
 
     @property
     def is_connected(self) -> bool:
@@ -216,16 +235,22 @@ class Download:
         return self.has_caught_up and self.position.tag == self.model.ledger.version.tag == tag
 
     def connect(self, source: str, mesh: Mesh) -> None:
-        """The mesh has the source as its first host."""
+        """Continues the transfer from a source, which is the first host of the mesh."""
         self.close()
-        self.source, self._mesh, self.num_bytes = source, mesh, 0
+        self.source = source
+        self._mesh = mesh
+        self.num_bytes = 0
         self._awaited: deque[Transfer] = deque()
-        self._received, self._has_asked, self._has_received = bytearray(), False, False
+        self._received = bytearray()
+        self._has_asked = False
+        self._has_received = False
 
     def close(self) -> None:
         if self._mesh is not None:
             self._mesh.close()
-        self.source, self._mesh, self.has_caught_up = "", None, False
+        self.source = ""
+        self._mesh = None
+        self.has_caught_up = False
 
     def advance(self) -> bool:
         """Takes in the next slice, and returns whether one had arrived. Raises BadMessageError."""
@@ -244,14 +269,17 @@ class Download:
         if len(self._received) > self.model.num_bytes + len(self.buffers) + MAX_MESSAGE_BYTES:
             raise BadMessageError("a record that is longer than the model")
         if received[0][:1] != _MORE:
-            data, self._received = self._received, bytearray()
+            data = self._received
+            self._received = bytearray()
             self._take(decode(data, Record))
         return True
 
     def _take(self, record: Record) -> None:
-        model, end = self.model, record.after.num_weights
+        model = self.model
+        end = record.after.num_weights
         count, rest = divmod(len(record.piece), model.bytes_per_weight)
-        first, is_whole = end - count, end == len(model.weights)
+        first = end - count
+        is_whole = end == len(model.weights)
         if rest or end > len(model.weights) or first not in (0, self.position.num_weights):
             raise BadMessageError("a piece that does not fit the model")
         if record.buffers is not None and len(record.buffers) != len(self.buffers):
@@ -261,10 +289,12 @@ class Download:
         if record.change is not None:
             self._apply(record.change, model)
         if count:
-            self.num_restarts += self._has_received and first < self.position.num_weights
+            self.num_retries += self._has_received and first < self.position.num_weights
             self.has_caught_up = False
             model.write(slice(first, end), memoryview(record.piece))
         if record.ledger is not None:
-            model.ledger, self.has_caught_up = record.ledger, True
+            model.ledger = record.ledger
+            self.has_caught_up = True
         self.buffers = self.buffers if record.buffers is None else record.buffers
-        self.position, self._has_received = record.after, True
+        self.position = record.after
+        self._has_received = True

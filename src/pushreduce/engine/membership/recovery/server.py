@@ -1,4 +1,4 @@
-"""What a member does for the hosts outside its membership: it sends them the model, and keeps rounds for them."""
+"""A member's service to recovering hosts: it sends them the model, and keeps rounds for them."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from collections.abc import Iterable
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.communication.interface.peer_messages import BadMessageError
+from pushreduce.engine.membership.recovery.transfers import RoundLog, Upload
 from pushreduce.engine.membership.roster import Roster
 from pushreduce.engine.membership.shared_model import SharedModel
-from pushreduce.engine.membership.transfers import RoundLog, Upload
 
 _SHARE_OF_ROUNDS = 1 / 3
-"""The rounds may take this share of a fetching host's link. The rest is for the model."""
+"""The share of a recovering host's link that the rounds may take. The rest is for the model."""
 
 
-class Outsiders:
-    """The background thread uses it.
+class RecoveryServer:
+    """The sending side of recoveries. It runs in the background thread.
 
     Args:
         outage_seconds: how long a host that has fallen silent is expected back.
@@ -30,25 +30,29 @@ class Outsiders:
         model_bytes: int,
         outage_seconds: float,
     ) -> None:
-        self._network, self._roster, self._rule, self._outage_seconds = network, roster, rule, outage_seconds
+        self._network = network
+        self._roster = roster
+        self._rule = rule
+        self._outage_seconds = outage_seconds
         self.log = RoundLog(model_bytes)
         self._uploads: dict[tuple[str, str], Upload] = {}
-        """By the name of the other host and the token of their mesh."""
+        """The running uploads, by the name of the other host and the token of their mesh."""
         self._expected: dict[str, tuple[float, float]] = {}
-        """Until when each is expected, and how long a round should last so that it can catch up."""
+        """The hosts that are expected back, each with a deadline and the length of a round at which it can catch up."""
 
     @property
-    def are_expected(self) -> bool:
+    def expects_hosts(self) -> bool:
         return bool(self._expected)
 
     def joining(self) -> dict[str, str]:
         """Returns the labels of the hosts that fetch from this one, by name."""
-        friends = self._roster.friends
-        return {name: friends[name].label for name, _ in self._uploads if name in friends}
+        reachable = self._roster.reachable
+        return {name: reachable[name].label for name, _ in self._uploads if name in reachable}
 
     def serve(self, model: SharedModel, buffers: bytes) -> int:
         """Advances the transfers, and returns the number of bytes that it has sent."""
-        network, roster = self._network, self._roster
+        network = self._network
+        roster = self._roster
         asked = roster.asked_for_model()
         for name, token in self._uploads.keys() - asked:
             self._uploads.pop((name, token)).mesh.close()
@@ -72,13 +76,15 @@ class Outsiders:
 
     def round_seconds(self, members: Iterable[str]) -> float:
         """Returns how long the rounds should last at least. Call it once per round."""
-        network, num_bytes = self._network, max(each.num_bytes for each in self._rule.fragments)
-        for name, status in self._roster.friends.items():
+        network = self._network
+        num_bytes = max(each.num_bytes for each in self._rule.fragments)
+        for name, status in self._roster.reachable.items():
             if status.download is not None:
                 self.expect([name], 0.0)
         for (name, _), upload in self._uploads.items():
             self.expect([name], num_bytes * upload.seconds_per_byte / _SHARE_OF_ROUNDS)
-        now, present = network.clock.now(), set(members)
+        now = network.clock.now()
+        present = set(members)
         self._expected = {
             name: each
             for name, each in self._expected.items()

@@ -12,36 +12,40 @@ from collections.abc import Callable, Sequence
 from pushreduce import torch_private
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
 from pushreduce.communication.interface.host_network import HostNetwork, Mesh
-from pushreduce.engine.membership.fetching import Wait
+from pushreduce.engine.membership.channel import Channel, Contribution
 from pushreduce.engine.membership.group import Group, HugeChangeError
-from pushreduce.engine.membership.handover import Contribution, Handover
-from pushreduce.engine.membership.ledger import Row
+from pushreduce.engine.membership.ledger import Header
 from pushreduce.engine.membership.members import Members, MembershipLostError
+from pushreduce.engine.membership.recovery.client import Wait
 from pushreduce.engine.membership.report import Report
 from pushreduce.engine.membership.roster import Membership, Roster
 
-_LONG_SECONDS, _LONG_OFFERS = 2.0, 8
-"""A group is worth its memory only if the link holds up a round for this time, and for this many of a host's offers."""
+_LONG_SECONDS = 2.0
+"""The time for which a link must hold up a round, so that a group is worth its memory."""
+_LONG_OFFERS = 8
+"""The same limit as a number of the host's offers. A round must exceed both."""
 _SHARES_OF_ROUND = 1 / 12, 1 / 3
-"""A host becomes near if its message arrives within the first share of a round, and stays so within the second."""
+"""The shares of a round within which a host's message must arrive for it to become near, and to stay near."""
 
 
-def groups_in(rows: Sequence[Row]) -> list[tuple[int, ...]]:
+def groups_in(headers: Sequence[Header]) -> list[tuple[int, ...]]:
     """Returns the sets of ranks that are all near each other. All members are one only while they slow the rounds."""
-    near, groups = [set(row.near) for row in rows], list[list[int]]()
+    near = [set(header.near) for header in headers]
+    groups = list[list[int]]()
     for rank in (rank for rank, its in enumerate(near) if its):
         fitting = (
             each for each in groups if all(other in near[rank] and rank in near[other] for other in each)
         )
         if (group := next(fitting, None)) is None:
-            groups.append(group := [])
+            group = []
+            groups.append(group)
         group.append(rank)
-    is_slowed = max(row.round_seconds for row in rows) > _LONG_SECONDS
-    return [tuple(each) for each in groups if 1 < len(each) < len(rows) + is_slowed]
+    is_slowed = max(header.round_seconds for header in headers) > _LONG_SECONDS
+    return [tuple(each) for each in groups if 1 < len(each) < len(headers) + is_slowed]
 
 
-class Nearby:
-    """One host's side. The background thread uses it.
+class Grouping:
+    """The background thread's choice of a group for this host, and its connection to that group.
 
     Args:
         new_rule: returns a further y and u for the host's weights.
@@ -52,7 +56,7 @@ class Nearby:
         self,
         network: HostNetwork,
         roster: Roster,
-        handover: Handover,
+        channel: Channel,
         new_rule: Callable[[], StreamingLocalSGD],
         *,
         interval: int,
@@ -61,15 +65,21 @@ class Nearby:
         count_bytes: Callable[[int], None],
         record: Callable[..., None],
     ) -> None:
-        self._network, self._roster, self._handover, self._new_rule = network, roster, handover, new_rule
-        self._interval, self._report, self._wait = interval, report, wait
-        self._count_bytes, self._record = count_bytes, record
+        self._network = network
+        self._roster = roster
+        self._channel = channel
+        self._new_rule = new_rule
+        self._interval = interval
+        self._report = report
+        self._wait = wait
+        self._count_bytes = count_bytes
+        self._record = record
         self.group: Group | None = None
         self._mesh: Mesh | None = None
         self.reset()
 
     def reset(self) -> None:
-        """Call it at the end of a membership."""
+        """Leaves the group and forgets all times, at the end of a membership."""
         self.leave()
         self._ranks: tuple[int, ...] = ()
         self._times: deque[tuple[float, Sequence[float]]] = deque(maxlen=2)
@@ -84,9 +94,10 @@ class Nearby:
         return min(seconds for seconds, _ in self._times) if len(self._times) > 1 else 0.0
 
     def near_ranks(self, own_rank: int) -> list[int]:
-        """Returns the entry of this host's row. If its group has broken up, it is empty, so that all start anew."""
-        own, seconds = self._handover.own, self._round_seconds
-        if self._is_void or (self._mesh is not None and self._mesh.has_failed):
+        """Returns the ranks that are near this host, or none if its group has broken up, so that all start anew."""
+        own = self._channel.own
+        seconds = self._round_seconds
+        if self._is_stale or (self._mesh is not None and self._mesh.has_failed):
             self.leave()
         is_ready = self._num_rounds_to_rest <= 0 and (self.group is not None or not self._ranks)
         is_long = seconds > max(_LONG_SECONDS, _LONG_OFFERS * self._interval * own.step_seconds)
@@ -99,10 +110,11 @@ class Nearby:
             if rank != own_rank and delay < seconds * _SHARES_OF_ROUND[rank in self._ranks]
         ]
 
-    def follow(self, members: Members, rows: Sequence[Row], round_number: int) -> None:
-        """Enters the group that the rows of a round give this host."""
-        groups, whole = groups_in(rows), members.membership
-        self._report.show_groups([[rows[rank].label for rank in each] for each in groups])
+    def begin_round(self, members: Members, headers: Sequence[Header], round_number: int) -> None:
+        """Enters the group that the headers of a round give this host."""
+        groups = groups_in(headers)
+        whole = members.membership
+        self._report.show_groups([[headers[rank].label for rank in each] for each in groups])
         self._num_rounds_to_rest -= 1
         if (ranks := next((each for each in groups if members.rank in each), ())) == self._ranks:
             return
@@ -112,39 +124,41 @@ class Nearby:
             return
         hosts = tuple(whole.hosts[rank] for rank in ranks)
         own = Membership(whole.number, f"{whole.token} group {round_number} {ranks[0]}", hosts)
-        self._mesh = mesh = self._network.connect(own.token, hosts)
+        mesh = self._network.connect(own.token, hosts)
+        self._mesh = mesh
 
         def wait(condition: Callable[[], bool]) -> None:
             self._wait(lambda: condition() or mesh.has_failed)
             if not condition():
                 raise MembershipLostError
 
-        mates = Members(own, mesh, self._network.name, self._roster.exclude, wait, self._count_bytes)
-        self.group = Group(mates, self._new_rule(), self._handover, self._interval, self._record)
+        group_members = Members(own, mesh, self._network.name, self._roster.exclude, wait, self._count_bytes)
+        self.group = Group(group_members, self._new_rule(), self._channel, self._interval, self._record)
 
     @property
-    def _is_void(self) -> bool:
-        return self.group is not None and self.group.generation != self._handover.generation
+    def _is_stale(self) -> bool:
+        return self.group is not None and self.group.generation != self._channel.generation
 
     @property
     def is_connected(self) -> bool:
         return self._mesh is not None and self._mesh.is_connected
 
-    def take_round(self, next_offer: Callable[[Group], Contribution | None]) -> None:
+    def take_round(self, next_contribution: Callable[[Group], Contribution | None]) -> None:
         assert self.group is not None
         try:
-            if not self._is_void:
-                self.group.take_round(next_offer(self.group))
+            if not self._is_stale:
+                self.group.take_round(next_contribution(self.group))
                 return
         except HugeChangeError:  # The rounds of all must first have judged every fragment of that host.
-            self._num_rounds_to_rest = self.group.num_parts + 1
+            self._num_rounds_to_rest = self.group.num_fragments + 1
         except MembershipLostError:
             pass  # If it is not only the group's, the caller's next wait raises it too.
         self.leave()
 
     def leave(self) -> None:
         if self.group is not None and self._mesh is not None:
-            self.group.say_goodbye()
+            self.group.leave()
             self._mesh.close()
-            self.group = self._mesh = None
+            self.group = None
+            self._mesh = None
             torch_private.free_cached_pinned_memory()
