@@ -6,7 +6,7 @@ with a communicator that contains only the leaders. All ranks of a host therefor
 local step.
 
 A host has two parts that are independent of each other. `HostWeights` says how its ranks hold the weights, as replicas
-or as shards. A `Dealer` divides the host's batches among them, and depends on whether the other hosts come and go.
+or as shards. An `Assigner` divides the host's batches among them, and depends on whether the other hosts come and go.
 """
 
 from __future__ import annotations
@@ -33,51 +33,53 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
-class Dealer(Protocol):
+class Assigner(Protocol):
     """Passes the needs of a host's ranks to the leader's algorithm, and its batches to them. All ranks call it."""
 
     def publish_needs(self, *, finishing: bool) -> None:
         """Runs at the start of a round."""
 
     def take_share(self) -> None:
-        """Moves this rank's part of the leader's latest deal into its queue."""
+        """Moves this rank's part of the leader's latest assignment into its queue."""
 
 
 class _HostClaims:
-    """The `Dealer` and `Claimant` among fixed hosts. All ranks get equally many batches. The constructor is collective.
+    """The `Assigner` and `Claimant` among fixed hosts. All ranks get equally many batches. Creating it is collective.
 
-    A worker asks for batches only once it has received the previous ones, so at most one deal awaits `take_share`.
+    A worker asks for batches only once it has the previous ones, so at most one assignment awaits `take_share`.
     """
 
     def __init__(self, host: HostGroup, own: Claimant) -> None:
         self._host, self._own = host, own
         self._needs = host.shared(host.size, torch.int64)
-        self._deal = host.shared(3, torch.int64)  # Its first number, its end, and the end of all deals.
+        self._assignment = host.shared(
+            3, torch.int64
+        )  # Its first number, its end, and the end of all assignments.
         self._taken_up_to = 0
         if host.rank == 0:
-            self._deal[:2], self._deal[2] = 0, own.end
+            self._assignment[:2], self._assignment[2] = 0, own.end
 
     @property
     def end(self) -> int:
-        return int(self._deal[2])
+        return int(self._assignment[2])
 
     def publish_needs(self, *, finishing: bool) -> None:
         """Tells the leader if this rank has run out. Otherwise the leader's own queue stands for all."""
         self._needs[self._host.rank] = self._own.num_wanted(0)
 
     def num_wanted(self, num_steps: float) -> int:
-        # A deal that has arrived in this step meets the needs that the ranks published before it.
-        need = 0 if self._deal[1] > self._taken_up_to else int(self._needs.max())
+        # An assignment that has arrived in this step meets the needs that the ranks published before it.
+        need = 0 if self._assignment[1] > self._taken_up_to else int(self._needs.max())
         self.take_share()
         return self._host.size * max(self._own.num_wanted(num_steps), need)
 
     def receive(self, numbers: range, end: int) -> None:
         if numbers:
-            self._deal[0], self._deal[1] = numbers.start, numbers.stop
-        self._deal[2] = end
+            self._assignment[0], self._assignment[1] = numbers.start, numbers.stop
+        self._assignment[2] = end
 
     def take_share(self) -> None:
-        first, stop, end = self._deal.tolist()
+        first, stop, end = self._assignment.tolist()
         is_new, self._taken_up_to = stop > self._taken_up_to, stop
         self._own.receive(range(first + self._host.rank, stop if is_new else 0, self._host.size), end)
 
@@ -92,7 +94,7 @@ class HostWorker(Algorithm):
         model, optimizer, communicator: see `Algorithm`. Only a leader runs its optimizer.
         build: creates the algorithm among the hosts from the leaders' communicator, with the same model and optimizer.
         weights: how the ranks hold the weights. By default, each has a replica.
-        dealer: that of a job whose hosts come and go.
+        assigner: that of a job whose hosts come and go.
         shared: see `Algorithm`. Each rank handles loss scaling and non-finite gradients itself, and contributes nothing
             if it skips a step. The algorithm from `build` does the clipping and records the algorithm's trace.
 
@@ -112,13 +114,13 @@ class HostWorker(Algorithm):
         build: Callable[[Communicator], Algorithm],
         *,
         weights: HostWeights | None = None,
-        dealer: Dealer | None = None,
+        assigner: Assigner | None = None,
         **shared: Unpack[Shared],
     ) -> None:
         super().__init__(model, optimizer, communicator, **shared)
         split = self._algorithm_group.split_by_host(communicator)
         self._host, self.worker_of_rank = split.host, split.host_of_rank
-        self.weights, self.dealer = weights or ReplicatedWeights(), dealer
+        self.weights, self.assigner = weights or ReplicatedWeights(), assigner
         self._own_updater, self.updater = self.updater, self.weights.updater or self.updater
         self._inner: Algorithm | None = None  # Only the leader has one.
         self._loss_divisor: int | None = None
@@ -173,8 +175,8 @@ class HostWorker(Algorithm):
             self._inner.weigh_by(of_hosts)
 
     def deal_batches_to(self, claimant: Claimant) -> None:
-        if self.dealer is None and self.has_own_pace and self._host.size > 1:
-            claimant = self.dealer = _HostClaims(self._host, claimant)
+        if self.assigner is None and self.has_own_pace and self._host.size > 1:
+            claimant = self.assigner = _HostClaims(self._host, claimant)
         if self._inner is not None:
             self._inner.deal_batches_to(claimant)
 
@@ -213,8 +215,8 @@ class HostWorker(Algorithm):
         """Takes one step of the host, or finishes if all its ranks are finishing. Returns whether they are."""
 
         def publish() -> None:
-            if self.dealer is not None:
-                self.dealer.publish_needs(finishing=finishing)
+            if self.assigner is not None:
+                self.assigner.publish_needs(finishing=finishing)
 
         own = ControlCounters(num_samples, int(finishing), int(self._stop_wanted))
         totals = self.weights.add_up(own, self._loss_divisor, publish)
@@ -238,8 +240,8 @@ class HostWorker(Algorithm):
         """Gives all ranks the leader's progress, batches and parameters. Then the leader may change them again."""
         if self._host.size > 1:
             self._follow_progress()
-        if self.dealer is not None:
-            self.dealer.take_share()
+        if self.assigner is not None:
+            self.assigner.take_share()
         self.weights.copy_from_leader()
 
     def _follow_progress(self) -> None:

@@ -11,13 +11,12 @@ import numpy as np
 from torch.utils.data import Sampler
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.queued import Assigned, QueuedBatches
+from pushreduce.engine.batches.queued import Assigned, QueuedBatches, rows_per_unit
 from pushreduce.engine.batches.random_state import Generators
 from pushreduce.engine.batches.sampler_use import BatchUse
 from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.membership.description import describe_samples, describe_split
-from pushreduce.engine.membership.host import rows_per_unit
 from pushreduce.engine.optimizer import DistributedOptimizer
 
 
@@ -41,7 +40,7 @@ class SharedBatchSampler(Sampler[list[int]]):
         dataset: The training data. It must be the same on all ranks. Only hosts with `join` read a few samples.
         batch_size: The number of samples in a batch. An epoch's last batch may have fewer. If the optimizer has `join`
             and `divide_batches=True`, the hosts that are present divide this number by their speeds.
-        optimizer: The optimizer whose messages deal the batches.
+        optimizer: The optimizer whose messages assign the batches.
         shuffle: Whether each epoch has its own random order.
         seed: The seed of those orders.
         first_epoch: The number of epochs that a resumed run has completed.
@@ -115,7 +114,7 @@ class SharedBatchSampler(Sampler[list[int]]):
         if self._epochs is not None and epoch >= self._epochs:
             raise UsageError(f"SharedBatchSampler has completed its {self._epochs} epochs: raise epochs")
         while (assigned := self._draw(epoch)) is not None:
-            self._queue.commit(assigned)  # A sampler cannot see when the script trains on it.
+            self._queue.mark_used(assigned)  # A sampler cannot see when the script trains on it.
             yield assigned.rows
         self._epoch = epoch + 1
 

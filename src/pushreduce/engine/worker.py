@@ -67,8 +67,8 @@ class Worker:
     @property
     def live(self) -> LiveHost | None:
         """This rank's side of a host that may come and go, or None if the job's hosts are fixed."""
-        dealer = self.algorithm.dealer if isinstance(self.algorithm, HostWorker) else None
-        return dealer if isinstance(dealer, LiveHost) else None
+        assigner = self.algorithm.assigner if isinstance(self.algorithm, HostWorker) else None
+        return assigner if isinstance(assigner, LiveHost) else None
 
     @property
     def sharded(self) -> ShardedWeights | None:
@@ -112,7 +112,7 @@ class Worker:
         """
         queue, ranks = self.batch_queue, self.algorithm.communicator
         while True:
-            has_own, awaits = queue.has_batch(before), queue.awaits_deal(before)
+            has_own, awaits = queue.has_batch(before), queue.awaits_assignment(before)
             has_batch, awaits, is_empty = self.on_any_shard(has_own, awaits, awaits and not queue.numbers)
             # With join, the last wait ends only when the other hosts have used their batches. A sharded host must
             # use its own first, or two such hosts would wait for each other.
@@ -124,12 +124,12 @@ class Worker:
                 # The caller may be accumulating them.
                 with self.setting_gradients_aside(self.algorithm.optimizer):
                     self.step(None)
-            elif queue.awaits_deal(before):
+            elif queue.awaits_assignment(before):
                 queue.receive(
                     range(queue.end, queue.end + ranks.size)[ranks.rank :: ranks.size], queue.end + ranks.size
                 )
         if not has_own:
-            queue.pass_over(before)
+            queue.move_past(before)
         return has_batch and not is_empty
 
     def on_any_shard(self, *facts: bool) -> list[bool]:
@@ -163,11 +163,11 @@ class Worker:
     def finish(self) -> None:
         """Drains the algorithm, which means that it completes all communication. All ranks must call it."""
         self.algorithm.finish()
-        self._deal_again()
+        self._reassign()
 
-    def _deal_again(self) -> None:
+    def _reassign(self) -> None:
         if self.algorithm.has_own_pace:
-            self.batch_queue.deal_again(self.algorithm.communicator)
+            self.batch_queue.reassign(self.algorithm.communicator)
 
     def consensus(self) -> AbstractContextManager[None]:
         """Returns a context in which the model is the mean of all workers' models. All ranks must enter it."""
@@ -275,6 +275,6 @@ def build_algorithm(
         )
     build = partial(live.build_leader, sharded, shared) if live else build_among
     with sharded.handed_over() if sharded else nullcontext():
-        host = HostWorker(model, optimizer, communicator, build, weights=sharded, dealer=live, **shared)
+        host = HostWorker(model, optimizer, communicator, build, weights=sharded, assigner=live, **shared)
     host.settings = settings
     return host

@@ -1,7 +1,7 @@
 """Gives each rank its part of every step of a job that has the batches of a single rank (`--global-batch-size`).
 
 Among fixed ranks, `Shares` says how many rows of a batch each one computes, so the samples of each step do not depend
-on the ranks. At their own pace, the ranks are dealt their rows. A rank cuts its part into pieces of at most
+on the ranks. At their own pace, the ranks are assigned their rows. A rank cuts its part into micro-batches of at most
 `--batch-size-per-rank`.
 """
 
@@ -16,7 +16,7 @@ import numpy as np
 
 from pushreduce.algorithms.base.shares import fewest_rows, has_batch_statistics
 from pushreduce.engine.batches.divided import DividedBatches
-from pushreduce.engine.membership.host import rows_per_unit, units_of_rank
+from pushreduce.engine.batches.queued import rows_per_unit, units_per_step
 from pushreduce.engine.worker import Worker
 from pushreduce.training.shared_data import SharedOrder
 from pushreduce.workloads.batches import Request
@@ -31,12 +31,12 @@ class Part(NamedTuple):
     shares: list[float]
     """Each rank's share of the batch's rows."""
     num_rows: int
-    pieces: list[Request]
-    """A part without rows has one piece that must not be used, because a loader would otherwise search far ahead."""
+    micro_batches: list[Request]
+    """A part without rows has one that must not be used, because a loader would otherwise search far ahead."""
 
 
 class PartsOrder(ABC):
-    """An `Order` of this rank's pieces. A position counts the pieces since this process started."""
+    """An `Order` of this rank's micro-batches. A position counts the micro-batches since this process started."""
 
     stride = 1
 
@@ -46,7 +46,7 @@ class PartsOrder(ABC):
                 f"--global-batch-size {batch_size} is larger than the training set of {workload.num_train_samples} "
                 f"{workload.sample_noun}: lower it"
             )
-        self._batch_size, self._piece_size = batch_size, workload.batch_size_per_rank
+        self._batch_size, self._micro_batch_size = batch_size, workload.batch_size_per_rank
         self._parts: deque[Part] = deque()  # They begin with that of the coming step.
         self._first_position, self._depth = 0, 1
 
@@ -60,7 +60,7 @@ class PartsOrder(ABC):
         """Returns the part that follows those in `_parts`."""
 
     def begin_step(self) -> Part:
-        """Returns the part whose pieces come next."""
+        """Returns the part whose micro-batches come next."""
         # Drawing may wait for other ranks, which would count as this rank's time if the loader did it.
         while len(self._parts) < self._depth:
             self._parts.append(self._draw())
@@ -68,11 +68,11 @@ class PartsOrder(ABC):
 
     def end_step(self) -> None:
         self._depth = max(self._depth, len(self._parts))
-        self._first_position += len(self._parts.popleft().pieces)
+        self._first_position += len(self._parts.popleft().micro_batches)
 
     def _cut(self, request: Request, own: np.ndarray, rows_per_batch: int) -> list[Request]:
         # A row may hold several samples, as a sentence holds tokens. The rows of one batch are about equally long.
-        largest, (rows, words) = max(rows_per_batch * self._piece_size // self._batch_size, 1), request
+        largest, (rows, words) = max(rows_per_batch * self._micro_batch_size // self._batch_size, 1), request
         return [
             Request(rows[each], None if words is None else words[each])
             for each in np.array_split(own, -(-len(own) // largest))
@@ -83,9 +83,9 @@ class PartsOrder(ABC):
         while True:
             if number == len(self._parts):
                 self._parts.append(self._draw())
-            if index < len(pieces := self._parts[number].pieces):
-                return pieces[index]
-            index, number = index - len(pieces), number + 1
+            if index < len(micro_batches := self._parts[number].micro_batches):
+                return micro_batches[index]
+            index, number = index - len(micro_batches), number + 1
 
     def state_at(self, position: int) -> dict[str, Any]:
         """A rank's own state means nothing with other ranks."""
@@ -95,7 +95,7 @@ class PartsOrder(ABC):
         return self._first_position
 
 
-class DealtOrder(PartsOrder):
+class AssignedOrder(PartsOrder):
     """The parts of a rank at its own pace. Among fixed hosts they are whole batches, and with --join a host's share."""
 
     def __init__(self, workload: Workload, worker: Worker, batch_size: int) -> None:
@@ -123,7 +123,7 @@ class DealtOrder(PartsOrder):
         return part
 
     def _draw(self) -> Part:
-        count = units_of_rank(self._batch_size, self._worker.algorithm) if self._divides else 1
+        count = units_per_step(self._worker, self._batch_size if self._divides else None)
         all_rows, all_words = zip(
             *(self.units.request(self._num_drawn + each) for each in range(count)), strict=True
         )
@@ -131,9 +131,9 @@ class DealtOrder(PartsOrder):
         self._num_units.append(count)
         rows, words = np.concatenate(all_rows), None if all_words[0] is None else np.concatenate(all_words)
         rows_per_batch = self._batch_size if self._divides else len(rows)
-        pieces = self._cut(Request(rows, words), np.arange(len(rows)), rows_per_batch)
+        micro_batches = self._cut(Request(rows, words), np.arange(len(rows)), rows_per_batch)
         return Part(
-            [len(rows) / rows_per_batch] * self._worker.algorithm.communicator.size, len(rows), pieces
+            [len(rows) / rows_per_batch] * self._worker.algorithm.communicator.size, len(rows), micro_batches
         )
 
 
@@ -151,10 +151,10 @@ class DividedOrder(PartsOrder):
         self._algorithm, self._workload = algorithm, workload
         self._order, self._samples_per_batch = whole.batches.order, whole.samples_per_batch
         self.batches = whole.batches.in_order(self)
-        min_rows = 2 if has_batch_statistics(algorithm.model) and self._piece_size > 1 else 1
+        min_rows = 2 if has_batch_statistics(algorithm.model) and self._micro_batch_size > 1 else 1
         self._typical_rows = len(self._order.request(0).rows)
         fewest = fewest_rows(algorithm.model, self._typical_rows // self._ranks.size)
-        self.source = DividedBatches(worker, self._typical_rows, min(fewest, self._piece_size))
+        self.source = DividedBatches(worker, self._typical_rows, min(fewest, self._micro_batch_size))
         self.shares = self.source.shares
         if not algorithm.follows_shares and batch_size < min_rows * self._ranks.size:
             raise ValueError(
@@ -200,8 +200,8 @@ class DividedOrder(PartsOrder):
         num_rows = len(request.rows)
         counts = self.source.divide(num_rows)
         own = np.arange(num_rows)[self.source.own_rows(counts)]
-        pieces = self._cut(request, own if len(own) else np.arange(1), num_rows)
-        return Part([each / num_rows for each in counts], len(own), pieces)
+        micro_batches = self._cut(request, own if len(own) else np.arange(1), num_rows)
+        return Part([each / num_rows for each in counts], len(own), micro_batches)
 
     def _position_after(self, further_steps: int) -> int:
         return self._origin + (self.shares.num_steps + further_steps) * self._order.stride
@@ -238,13 +238,13 @@ class DividedOrder(PartsOrder):
 
 def whole_stream_in(workload: Workload, batch_size: int) -> WholeStream:
     """Returns the batches that a single rank would get with this batch size, or raises ValueError."""
-    piece_size, workload.batch_size_per_rank = workload.batch_size_per_rank, batch_size
+    micro_batch_size, workload.batch_size_per_rank = workload.batch_size_per_rank, batch_size
     try:
         whole = workload.whole_stream()
     except ValueError as error:
         raise ValueError(str(error).replace("--batch-size-per-rank", "--global-batch-size")) from error
     finally:
-        workload.batch_size_per_rank = piece_size
+        workload.batch_size_per_rank = micro_batch_size
     # A workload of another package may have fixed its batch size when it was built.
     if whole is None or whole.batches.order.stride not in (1, batch_size):
         raise ValueError(

@@ -348,7 +348,7 @@ class TrainingLoop(Run):
         Returns:
             The mean loss as a tensor on the device, and the number of samples that this rank processed.
         """
-        num_passes = self.settings.optimizer.accumulation_steps if part is None else len(part.pieces)
+        num_passes = self.settings.optimizer.accumulation_steps if part is None else len(part.micro_batches)
         self.optimizer.zero_grad()
         if part is not None and not part.num_rows:
             self._load(self.batches.__next__)

@@ -315,8 +315,8 @@ def choose_algorithm(
         AgreedError: on all ranks, if the optimizer does not fit the model or a batch cannot be read.
     """
     optimizer = build_on_all(communicator, lambda: build_optimizer(settings.optimizer, model))
-    batch_size, piece_size = settings.optimizer.global_batch_size, workload.batch_size_per_rank
-    whole_size = batch_size or settings.optimizer.samples_of_step(piece_size, 1)
+    batch_size, micro_batch_size = settings.optimizer.global_batch_size, workload.batch_size_per_rank
+    whole_size = batch_size or settings.optimizer.samples_of_step(micro_batch_size, 1)
     batch_size = None if settings.wants_own_pace else batch_size  # Each rank then takes whole batches.
     may_share = settings.may_share_data and workload.whole_stream() is not None and batch_size is None
     automatic = AutomaticChoice(
@@ -329,7 +329,7 @@ def choose_algorithm(
     )
 
     def trial_on(num_samples: int) -> TrialSteps:
-        size = min(piece_size, num_samples)
+        size = min(micro_batch_size, num_samples)
         of_emulated_step = (batch_size or num_samples) / size
         return TrialSteps(
             _trial_passes(settings, communicator, workload, model, size, of_emulated_step), num_samples / size
@@ -339,11 +339,17 @@ def choose_algorithm(
         return automatic.by_trial(trial_on(whole_size))
     # All ranks wait for the slowest one's trial, so that should be no larger than its part of a step.
     part = min(
-        max(batch_size // communicator.size, workload.min_batch_size_per_rank or piece_size), batch_size
+        max(batch_size // communicator.size, workload.min_batch_size_per_rank or micro_batch_size), batch_size
     )
     num_steps = settings.training.epochs * workload.num_train_samples / batch_size
     automatic.describe(
-        Job(batch_size, max(num_steps, 1.0), may_take_own_pace=True, sending_rows=piece_size, timed_rows=part)
+        Job(
+            batch_size,
+            max(num_steps, 1.0),
+            may_take_own_pace=True,
+            sending_rows=micro_batch_size,
+            timed_rows=part,
+        )
     )
     return automatic.by_trial(trial_on(part), trial_on(batch_size) if part < batch_size else None)
 

@@ -36,7 +36,7 @@ from pushreduce.training.checkpointing.verified_files import copy_state, write_s
 from pushreduce.training.compute.device_batches import DeviceBatches
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.evaluate import reestimate_batch_norm
-from pushreduce.training.global_batches import DealtOrder, DividedOrder, PartsOrder
+from pushreduce.training.global_batches import AssignedOrder, DividedOrder, PartsOrder
 from pushreduce.training.milestones import Milestones
 from pushreduce.training.model import compile_model
 from pushreduce.training.moving_average import MovingAverage
@@ -151,8 +151,8 @@ class Run:
         self.parts: PartsOrder | None = None
         """It is None without --global-batch-size."""
         if (batch_size := settings.optimizer.global_batch_size) is not None and self.algorithm.has_own_pace:
-            self.parts = dealt = DealtOrder(workload, self._worker, batch_size)
-            self.shared_order, batches = dealt.units, dealt.batches
+            self.parts = assigned = AssignedOrder(workload, self._worker, batch_size)
+            self.shared_order, batches = assigned.units, assigned.batches
         elif batch_size is not None:
             self.parts = self.divided_order = DividedOrder(workload, self._worker, batch_size)
             batches = self.divided_order.batches

@@ -1,7 +1,7 @@
 """Lets the ranks share one stream of batches, of which each takes as many as it can train on (`--pace own`).
 
-The stream is that of a job with a single rank. The algorithm deals the numbers 0, 1, 2, ... to the ranks. In a resumed
-run, the first numbers stand for the batches that had been dealt but not used, and the stream continues after them.
+The stream is that of a single rank. The algorithm assigns the numbers 0, 1, 2, ... to the ranks. In a resumed
+run, the first numbers stand for the batches that had been assigned but not used, and the stream continues after them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pushreduce.workloads.interface import WholeStream
 
 
 class SharedOrder:
-    """An `Order` of the batches that are dealt to this rank. A position counts those batches."""
+    """An `Order` of the batches that are assigned to this rank. A position counts those batches."""
 
     stride = 1
 
@@ -63,9 +63,9 @@ class SharedOrder:
         return has_drawn or self._worker.await_batch(before=end)
 
     def may_get_batch_before(self, samples: int) -> bool:
-        """Does the same without waiting for a deal, and returns True if that deal could bring such a batch."""
+        """Does the same without waiting for an assignment, and returns True if that could bring such a batch."""
         end, queue = self.number_at(samples), self._worker.batch_queue
-        return min([*self._drawn, queue.next_number]) < end or queue.awaits_deal(end)
+        return min([*self._drawn, queue.next_number]) < end or queue.awaits_assignment(end)
 
     def _place_of(self, number: int) -> int:
         beyond = number - len(self._places_left)

@@ -108,8 +108,8 @@ def count_work(model_name, mode, monkeypatch, mesh):
             join=(lambda: network[0]) if network else None,
         )
         if network:
-            algorithm.dealer.leader.announce = lambda _: None
-            algorithm.dealer.leader._channel.lock = VirtualLock(network[0])
+            algorithm.assigner.leader.announce = lambda _: None
+            algorithm.assigner.leader._channel.lock = VirtualLock(network[0])
         for each in model:
             each.grad = like(each, torch.randn(each.shape, generator=generator))
         gpus.append(gpu)

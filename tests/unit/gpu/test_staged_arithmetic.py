@@ -111,7 +111,10 @@ def run_joining(*, on_gpu, num_steps=9, labels="ab"):
         model, optimizer = new_model(gpu)
         settings = replace(AUTO, pace="own")
         host = build_algorithm("localsgd", model, optimizer, communicator, settings, join=lambda: network)
-        host.dealer.leader.announce, host.dealer.leader._channel.lock = lambda _: None, VirtualLock(network)
+        host.assigner.leader.announce, host.assigner.leader._channel.lock = (
+            lambda _: None,
+            VirtualLock(network),
+        )
         train(host, gpu, world.hosts.index(network), num_steps, network.sleep)
         num_rounds = host.stats.messages
         host.finish()

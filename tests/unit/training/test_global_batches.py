@@ -529,6 +529,11 @@ def test_auto_warns_if_a_job_is_too_short_for_its_local_steps(num_steps, warns, 
     assert ("the fastest alone probably reaches the same loss sooner" in log) == warns
 
 
+def test_a_slightly_slower_rank_gets_the_smallest_part_that_batch_norm_allows():
+    assert divide(16, (Speed(1.0), Speed(1.25)), 8) == (8, 8)
+    assert divide(16, (Speed(1.0), Speed(6.0)), 8) == (16, 0)
+
+
 def test_the_fixed_costs_of_a_step_do_not_divide_an_evaluation():
     def body(communicator):
         model = nn.Linear(1, 1)

@@ -1,7 +1,7 @@
-"""The batches that have been dealt to one rank, for workers that share the data at their own pace.
+"""The batches that have been assigned to one rank, for workers that share the data at their own pace.
 
 All ranks number the batches of the same endless sequence of epochs. The workers' messages ask for further numbers, and
-every worker computes the same deal from them (`streaming/own_pace.py`). Numbers change hands only after a drain.
+every worker computes the same assignment from them (`streaming/own_pace.py`). Numbers change hands only after a drain.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from typing import Protocol, TypeVar
 
 from pushreduce.communication.interface.communicator import Communicator
 
-_NUM_DEALT_AT_FIRST = 4
+_NUM_ASSIGNED_AT_FIRST = 4
 _NUM_RECENT_STEPS = 5
 
 Taker = TypeVar("Taker", int, str)
 
 
-def deal(numbers: Iterable[int], turns: Mapping[Taker, range]) -> dict[Taker, list[int]]:
+def interleave(numbers: Iterable[int], turns: Mapping[Taker, range]) -> dict[Taker, list[int]]:
     """Gives each taker one of the first numbers for each of its turns, spread evenly among those of the others.
 
     The takers then use their batches at about the same time, if their turns are in proportion to their speeds. Turns
     that start above 0 stand for a taker that has had the earlier ones.
     """
     places = sorted(((index + 0.5) / its.stop, taker) for taker, its in turns.items() for index in its)
-    dealt: dict[Taker, list[int]] = {taker: [] for taker in turns}
+    assigned: dict[Taker, list[int]] = {taker: [] for taker in turns}
     for (_, taker), number in zip(places, numbers, strict=False):
-        dealt[taker].append(number)
-    return dealt
+        assigned[taker].append(number)
+    return assigned
 
 
 class Claimant(Protocol):
@@ -40,20 +40,20 @@ class Claimant(Protocol):
 
     @property
     def end(self) -> int:
-        """The first number that has not been dealt to any worker."""
+        """The first number that has not been assigned to any worker."""
 
     def num_wanted(self, num_steps: float) -> int:
         """Returns how many further batches the worker needs in order to have enough for that many steps."""
 
     def receive(self, numbers: range, end: int) -> None:
-        """Adds this worker's part of a deal, which may be empty, and moves `end`."""
+        """Adds this worker's part of an assignment, which may be empty, and moves `end`."""
 
 
 class BatchQueue:
     """One rank's numbers, in ascending order. It outlives the algorithms that fill it."""
 
     def __init__(self, rank: int, size: int) -> None:
-        self.end = _NUM_DEALT_AT_FIRST * size
+        self.end = _NUM_ASSIGNED_AT_FIRST * size
         self.numbers = deque(range(rank, self.end, size))
         self._lowest: float = 0
         """This rank has moved past all lower numbers, so it must not be given one."""
@@ -69,8 +69,8 @@ class BatchQueue:
         """Returns whether this rank has a number below `before`."""
         return bool(self.numbers) and self.numbers[0] < before
 
-    def awaits_deal(self, before: float) -> bool:
-        """Returns whether this rank has no number below `before`, but may still be dealt one."""
+    def awaits_assignment(self, before: float) -> bool:
+        """Returns whether this rank has no number below `before`, but may still be assigned one."""
         return not self.numbers and self.end < before
 
     def draw(self) -> int:
@@ -81,11 +81,11 @@ class BatchQueue:
     def mark_used(self, number: int) -> None:
         """Records that the current step trains on a batch. Only a job whose hosts may be lost needs to know."""
 
-    def pass_over(self, end: float) -> None:
+    def move_past(self, end: float) -> None:
         """Records that this rank has no further batch below `end`, and that its caller has acted on that."""
         self._lowest = max(self._lowest, end)
 
-    def deal_again(self, ranks: Communicator) -> None:
+    def reassign(self, ranks: Communicator) -> None:
         """Spreads each rank's numbers evenly among the others', and keeps their count. It is collective.
 
         A rank that trains on while others wait in a drain takes a run of consecutive numbers. The others would wait for
@@ -94,8 +94,8 @@ class BatchQueue:
         lowest, queues = zip(*ranks.allgather((self._lowest, list(self.numbers))), strict=True)
         first = max(lowest)
         turns = {rank: range(bisect_left(queue, first), len(queue)) for rank, queue in enumerate(queues)}
-        dealt = deal(sorted(each for each in chain(*queues) if each >= first), turns)[ranks.rank]
-        self.numbers = deque([*(each for each in self.numbers if each < first), *dealt])
+        assigned = interleave(sorted(each for each in chain(*queues) if each >= first), turns)[ranks.rank]
+        self.numbers = deque([*(each for each in self.numbers if each < first), *assigned])
 
     def count_step(self) -> None:
         """Records a step, which may have accumulated the gradients of several batches."""

@@ -53,7 +53,22 @@ def divide(num_rows: int, speeds: tuple[Speed, ...], min_rows: int = 1, least: i
         min_rows: a rank gets at least this many or none.
         least: every rank gets at least this many, as far as there are enough.
     """
-    least, min_rows = min(least, num_rows // len(speeds)), min(min_rows, num_rows)
+    min_rows = min(min_rows, num_rows)
+    counts = _divide_greedily(num_rows, speeds, min_rows, min(least, num_rows // len(speeds)))
+    if all(counts) or min_rows <= 1:
+        return counts
+    # The faster ranks may have taken single rows until too few were left for a further rank's first part.
+    seconds = seconds_of_step(counts, speeds)
+    by_time = sorted((each.seconds_for(min_rows), rank) for rank, each in enumerate(speeds))
+    useful = [rank for its, rank in by_time[: num_rows // min_rows] if its < seconds]
+    if len(useful) <= sum(map(bool, counts)):
+        return counts
+    rows = _divide_greedily(num_rows, tuple(speeds[rank] for rank in useful), min_rows, min_rows)
+    by_rank = dict(zip(useful, rows, strict=True))
+    return tuple(by_rank.get(rank, 0) for rank in range(len(speeds)))
+
+
+def _divide_greedily(num_rows: int, speeds: tuple[Speed, ...], min_rows: int, least: int) -> tuple[int, ...]:
     counts, num_rows = [least] * len(speeds), num_rows - least * len(speeds)
     ends = sorted(
         (each.seconds_for(least + 1 if least else min_rows), rank) for rank, each in enumerate(speeds)

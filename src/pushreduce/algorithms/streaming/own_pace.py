@@ -32,7 +32,7 @@ A short wait keeps equal workers in step. Otherwise a mean that is a moment late
 _MIN_RESERVE_ROUNDS = 3
 """Batches arrive a round after they are asked for, and must last until the next ones do."""
 _RESERVE_SHARE = 0.25
-"""The further reserve is at most this share of the time so far, so that a short run is dealt by known speeds."""
+"""The further reserve is at most this share of the time so far, so that a short run is assigned by known speeds."""
 _MEMORY_OF_SHARE = 0.8
 
 
@@ -129,7 +129,7 @@ class OwnPace:
         return min(seconds / self._step_seconds, self._max_staleness * (_MIN_RESERVE_ROUNDS + 1))
 
     def receive(self) -> Gain:
-        """Reads the rows of the oldest round, which is done, deals the batches they ask for, and returns the gain."""
+        """Reads the rows of the oldest round, which is done, assigns the batches they ask for, and returns the gain."""
         rank, size = self._communicator.rank, self._communicator.size
         rows = [_Row(*each) for each in (size * self._in_flight.popleft()[0].wait()).view(size, -1).tolist()]
         self.has_unsent_steps = any(each.has_unsent_steps for each in rows)

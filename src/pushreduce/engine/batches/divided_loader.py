@@ -63,7 +63,7 @@ class CollatingLoader(DividedLoader):
     def __init__(self, loader: DataLoader[Any], loop: DividedLoop) -> None:
         super().__init__(loader, loop)
         self._of_samples: Any = changed(loader, collate_fn=list, pin_memory=False)
-        if hasattr(loader, "state_dict"):
+        if hasattr(self._of_samples, "state_dict") and hasattr(self._of_samples, "load_state_dict"):
             self.state_dict = self._of_samples.state_dict
             self.load_state_dict = self._of_samples.load_state_dict
 

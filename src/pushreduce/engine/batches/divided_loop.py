@@ -79,6 +79,7 @@ class _Step(NamedTuple):
     """What a rank tells the others when it takes a step."""
 
     num_samples: int
+    num_rows: int
     num_passes: int
     clipping_limit: float | None
     is_coupled: bool
@@ -358,6 +359,7 @@ class DividedLoop(DividedScript):
         count = max(passes.num_rows, 1) if given is None else whole_number(given)
         own = _Step(
             count if is_usable and self.worker.gradients else 0,
+            passes.num_rows,
             passes.count,
             self.worker.clipping_limit,
             self._is_coupled,
@@ -374,6 +376,11 @@ class DividedLoop(DividedScript):
             self._compare_first_steps(iteration, told)
         if not passes.count and any(each.num_passes for each in told):
             return 0, 0.0, told  # Its gradients are those of an earlier step.
+        is_weighed |= (
+            passes.weight > 0
+            and passes.knows_part
+            and all(each.num_samples == each.num_rows for each in told)
+        )
         total = sum(each.num_samples for each in told if bool(each.num_passes) == bool(passes.count))
         return own.num_samples, passes.weight if is_weighed else own.num_samples / (total or 1), told
 
@@ -448,7 +455,7 @@ class DividedLoop(DividedScript):
                 break
             self._take_missed_step(_Step(*missed), has_rejected=has_rejected)
             self._batches_at_step = place.num_batches - (not has_ended)
-        self._has_stepped_since_asking = False
+        self._has_stepped_since_asking &= not has_ended
 
     def _take_missed_step(self, missed: _Step, *, has_rejected: bool) -> None:
         self._were_rejected.append(has_rejected)
@@ -497,8 +504,9 @@ class DividedLoop(DividedScript):
     def at_drain(self) -> None:
         """Brings a rank level that has waited in a call while the others trained, and has served their steps."""
         events = self._events
-        own = events.num_batches, events.num_steps, self.shares.num_steps
-        num_batches, num_steps, num_timed = map(max, zip(*self.ranks.allgather(own), strict=True))
+        own = events.num_batches, events.num_steps, events.schedule
+        *counts, schedules = zip(*self.ranks.allgather(own), strict=True)
+        num_batches, num_steps = map(max, counts)
         epoch = self._current.epoch
         if num_steps > events.num_steps:
             if epoch is not None and self._current.is_open and num_batches > events.num_batches:
@@ -508,10 +516,11 @@ class DividedLoop(DividedScript):
                     "part of those batches: make such calls after the same batch on all ranks, also after a skip",
                     stacklevel=1,
                 )
+            self._follow_schedules(list(schedules))
             events.num_steps = num_steps
             events.num_batches = num_batches
             self._batches_at_step = num_batches
-        self.settle_at(num_timed)
+        self.settle_at(num_steps)
 
     def close(self) -> None:
         super().close()

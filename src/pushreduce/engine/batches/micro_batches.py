@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from pushreduce import torch_private
-from pushreduce.algorithms.base.batch_queue import deal
+from pushreduce.algorithms.base.batch_queue import interleave
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.automatic_choice import AutomaticChoice
@@ -49,7 +49,7 @@ class WholeMicroBatches(DividedScript):
         size = self.ranks.size
         self.give_each(count if self.communicates else self._least)
         counts = self.divide(count)
-        own = deal(range(count), dict(enumerate(map(range, counts))))[self.ranks.rank]
+        own = interleave(range(count), dict(enumerate(map(range, counts))))[self.ranks.rank]
         timed = self.clock.computing(lambda seconds: self.shares.add_times(len(own), seconds, 0.0))
         with worker.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), timed:
             for index in own:

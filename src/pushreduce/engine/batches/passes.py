@@ -38,6 +38,7 @@ class Passes:
         self._uncounted: deque[Part] = deque(maxlen=_MAX_AHEAD)
         self.part = Part(1, 1)
         """The part that the script has got last."""
+        self._is_divided = False
         self.loss_scale = 1.0
         self.clear()
 
@@ -49,7 +50,9 @@ class Passes:
     def hand_out(self, part: Part) -> None:
         self.part = part
         self._uncounted.append(part)
-        self._unclear.add_part(part)
+        self._is_divided |= part.num_rows < part.rows_of_batch
+        if self._is_divided:
+            self._unclear.add_part(part)
 
     def return_to(self, part: Part) -> None:
         """Forgets the parts that the script has only looked at since it got this one."""
@@ -70,7 +73,7 @@ class Passes:
 
     def _read(self, loss: torch.Tensor | None) -> list[Term]:
         terms, self.loss_scale = read_loss(loss)
-        if self.part.num_rows < self.part.rows_of_batch:
+        if self._is_divided:
             self._unclear.add_pass(terms)
         return terms
 
@@ -102,8 +105,8 @@ class DividedPasses(Passes):
         self._catch_up = catch_up
         self._exact = ExactWeights()
         self._of_others: dict[int, Divisors] = {}
-        self.knows_part = is_strict
-        """Whether the script holds `part`. A sampler's loader may have drawn further ahead."""
+        self.knows_part = True
+        """Whether the script holds `part`. A sampler's loader may have drawn ahead, but its first parts are equal."""
 
     def clear(self) -> None:
         super().clear()

@@ -6,14 +6,35 @@ share of the job's speed, so that their steps together have about the batch of o
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from pushreduce.algorithms.base.shares import fewest_rows
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.membership.algorithm import Data
-from pushreduce.engine.membership.host import units_of_rank
 from pushreduce.engine.sharding.lockstep import Activity
+from pushreduce.engine.worker import Worker
+
+_MAX_UNITS = 64
+
+
+def rows_per_unit(divided_size: int) -> int:
+    """Returns the size of the units of a divided batch. They are few, because the ledger lists every one."""
+    return math.ceil(divided_size / _MAX_UNITS)
+
+
+def units_per_step(worker: Worker, divided_size: int | None) -> int:
+    """Returns the units of this rank's next step. They follow its host's share of the present hosts' total speed."""
+    if divided_size is None or worker.live is None:
+        return 1
+    algorithm = worker.algorithm
+    rows_if_alone = divided_size / algorithm.communicator.size
+    rows = rows_if_alone * (algorithm.progress.share or 1.0)
+    fewest = fewest_rows(algorithm.model, int(rows_if_alone / worker.live.num_hosts))
+    unit = rows_per_unit(divided_size)
+    return max(round(rows / unit), math.ceil(fewest / unit))
 
 
 class Assigned(NamedTuple):
@@ -68,21 +89,21 @@ class QueuedBatches:
         """Returns this rank's next micro-batch of an epoch, or None. It may take part in rounds without a step.
 
         Args:
-            holds_units: Whether the caller has units that it has yet to `commit`. A run does not end before that, so
+            holds_units: Whether the caller has units that it has yet to `mark_used`. A run does not end before that, so
                 the result may then be None although a lost host's units will follow.
         """
         end = (epoch + 1) * self._units_per_epoch - self._offset
         if not self._has_unit(end, holds_units=holds_units):
             return None
         numbers, rows = self._draw_unit(end)
-        count = units_of_rank(self._divided_size, self._worker.algorithm) if self._divided_size else 1
+        count = units_per_step(self._worker, self._divided_size)
         while self._divided_size and len(numbers) < count and self._has_unit(end, holds_units=True):
             further = self._draw_unit(end)
             numbers += further.numbers
             rows += further.rows
         return Assigned(numbers, rows)
 
-    def commit(self, assigned: Assigned) -> None:
+    def mark_used(self, assigned: Assigned) -> None:
         """Records that the coming step trains on a micro-batch, so that no other host gets it if this one is lost."""
         for number in assigned.numbers:
             self._worker.batch_queue.mark_used(number)

@@ -15,14 +15,16 @@ from torch.utils.data import BatchSampler, DataLoader
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.loader import PreparedLoader, batch_sampler_of, batch_size_of, is_stream
 from pushreduce.engine.batches.passes import Passes
-from pushreduce.engine.batches.queued import Assigned, QueuedBatches
-from pushreduce.engine.batches.schedulers import JobScheduler
+from pushreduce.engine.batches.queued import Assigned, QueuedBatches, rows_per_unit
+from pushreduce.engine.batches.schedulers import JobScheduler, position_of
 from pushreduce.engine.batches.source import BatchSource
 from pushreduce.engine.batches.weighing import Part, RunPass, send_passes_to, stop_sending_passes_to
 from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.membership.description import describe_samples, short_hash
-from pushreduce.engine.membership.host import rows_per_unit
 from pushreduce.engine.resuming.part import PartKeeper
+
+_EARLY_SHARE = 0.1
+"""Within this share of a run, a step at the initial learning rate does no harm."""
 
 
 class QueuedLoop(PreparedLoader, BatchSource):
@@ -69,9 +71,11 @@ class QueuedLoop(PreparedLoader, BatchSource):
         self._held: list[Assigned] = []
         """Those that the script has got from its latest iteration."""
         self._passes = Passes(worker, is_strict=True)
-        self._num_committed = 0
+        self._num_used = 0
         self._num_loops = 0
+        self._has_stepped = False
         self._num_completed = 0
+        self._schedulers: list[object] = []
         self.schedule_check = ScheduleCheck(worker)
         keeper.completed_epochs = keeper.completed_epochs or 0
         send_passes_to(self._run_pass)
@@ -107,12 +111,8 @@ class QueuedLoop(PreparedLoader, BatchSource):
         """It runs at the first batch, because the script may load a state after `prepare`."""
         is_live = self._worker.live is not None
         # A host's loop may be ahead of the shared model.
-        first = (
-            self._global_samples() // self._samples_per_epoch if is_live else self._keeper.completed_epochs
-        )
-        queue = QueuedBatches(
-            self._worker, self._rows_at, self._units_per_epoch, self._divided_size, first or 0
-        )
+        first = self._global_samples() // self._samples_per_epoch if is_live else self.own_epochs
+        queue = QueuedBatches(self._worker, self._rows_at, self._units_per_epoch, self._divided_size, first)
         if is_live and self._epochs:
             order = short_hash([str(each) for each in chain(*self._units_of(0))])
             checksums = {"the checksum of the loader's order": order, **describe_samples(self.dataset)}
@@ -138,16 +138,19 @@ class QueuedLoop(PreparedLoader, BatchSource):
             )
         queue = self._queue = self._queue or self._open_queue()
         # A resumed script may loop over all epochs again. The last ones are then empty.
-        epoch = int(min(self._keeper.completed_epochs or 0, (self._epochs or math.inf) - 1))
-        num_committed = self._num_committed
+        epoch = int(min(self.own_epochs, (self._epochs or math.inf) - 1))
+        num_used = self._num_used
         self._num_loops += 1
         try:
+            # Few scripts survive an empty epoch, so a host that has missed one borrows a batch from a later one.
+            if not (self._open or self._draw(queue, epoch)) and self._worker.live and self._epochs:
+                self._draw(queue, self._epochs - 1)
             while self._open or self._draw(queue, epoch):
                 held: list[Assigned] = []
                 yield from self._load_open(queue, epoch, held)
-                if self._num_committed == num_committed and len(held) > 1:
+                if self._num_used == num_used and len(held) > 1:
                     return  # The script has only looked at them.
-                self._commit(held)
+                self._mark_used(held)
         finally:
             self._num_loops -= 1
         self._num_completed += 1
@@ -180,12 +183,12 @@ class QueuedLoop(PreparedLoader, BatchSource):
             self._open.append(assigned)
         return assigned is not None
 
-    def _commit(self, held: list[Assigned]) -> None:
+    def _mark_used(self, held: list[Assigned]) -> None:
         while held and self._queue is not None:
             if (assigned := held.pop(0)) in self._open:  # Two iterations may both have yielded it.
                 self._open.remove(assigned)
-                self._queue.commit(assigned)
-                self._num_committed += 1
+                self._queue.mark_used(assigned)
+                self._num_used += 1
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
@@ -196,13 +199,19 @@ class QueuedLoop(PreparedLoader, BatchSource):
         self._passes.run_locally(loss, run)
         self._passes.count += 1
         self._passes.count_part()
-        self._commit(self._held)
+        self._mark_used(self._held)
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """It counts rows whatever the script says, because they measure the job's progress."""
         if not self._passes.count:
             self._passes.count_part()
-        self._commit(self._held)
+        self._mark_used(self._held)
+        # A host that has joined late learns only from the first call of its scheduler what that counts.
+        is_late = self.job_epochs > _EARLY_SHARE * (self._epochs or math.inf)
+        if is_late and not self._has_stepped and not all(map(position_of, self._schedulers)):
+            for gradient in self._worker.gradients:
+                gradient.zero_()
+        self._has_stepped = True
         count = max(self._passes.num_rows, 1)
         self._passes.clear()
         self._worker.step(count if is_usable and self._worker.gradients else None)
@@ -214,10 +223,17 @@ class QueuedLoop(PreparedLoader, BatchSource):
 
     def follow(self, scheduler: Any) -> JobScheduler:
         """Returns a scheduler that follows the job's progress."""
-        return JobScheduler(
-            scheduler, lambda: self._num_committed if self._num_loops else None, self._steps_of_job
-        )
+        self._schedulers.append(scheduler)
+        return JobScheduler(scheduler, self)
 
-    def _steps_of_job(self, batches_per_step: int) -> int:
-        epochs = min(self._global_samples() / self._samples_per_epoch, self._epochs or math.inf)
-        return round(epochs * max(len(self) // batches_per_step, 1))
+    @property
+    def job_epochs(self) -> float:
+        return min(self._global_samples() / self._samples_per_epoch, self._epochs or math.inf)
+
+    @property
+    def own_epochs(self) -> int:
+        return self._keeper.completed_epochs or 0
+
+    @property
+    def own_batches(self) -> int | None:
+        return self._num_used if self._num_loops else None

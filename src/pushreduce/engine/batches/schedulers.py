@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from statistics import median_low
-from typing import Any
+from typing import Any, Protocol
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -42,34 +42,57 @@ def schedulers_of(optimizers: Collection[Optimizer], objects: Iterable[object]) 
     return {type(each).__name__: each for each in wanted if counts[type(each)] == 1}
 
 
+class LoopProgress(Protocol):
+    """How far a job and one rank's loop have got. Its length is that of one machine's loader."""
+
+    def __len__(self) -> int: ...
+
+    @property
+    def job_epochs(self) -> float: ...
+
+    @property
+    def own_epochs(self) -> int: ...
+
+    @property
+    def own_batches(self) -> int | None:
+        """It is None outside the loop over the batches."""
+
+
 class JobScheduler:
     """A scheduler for ranks that take unequal steps. Its other attributes are those of the script's scheduler.
 
-    A call of `step()` inside the loop over the batches moves it to where one machine's would be after the samples of
-    all ranks. A scheduler that is advanced only between epochs, or with arguments, is left to the script.
-
-    Args:
-        own_batches: Returns the batches that this rank has got, or None outside the loop over them.
-        steps_of_job: Takes the batches of a step, and returns the steps that one machine would have taken by now.
+    `step()` moves it to where one machine's would be after the samples of all ranks. It counts steps if it is called
+    inside the loop over the batches, and otherwise epochs. A call with arguments is passed on as it is.
     """
 
-    def __init__(
-        self, scheduler: Any, own_batches: Callable[[], int | None], steps_of_job: Callable[[int], int]
-    ) -> None:
+    def __init__(self, scheduler: Any, progress: LoopProgress) -> None:
         self._scheduler = scheduler
-        self._own_batches = own_batches
-        self._steps_of_job = steps_of_job
+        self._progress = progress
+        self._position = 0
+        """The calls that have been passed on, for a scheduler that does not count them."""
         self._batches_at_call = 0
         self._batches_by_call: deque[int] = deque(maxlen=_NUM_RECENT_CALLS)
+        self._epochs_ahead = 0
+        """The epochs by which the scheduler is ahead of the loop of a host that has joined late."""
 
     def step(self, *arguments: Any, **keywords: Any) -> None:
-        if (count := self._own_batches()) is not None:
+        progress = self._progress
+        if (count := progress.own_batches) is not None:
             self._batches_by_call.append(max(count - self._batches_at_call, 1))
             self._batches_at_call = count
-        if arguments or keywords or not self._batches_by_call:
+        if arguments or keywords:
             self._scheduler.step(*arguments, **keywords)
+        elif self._batches_by_call:
+            steps_per_epoch = max(len(progress) // median_low(self._batches_by_call), 1)
+            target = round(progress.job_epochs * steps_per_epoch)
+            for _ in range(position_of(self._scheduler) or self._position, target):
+                self._scheduler.step()
+                self._position += 1
         else:
-            advance_to(self._scheduler, self._steps_of_job(median_low(self._batches_by_call)))
+            ahead = max(int(progress.job_epochs) - progress.own_epochs, self._epochs_ahead - 1, 0)
+            for _ in range(1 + ahead - self._epochs_ahead):
+                self._scheduler.step()
+            self._epochs_ahead = ahead
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_scheduler"), name)

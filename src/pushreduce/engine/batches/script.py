@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from pushreduce.communication.interface.agreement import agree, build_on_all
@@ -115,7 +116,7 @@ class ScriptBatches:
         """Returns what must be the same on all ranks, or raises UsageError."""
         facts = describe_loader(loader)
         for each in schedulers:
-            if each is not None and not (hasattr(each, "step") and hasattr(each, "optimizer")):
+            if each is not None and not (hasattr(each, "step") and not isinstance(each, Optimizer)):
                 raise UsageError(
                     f"prepare() takes the training loader and its schedulers, but got a {type(each).__name__} too: "
                     "leave that out"

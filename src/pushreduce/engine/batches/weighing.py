@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -187,7 +188,8 @@ class UnclearLoss:
         self._num_passes = 0
         self._last_pass = math.inf
         """The pass by which the script has trained on parts of two sizes, however far it reads ahead."""
-        self._first: list[tuple[int, float]] = []
+        self._first: list[Term] = []
+        self._has_other_terms = False
         self._resized: set[int] = set()
         self._normalised: set[int] = set()
 
@@ -202,14 +204,16 @@ class UnclearLoss:
         if self._num_passes > self._last_pass:
             return
         if not self._first:
-            self._first = [(each.size, each.net_divisor) for each in terms]
+            self._first = [replace(each, parent=None) for each in terms]
             self._warn_of_unknown(terms)
-        for index, (term, (size, divisor)) in enumerate(zip(terms, self._first, strict=False)):
-            if term.size != size:
+        self._has_other_terms |= len(terms) != len(self._first)
+        for index, (term, first) in enumerate(zip(terms, self._first, strict=False)):
+            if term.divisor != first.divisor or (term.kind is Kind.REDUCED and term.size != first.size):
                 self._resized.add(index)
-            if term.kind is not Kind.REDUCED or not math.isclose(term.net_divisor, divisor):
+            if term.kind in (Kind.SUM, Kind.UNKNOWN) or not math.isclose(term.net_divisor, first.net_divisor):
                 self._normalised.add(index)
-        if self._num_passes == self._last_pass and self._resized - self._normalised:
+        is_sum = self._resized - self._normalised or (self._has_other_terms and not self._normalised)
+        if self._num_passes == self._last_pass and is_sum:
             self._report_sum()
 
     def _warn_of_unknown(self, terms: Sequence[Term]) -> None:

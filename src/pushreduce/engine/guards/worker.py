@@ -269,7 +269,7 @@ class GuardedWorker(ScriptWorker):
         drain = Drain(reports, steps_behind, defers, self.loaded, self.other_loaded_places)
         self.loaded = self.loaded_places = None
         self._weights.after_drain(drain)
-        self._deal_again()
+        self._reassign()
         self.at_drain()
 
     def consensus(self, *averages: object) -> AbstractContextManager[None]:

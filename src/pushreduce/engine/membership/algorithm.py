@@ -148,6 +148,11 @@ class ChangingRounds(Algorithm):
         return self._channel.model.ledger
 
     @property
+    def num_hosts(self) -> int:
+        """The hosts that have taken part in the last round."""
+        return max(len(self._channel.headers), 1)
+
+    @property
     def is_ready(self) -> bool:
         """Whether the parameters are those of the job."""
         return self._channel.is_ready and not self.assignment.is_stale

@@ -10,9 +10,8 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import nn
 
-from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.batch_queue import BatchQueue
-from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.broadcast import broadcast_tensors
@@ -26,7 +25,6 @@ from pushreduce.engine.membership.algorithm import ChangingRounds, Data
 from pushreduce.engine.membership.description import Sharded, shared_buffers
 
 T = TypeVar("T")
-_MAX_UNITS = 64
 
 
 def connect(hosts: str) -> HostNetwork:
@@ -34,18 +32,6 @@ def connect(hosts: str) -> HostNetwork:
     from pushreduce.communication.encrypted.network import EncryptedNetwork  # Other jobs need no gRPC.
 
     return EncryptedNetwork(hosts)
-
-
-def rows_per_unit(global_batch_size: int) -> int:
-    """Hosts that divide a batch are dealt units of this size, because the ledger lists every one of them."""
-    return math.ceil(global_batch_size / _MAX_UNITS)
-
-
-def units_of_rank(global_batch_size: int, algorithm: Algorithm) -> int:
-    """Returns the units of this rank's next step. They follow its host's share of the present hosts' total speed."""
-    unit, min_rows = rows_per_unit(global_batch_size), 1 + has_batch_statistics(algorithm.model)
-    rows = global_batch_size * (algorithm.progress.share or 1.0) / algorithm.communicator.size
-    return max(round(rows / unit), math.ceil(min_rows / unit))
 
 
 class LiveQueue(BatchQueue):
@@ -62,7 +48,7 @@ class LiveQueue(BatchQueue):
         """Whether this rank has had its last batch of the run."""
         self.used: list[int] = []
 
-    def awaits_deal(self, before: float) -> bool:
+    def awaits_assignment(self, before: float) -> bool:
         if self.has_batch(before):
             return False
         if before == math.inf:
@@ -86,10 +72,10 @@ class LiveQueue(BatchQueue):
     def mark_used(self, number: int) -> None:
         self.used.append(number)
 
-    def pass_over(self, end: float) -> None:
+    def move_past(self, end: float) -> None:
         self.has_ended = end >= self.end_of_run and self.is_complete
 
-    def deal_again(self, ranks: Communicator) -> None:
+    def reassign(self, ranks: Communicator) -> None:
         """Does nothing, because no host waits for another in a drain."""
 
 
@@ -105,10 +91,11 @@ class _Update(NamedTuple):
     """The arguments of `LiveQueue.keep_share`."""
     is_stopping: bool
     num_rejected: int
+    num_hosts: int
 
 
 class LiveHost:
-    """One rank's `Dealer` on a host that may come and go. The constructor is collective among the host's ranks.
+    """One rank's `Assigner` on a host that may come and go. The constructor is collective among the host's ranks.
 
     Args:
         communicator: the ranks of this host.
@@ -141,6 +128,7 @@ class LiveHost:
         self._hosts = hosts
         self._optimizer = optimizer
         self.queue = LiveQueue()
+        self.num_hosts = 1
         self.has_joined = False
         self.is_stopping = False
         """Whether the run must stop, so that no rank may wait for the other hosts."""
@@ -217,6 +205,7 @@ class LiveHost:
             (share / self._ranks.size, assignment.reserve_steps, assignment.reassignment_steps),
             leader.is_stopping,
             leader.rejections.count,
+            leader.num_hosts,
         )
 
     def take_share(self) -> None:
@@ -224,6 +213,7 @@ class LiveHost:
         assert update is not None
         queue = self.queue
         ranks = self._ranks
+        self.num_hosts = update.num_hosts
         self.is_stopping = update.is_stopping
         self.generation += update.has_restarted
         if update.has_restarted and ranks.size > 1:

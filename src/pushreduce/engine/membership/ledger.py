@@ -13,7 +13,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta
 
-from pushreduce.algorithms.base.batch_queue import deal
+from pushreduce.algorithms.base.batch_queue import interleave
 from pushreduce.communication.interface.peer_messages import MAX_HOSTS, Amount, Count, Label, Name
 
 MAX_BATCHES_OF_HOST = 1 << 20
@@ -167,7 +167,7 @@ class Ledger(NamedTuple):
         targets = {name: header.num_batches for name, header in headers.items()}
 
         def assign(numbers: Iterable[int], counts: Mapping[str, int]) -> int:
-            new = deal(numbers, {name: range(count) for name, count in counts.items()})
+            new = interleave(numbers, {name: range(count) for name, count in counts.items()})
             for name, batches in new.items():
                 assigned[name] += batches
             return sum(map(len, new.values()))

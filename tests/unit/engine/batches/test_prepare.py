@@ -1,0 +1,361 @@
+"""`prepare` among fixed ranks: the kinds of losses and loaders, skipped steps, and what it refuses."""
+
+from collections import deque
+from itertools import chain, islice
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy, mse_loss
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    RandomSampler,
+    WeightedRandomSampler,
+)
+
+from pushreduce import DistributedOptimizer, DividedBatchSampler, mark_loss
+from pushreduce.communication.interface.errors import CoordinationError, UsageError
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+
+pytestmark = pytest.mark.filterwarnings(r"error::UserWarning:pushreduce\.engine\.batches.*")
+
+GENERATOR = torch.Generator().manual_seed(0)
+ROWS = range(90)
+INPUTS = torch.randn(len(ROWS), 4, generator=GENERATOR, dtype=torch.float64)
+LABELS = INPUTS[:, :3].argmax(1)
+MASK = torch.rand(len(ROWS), generator=GENERATOR) < 0.6
+MASKED = LABELS.masked_fill(~MASK, -100)
+STREAMING = {"algorithm": "localsgd", "outer": "whitened", "local_steps": 2, "staleness": 1}
+
+
+class Script:
+    """A script for one machine if `ranks` is None. Its batches are the numbers of their rows."""
+
+    def __init__(self, ranks, loader=None, *, slowness=(1, 4), has_sampler=False, **keywords):
+        torch.manual_seed(0)
+        self.ranks, self.slowness, self.has_sampler = ranks, slowness, has_sampler and ranks is not None
+        self.rank = ranks.rank if ranks else 0
+        self.model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3)).double()
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.05, momentum=0.9)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.9)
+        self.loader = loader() if loader else DataLoader(ROWS, 16)
+        self.drawn, self.num_counted = [], 0
+        if ranks is not None:
+            keywords = {"algorithm": "allreduce", "divide_batches": has_sampler} | keywords
+            self.optimizer = DistributedOptimizer(self.optimizer, self.model, communicator=ranks, **keywords)
+        if self.has_sampler:
+            self.loader = DataLoader(
+                ROWS, batch_sampler=DividedBatchSampler(ROWS, 16, self.optimizer, shuffle=False)
+            )
+        elif ranks is not None:
+            self.loader, self.scheduler = self.optimizer.prepare(self.loader, self.scheduler)
+
+    def forward(self, rows):
+        self.drawn += rows.tolist()
+        if self.ranks is not None:
+            self.ranks.clock.sleep(self.slowness[self.rank] * len(rows) / 16)
+        return self.model(INPUTS[rows])
+
+    def step(self):
+        self.optimizer.step(
+            **({"num_samples": len(self.drawn) - self.num_counted} if self.has_sampler else {})
+        )
+        self.num_counted = len(self.drawn)
+        self.optimizer.zero_grad()
+        self.scheduler.step()
+
+    def train(self, batches=None):
+        for rows in self.loader if batches is None else batches:
+            cross_entropy(self.forward(rows), LABELS[rows]).backward()
+            self.step()
+
+
+def run(loop, *arguments, **keywords):
+    def body(ranks):
+        loop(script := Script(ranks, *arguments, **keywords))
+        script.optimizer.finish()
+        script.optimizer.close()
+        return script
+
+    return SimulatedCluster(2).run(body)
+
+
+def assert_like_one_process(loop, *arguments, **keywords):
+    loop(alone := Script(None, *arguments, **keywords))
+    scripts = run(loop, *arguments, **keywords)
+    for each in scripts:
+        torch.testing.assert_close(each.model.state_dict(), alone.model.state_dict(), rtol=0, atol=1e-10)
+    return scripts
+
+
+def reading_ahead(batches, count):
+    queue = deque()
+    for each in batches:
+        queue.append(each)
+        if len(queue) > count:
+            yield queue.popleft()
+    yield from queue
+
+
+def each_loss(logits, rows):
+    return cross_entropy(logits, LABELS[rows], reduction="none")
+
+
+def with_loss(loss_of):
+    def loop(script):
+        for index, rows in enumerate(script.loader):
+            loss_of(script.forward(rows), rows, script.model).backward()
+            if index % 2:
+                script.step()
+
+    return loop
+
+
+LOSSES = {
+    "tokens": lambda out, rows, _: cross_entropy(out, MASKED[rows]),
+    "class weights": lambda out, rows, _: cross_entropy(out, LABELS[rows], out.new_tensor([1, 9, 4])),
+    "selected": lambda out, rows, _: each_loss(out, rows)[MASK[rows]].mean(),
+    "clamped count": lambda out, rows, _: (
+        (each_loss(out, rows) * (rows % 16 < 9)).sum() / (rows % 16 < 9).sum().clamp(min=1)
+    ),
+    "sum over its length": lambda out, rows, _: each_loss(out, rows).sum() / len(rows),
+    "sum over features": lambda out, rows, _: out.square().mean(0).sum(),
+    "three terms": lambda out, rows, model: (
+        cross_entropy(out, MASKED[rows])
+        + 0.3 * mse_loss(out, INPUTS[rows, :3])
+        + 0.01 * sum(each.square().sum() for each in model.parameters())
+    ),
+    "stacked terms": lambda out, rows, _: torch.stack([cross_entropy(out, MASKED[rows]), out.mean()]).mean(),
+    "loop over samples": lambda out, rows, _: (
+        sum(its[: 1 + row % 3].square().mean() for its, row in zip(out, rows, strict=True)) / len(rows)
+    ),
+    "marked sum and mean": lambda out, rows, _: mark_loss(each_loss(out, rows).sum(), "sum") + out.mean(),
+    "marked function": lambda out, rows, _: mark_loss(
+        checkpoint(cross_entropy, out, MASKED[rows], use_reentrant=True), MASK[rows].sum()
+    ),
+}
+
+
+@pytest.mark.slow_except("*-False", "tokens-True")
+@pytest.mark.parametrize("has_sampler", [False, True])
+@pytest.mark.parametrize("name", LOSSES)
+def test_accumulated_losses_give_one_machines_update(name, has_sampler):
+    fast, slow = assert_like_one_process(with_loss(LOSSES[name]), has_sampler=has_sampler)
+    assert len(fast.drawn) > len(slow.drawn)
+
+
+@pytest.mark.parametrize(
+    "loss_of",
+    [
+        lambda out, rows, _: cross_entropy(out, LABELS[rows], reduction="sum"),
+        lambda out, rows, _: each_loss(out, rows).sum() / 8,
+        lambda out, rows, _: each_loss(out, rows).mean() * len(rows),
+        lambda out, rows, _: cross_entropy(out, LABELS[rows]) * len(rows),
+        lambda out, rows, _: sum(each.square().mean() for each in out),
+    ],
+)
+def test_a_sum_gets_its_remedy_also_on_equal_ranks(loss_of):
+    with pytest.raises(UsageError, match=r'mark_loss\(loss, "sum"\)'):
+        run(with_loss(loss_of), slowness=(1, 1))
+    with pytest.warns(UserWarning, match="mark_loss"):
+        run(with_loss(loss_of), has_sampler=True)
+
+
+def test_a_loss_that_hides_its_reduction_counts_by_samples_and_says_so():
+    loop = with_loss(lambda out, rows, _: checkpoint(cross_entropy, out, LABELS[rows], use_reentrant=True))
+    with pytest.warns(UserWarning, match="CheckpointFunction.*mark_loss"):
+        assert_like_one_process(loop)
+
+
+def test_micro_batches_that_the_script_cuts_itself_keep_their_weights():
+    def loop(script):
+        for rows in script.loader:
+            for chunk in rows.split(4):
+                (cross_entropy(script.forward(chunk), LABELS[chunk]) * len(chunk) / len(rows)).backward()
+            script.step()
+
+    assert_like_one_process(loop)
+
+
+def test_gradients_that_the_script_sets_itself_count_by_samples():
+    def loop(script):
+        weights = list(script.model.parameters())
+        for rows in script.loader:
+            loss = cross_entropy(script.forward(rows), LABELS[rows])
+            for weight, gradient in zip(weights, torch.autograd.grad(loss, weights), strict=True):
+                weight.grad = gradient
+            script.step()
+
+    assert_like_one_process(loop)
+
+
+def test_a_rank_that_skips_the_end_of_a_scaled_step_keeps_its_earlier_gradients():
+    def loop(script):
+        scaler = torch.amp.GradScaler("cpu", init_scale=2.0 ** (8 + script.rank))
+        for index, rows in enumerate(script.loader):
+            loss = cross_entropy(script.forward(rows), LABELS[rows].masked_fill(rows % 32 > 19, -100))
+            if loss.isnan():
+                continue
+            scaler.scale(loss).backward()
+            if index % 2:
+                scaler.unscale_(script.optimizer)
+                nn.utils.clip_grad_norm_(script.model.parameters(), 0.3)
+                scaler.step(script.optimizer)
+                scaler.update()
+                script.optimizer.zero_grad()
+
+    assert_like_one_process(loop)
+
+
+def test_a_script_that_reads_ahead_keeps_its_weights_and_its_count():
+    scripts = assert_like_one_process(lambda script: script.train(reading_ahead(script.loader, 2)))
+    assert scripts[0].optimizer.global_samples == len(ROWS)
+
+
+LOADERS = {
+    "own generator": lambda: DataLoader(ROWS, 16, shuffle=True, generator=torch.Generator().manual_seed(5)),
+    "lists of indices": lambda: DataLoader(
+        torch.tensor(ROWS), None, sampler=BatchSampler(RandomSampler(ROWS), 16, drop_last=False)
+    ),
+    "processes": lambda: DataLoader(ROWS, 16, shuffle=True, num_workers=1, persistent_workers=True),
+}
+
+
+@pytest.mark.slow_except("own generator", "lists of indices")
+@pytest.mark.parametrize("name", LOADERS)
+def test_all_ranks_draw_the_order_of_rank_0(name):
+    def loop(script):
+        torch.manual_seed(script.rank)
+        for _ in range(2):
+            script.train()
+
+    assert_like_one_process(loop, LOADERS[name])
+
+
+def test_one_rank_may_look_at_batches_anywhere_and_an_evaluation_gets_them_whole():
+    def look(script):
+        if script.rank == 0:
+            list(islice(script.loader, 3))
+
+    def loop(script):
+        for _ in range(2):
+            look(script)
+            for rows in script.loader:
+                look(script)
+                script.train([rows])
+        with script.optimizer.consensus():
+            assert sorted(torch.cat(list(script.loader)).tolist()) == list(ROWS)
+
+    first, second = run(loop, lambda: DataLoader(ROWS, 16, shuffle=True))
+    assert sorted(first.drawn + second.drawn) == sorted([*ROWS, *ROWS])
+    assert first.optimizer.global_samples == 2 * len(ROWS)
+    assert first.scheduler.last_epoch == second.scheduler.last_epoch == 12
+
+
+@pytest.mark.slow_except("*-False-*0")
+@pytest.mark.parametrize(
+    "keywords", [{}, {"algorithm": "auto"}, {"compression": "4bit"}, STREAMING, {"algorithm": "lasgd"}]
+)
+@pytest.mark.parametrize("after_backward", [False, True])
+@pytest.mark.parametrize(
+    ("has_sampler", "ahead"), [(False, (0, 0)), (False, (1, 1)), (True, (0, 0)), (True, (1, 3))]
+)
+def test_skipped_steps_leave_the_same_weights_data_and_schedule(has_sampler, ahead, after_backward, keywords):
+    def loop(script):
+        for epoch in range(3):
+            for index, rows in enumerate(reading_ahead(script.loader, ahead[script.rank])):
+                script.optimizer.zero_grad()
+                loss = cross_entropy(script.forward(rows), LABELS[rows])
+                skips = script.rank == epoch % 2 and index in ((0, 3), (2,), (3, 4, 5))[epoch]
+                if after_backward or not skips:
+                    loss.backward()
+                if not skips:
+                    nn.utils.clip_grad_norm_(script.model.parameters(), 0.1)
+                    script.step()
+
+    first, second = run(loop, has_sampler=has_sampler, **keywords)
+    assert sorted(first.drawn + second.drawn) == sorted(3 * [*ROWS])
+    assert first.scheduler.last_epoch == second.scheduler.last_epoch == 18
+    if first.optimizer.algorithm.replicas_are_identical:
+        torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=0)
+
+
+def test_a_count_of_accumulated_batches_that_a_skip_has_shifted_is_named():
+    def loop(script):
+        count = 0
+        for index, rows in enumerate(chain(*[script.loader] * 4)):
+            if (index, script.rank) == (2, 1):
+                continue
+            script.forward(rows).mean().backward()
+            if (count := count + 1) % 2 == 0:
+                script.step()
+
+    with pytest.raises(CoordinationError, match="enumerate"):
+        run(loop)
+
+
+def test_an_evaluation_that_a_skip_has_shifted_brings_the_ranks_level_again():
+    def loop(script):
+        count = 0
+        for index, rows in enumerate(chain(*[script.loader] * 3)):
+            if (index, script.rank) == (7, 1):
+                continue
+            script.train([rows])
+            if (count := count + 1) % 5 == 0:
+                script.optimizer.finish()
+
+    with pytest.warns(UserWarning, match="loses its part"):
+        first, second = run(loop)
+    assert first.scheduler.last_epoch == second.scheduler.last_epoch == 18
+    torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize(("batch_size", "parts"), [(16, [8, 8]), (64, [48, 16])])
+def test_batch_norm_gets_no_tiny_part(batch_size, parts):
+    def body(ranks):
+        model = nn.BatchNorm1d(4)
+        optimizer = DistributedOptimizer(
+            torch.optim.SGD(model.parameters()), model, "allreduce", communicator=ranks
+        )
+        for inputs in optimizer.prepare(DataLoader(torch.ones(4 * batch_size, 4), batch_size)):
+            ranks.clock.sleep((1, 9)[ranks.rank] * len(inputs))
+            model(inputs).mean().backward()
+            optimizer.step()
+        optimizer.finish()
+        return len(inputs)
+
+    assert SimulatedCluster(2).run(body) == parts
+
+
+def test_a_sampler_in_place_of_the_data_set_draws_the_indices():
+    def body(ranks):
+        model = nn.Linear(1, 1)
+        plain = torch.optim.SGD(model.parameters())
+        optimizer = DistributedOptimizer(plain, model, "allreduce", divide_batches=True, communicator=ranks)
+        weighted = WeightedRandomSampler(MASK.double(), int(MASK.sum()), replacement=False)
+        return list(chain(*DividedBatchSampler(weighted, 16, optimizer)))
+
+    assert set(chain(*SimulatedCluster(2).run(body))) == set(MASK.nonzero().flatten().tolist())
+
+
+@pytest.mark.parametrize(
+    ("loader", "remedy"),
+    [
+        (lambda _: [INPUTS], "pass the DataLoader"),
+        (lambda _: DataLoader(ROWS, None), "yield single samples"),
+        (lambda _: DataLoader(ROWS, 1), "raise batch_size from 1 to 2"),
+        (lambda rank: DataLoader(ROWS, 8, sampler=DistributedSampler(ROWS, 2, rank)), "shuffle=True"),
+        (lambda rank: DataLoader(ROWS, 8 + rank), "the batch size differs"),
+        (lambda rank: DataLoader(ROWS[rank::2], 8), "the training data differs"),
+        (lambda rank: DataLoader(ROWS, 8, sampler=ROWS[rank::2]), "draw different batches"),
+    ],
+)
+def test_a_loader_that_is_not_one_machines_gets_a_remedy_on_all_ranks(loader, remedy):
+    def body(ranks):
+        with pytest.raises(ValueError, match=remedy):
+            Script(ranks, lambda: loader(ranks.rank)).train()
+
+    SimulatedCluster(2).run(body)
