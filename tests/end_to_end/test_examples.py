@@ -134,6 +134,18 @@ def test_the_ranks_of_a_trainer_divide_its_batches_by_their_speeds(
 
 
 @pytest.mark.slow
+def test_a_trainer_with_divided_batches_runs_the_job_of_one_process(tmp_path: Path):
+    program = str(CHECKS / "divided_as_one_process.py")
+    model = tiny_model(tmp_path)
+    output_of(python(program, "record"), tmp_path, TINY_MODEL=model)
+    output = output_of(launched(2, python(program, "divide"), "torchrun"), tmp_path, TINY_MODEL=model)
+    assert "all checks passed" in output
+    assert "divide_batches" not in output
+    assert 'pace="own"' not in output
+    assert "all checks passed" in output_of(python(program, "resume_alone"), tmp_path)
+
+
+@pytest.mark.slow
 def test_the_ranks_of_lightning_divide_its_batches_by_their_speeds(tmp_path: Path):
     program = python(str(CHECKS / "divided_lightning.py"))
     assert "all checks passed" in output_of(launched(2, program, "torchrun"), tmp_path)

@@ -15,7 +15,6 @@ import functools
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
-from unittest import mock
 
 import torch
 
@@ -30,10 +29,8 @@ with explain_missing_extras():
 from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
-from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.dividing import DividingOptimizer
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.accelerate import (
     check_accelerator,
@@ -41,7 +38,8 @@ from pushreduce.integrations.accelerate import (
     hide_other_ranks,
     with_own_data,
 )
-from pushreduce.integrations.divided_batches import DividedBatches, obstacle_to_dividing
+from pushreduce.integrations.divided_trainer import DividedTrainer
+from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.own_data_metrics import OwnDataMetrics, warn_of_own_share
 from pushreduce.integrations.rendezvous import Rendezvous
 
@@ -58,17 +56,14 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
         trainer: A `Trainer`, or a subclass such as `SFTTrainer`, that was created after `pushreduce.init()`.
         algorithm: The name of the algorithm, as for `pushreduce train --algorithm`.
         **settings: Further keyword arguments for `DistributedOptimizer`, such as `staleness=5`. With
-            `algorithm="auto"` and `pace="own"` or `divide_batches=True`, the ranks divide the batches of each step by
-            their speeds.
+            `divide_batches=True`, the ranks run the job of one process that has the accumulation steps of all ranks,
+            and divide the micro-batches of each step. `algorithm="auto"` with `pace="own"` means the same.
 
     Raises:
         UsageError: If the trainer does not see all ranks, shards the model, or is already distributed.
     """
     _check_trainer(trainer)
-    if (is_told_to_divide := settings.pop("divide_batches", False)) and algorithm != algorithms.AUTO:
-        raise UsageError(
-            'a trainer divides its batches only with algorithm="auto": pass that, or remove divide_batches'
-        )
+    is_told_to_divide = settings.pop("divide_batches", False)
     if is_told_to_divide and trainer.accelerator in with_own_data:
         raise UsageError(
             "ranks with their own data cannot divide batches: use transformers.TrainingArguments"
@@ -86,21 +81,17 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     create = trainer.create_optimizer
     previous: DistributedOptimizer | None = None
 
-    wants_division = (
-        algorithm == algorithms.AUTO
-        and (is_told_to_divide or settings.get("pace") == "own")
-        and trainer.accelerator.num_processes > 1
+    num_ranks = trainer.accelerator.num_processes
+    divides = (
+        (is_told_to_divide or (algorithm == algorithms.AUTO and settings.get("pace") == "own"))
+        and trainer.accelerator not in with_own_data
         and settings.get("join") is None
     )
 
     def wrap(optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
-        if wants_division and not (obstacle := obstacle_to_dividing(trainer)):
-            num_pieces = trainer.args.gradient_accumulation_steps * trainer.accelerator.num_processes
-            return DividingOptimizer(optimizer, trainer.model, num_pieces, **settings)
-        if wants_division and trainer.accelerator.is_main_process:
-            say(
-                f"pushreduce: a fast host cannot compute more of each batch than a slow one, because {obstacle}"
-            )
+        if divides and num_ranks > 1:
+            num_micro_batches = trainer.args.gradient_accumulation_steps * num_ranks
+            return _dividing_optimizer(optimizer, trainer.model, num_micro_batches, algorithm, **settings)
         return DistributedOptimizer(optimizer, trainer.model, algorithm, **settings)
 
     def create_optimizer(*arguments: Any, **keywords: Any) -> torch.optim.Optimizer:
@@ -119,15 +110,28 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
             trainer.optimizer = previous
         return trainer.optimizer
 
-    trainer.create_optimizer, train = create_optimizer, trainer.train
+    trainer.create_optimizer = create_optimizer
+    run_loop = trainer._inner_training_loop
 
-    @functools.wraps(train)
-    def train_divided(*arguments: Any, **keywords: Any) -> Any:
-        with nullcontext() if obstacle_to_dividing(trainer) else DividedBatches(trainer).during_training():
-            return train(*arguments, **keywords)
+    @functools.wraps(run_loop)
+    def run_divided_loop(*arguments: Any, **keywords: Any) -> Any:
+        with DividedTrainer(trainer, keywords.get("resume_from_checkpoint")).installed():
+            return run_loop(*arguments, **keywords)
 
-    if wants_division:
-        trainer.train = train_divided
+    if divides:
+        trainer._inner_training_loop = run_divided_loop
+
+
+def _dividing_optimizer(
+    plain: torch.optim.Optimizer,
+    model: torch.nn.Module,
+    num_micro_batches: int,
+    algorithm: str,
+    **settings: Any,
+) -> DistributedOptimizer:
+    optimizer = DistributedOptimizer(plain, model, algorithm, divide_batches=True, **settings)
+    optimizer.batches.divide_micro_batches(num_micro_batches)
+    return optimizer
 
 
 class TrainingArguments(transformers.TrainingArguments):
@@ -148,7 +152,7 @@ class TrainingArguments(transformers.TrainingArguments):
     def _setup_devices(self) -> Any:
         """Chooses one device. A trainer that sees a single process would use all GPUs of the host, from `cuda:0`."""
         # The base class selects `cuda:0`, which would leave a CUDA context of every rank on that GPU.
-        with hide_other_ranks(), mock.patch.object(torch.cuda, "set_device"):
+        with hide_other_ranks(), overriding(torch.cuda, set_device=lambda _: None):
             device = super()._setup_devices
         self._n_gpu = 0 if device.type == "cpu" else 1
         if device.type == "cuda":

@@ -21,9 +21,8 @@ from transformers.trainer_pt_utils import LengthGroupedSampler
 import pushreduce
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
 from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser
-from pushreduce.engine.dividing import DividingOptimizer
 from pushreduce.integrations.accelerate import distributed_optimizer_in
-from pushreduce.integrations.transformers import distribute
+from pushreduce.integrations.transformers import _dividing_optimizer, distribute
 
 pushreduce.init()
 RANK, NUM_SAMPLES = pushreduce.rank(), 101
@@ -42,11 +41,11 @@ class Model(nn.Module):
         super().__init__()
         torch.manual_seed(0)
         self.layers = nn.Sequential(nn.Linear(4, 64), nn.Tanh(), nn.Linear(64, 4)).double()
-        self.seconds, self.pieces = seconds[RANK], []
+        self.seconds, self.micro_batches = seconds[RANK], []
 
     def forward(self, rows):
         time.sleep(self.seconds)
-        self.pieces.append(rows.tolist())
+        self.micro_batches.append(rows.tolist())
         return {"loss": (self.layers(INPUTS[rows]) - INPUTS[rows].tanh()).square().mean()}
 
 
@@ -88,19 +87,16 @@ def loss_of(model):
 def one_machine():
     with choosing(ALL_REDUCE):
         trainer, loaded = train(model := Model((0.01, 0.1)), save_strategy="steps", save_steps=6)
-    pieces = pushreduce.allgather_object(model.pieces)
-    assert sorted(each for own in pieces for piece in own for each in piece) == sorted(
+    micro_batches = pushreduce.allgather_object(model.micro_batches)
+    assert sorted(each for own in micro_batches for micro_batch in own for each in micro_batch) == sorted(
         2 * [*range(NUM_SAMPLES)]
     )
-    assert len(pieces[0]) > len(pieces[1])
+    assert len(micro_batches[0]) > len(micro_batches[1])
     expected = Model()
     optimizer = torch.optim.AdamW(expected.parameters(), 0.02, weight_decay=0.0)
     schedule, losses = get_linear_schedule_with_warmup(optimizer, 2, 14), []
-    for epoch in (
-        loaded[:51],
-        loaded[52:103],
-    ):  # The loader adds the batch with which DDP would end an epoch.
-        for first in range(0, 51, 8):  # An epoch's last step has three pieces.
+    for epoch in (loaded[:51], loaded[51:102]):
+        for first in range(0, 51, 8):  # An epoch's last step has three micro-batches.
             optimizer.zero_grad()
             loss = torch.stack(
                 [expected(torch.tensor(each))["loss"] for each in epoch[first : first + 8]]
@@ -122,7 +118,7 @@ def one_machine():
 
 
 def ignored_divisor():
-    """Like BERT, the model accepts `num_items_in_batch` and ignores it. One machine then adds up the pieces' losses."""
+    """Like BERT, the model accepts `num_items_in_batch` and ignores it. One machine then adds up the losses."""
 
     class Ignoring(Model):
         def forward(self, rows, labels, **_):
@@ -155,7 +151,7 @@ def without_a_part():
         with choosing(candidate):
             trainer, _ = train(model := Model((0.0, 0.4)), num_train_epochs=4, gradient_accumulation_steps=2)
         assert distributed_optimizer_in(trainer.optimizer).name == candidate.algorithm
-        fast, slow = pushreduce.allgather_object(len(model.pieces))
+        fast, slow = pushreduce.allgather_object(len(model.micro_batches))
         assert fast + slow == 4 * 51
         assert slow < 26, "it has had a part of most of the 52 steps"
         assert loss_of(model) < 0.1 * loss_of(Model()), (candidate.options, loss_of(model))
@@ -166,9 +162,11 @@ def skipped_steps():
     model, expected = Model((0.0, 0.3)), Model()
     plain, alone = (torch.optim.SGD(each.parameters(), 0.5) for each in (model, expected))
     with choosing(ALL_REDUCE):
-        optimizer = DividingOptimizer(plain, model, 2)
+        optimizer = _dividing_optimizer(plain, model, 2, "auto")
         for step, rows in enumerate(torch.arange(32).view(8, 2, 2)):
-            optimizer.accumulate(2, lambda index, rows=rows: model(rows[index])["loss"].backward())
+            optimizer.batches.source.accumulate(
+                2, lambda index, rows=rows: model(rows[index])["loss"].backward()
+            )
             expected(rows.flatten())["loss"].backward()
             for each, its_model in ((optimizer, model), (alone, expected)):
                 nn.utils.clip_grad_norm_(its_model.parameters(), 0.1)
@@ -178,9 +176,9 @@ def skipped_steps():
         torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
         optimizer.finish()
         optimizer.close()
-        optimizer = DividingOptimizer(plain, model, 2)
+        optimizer = _dividing_optimizer(plain, model, 2, "auto")
     if RANK == 0:
-        optimizer.accumulate(2, lambda _: model(torch.arange(2))["loss"].backward())
+        optimizer.batches.source.accumulate(2, lambda _: model(torch.arange(2))["loss"].backward())
         optimizer.step()
     optimizer.finish()
     optimizer.close()
@@ -189,7 +187,7 @@ def skipped_steps():
 def equal_parts():
     class Communicating(Trainer):
         def compute_loss(self, model, inputs, *arguments, **keywords):
-            assert len(self.accelerator.gather(inputs["rows"])) == 4
+            assert len(self.accelerator.gather(inputs["rows"])) == 2 * len(inputs["rows"])
             return super().compute_loss(model, inputs, *arguments, **keywords)
 
     class Preparing(Trainer):
@@ -198,13 +196,17 @@ def equal_parts():
 
     for kind in (Communicating, Preparing):
         train(model := Model((0.0, 0.02)), kind)
-        assert len(model.pieces) == 52
+        assert len(model.micro_batches) == 52
 
 
 def resumed_from_own_pace():
     """Release 0.3.0 did not divide the batches."""
-    with mock.patch(
-        "pushreduce.integrations.transformers.obstacle_to_dividing", return_value="this is a test"
+
+    def undivided(optimizer, model, _, algorithm, **settings):
+        return pushreduce.DistributedOptimizer(optimizer, model, algorithm, **settings)
+
+    with mock.patch.multiple(
+        "pushreduce.integrations.transformers", DividedTrainer=mock.MagicMock(), _dividing_optimizer=undivided
     ):
         train(Model(), save_strategy="steps", save_steps=42, num_train_epochs=12)
     with warnings.catch_warnings():
@@ -215,7 +217,7 @@ def resumed_from_own_pace():
     assert distributed_optimizer_in(trainer.optimizer).algorithm.has_own_pace
     # The ranks' timing decides the choice and the rounds, so two runs are not alike.
     assert trainer.state.global_step == 84
-    assert len(model.pieces) < 7 * 26, "it has begun anew"
+    assert len(model.micro_batches) < 7 * 26, "it has begun anew"
     assert loss_of(model) < 0.2 * loss_of(Model())
 
 
@@ -236,7 +238,12 @@ def grouped_with_workers():
             assert train_dataloader.dataset[3] == {"rows": 3}
 
     train(model := Drawing((0.0, 0.05)), Grouping, callbacks=[Looking()], dataloader_num_workers=1)
-    rows = [each for own in pushreduce.allgather_object(model.pieces) for piece in own for each in piece]
+    rows = [
+        each
+        for own in pushreduce.allgather_object(model.micro_batches)
+        for micro_batch in own
+        for each in micro_batch
+    ]
     assert sorted(rows) == sorted(2 * [*range(NUM_SAMPLES)])
 
 
@@ -279,8 +286,7 @@ def chats():
     fast, slow = pushreduce.allgather_object(len(passes))
     assert fast > slow
     torch.testing.assert_close(results[1][0], results[0][0], rtol=0, atol=1e-5)
-    if RANK == 0:  # A rank logs no count for steps in which it had no part.
-        torch.testing.assert_close(results[1][1], results[0][1], rtol=1e-3, atol=0)
+    torch.testing.assert_close(results[1][1], results[0][1], rtol=1e-3, atol=0)
 
 
 class Stop(TrainerCallback):

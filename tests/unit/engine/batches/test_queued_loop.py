@@ -65,7 +65,8 @@ def train(ranks, sleep, *, loader=None, passes=1, epochs=range(EPOCHS), saved=No
 def assert_one_machines_job(results):
     batches, rates, _ = zip(*results, strict=True)
     assert sorted(chain(*chain(*batches))) == sorted(EPOCHS * [*ROWS])
-    assert max(abs(1 - min(done, 1) - rate) for own in rates for done, rate in own[1:]) < 0.12
+    # A step of the slow host takes up to a tenth of the job, and the progress is an estimate.
+    assert max(abs(1 - min(done, 1) - rate) for own in rates for done, rate in own[1:]) < 0.2
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,349 @@
+"""A Transformers `Trainer` whose ranks divide the micro-batches of each step by their speeds.
+
+Every rank runs the loop of one process with the accumulation steps of all ranks, so it draws that process's
+micro-batches and takes its steps. `training_step` only collects them. Its last call before an update computes those
+that are assigned to this rank.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from copy import copy
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple
+
+import torch
+from accelerate.data_loader import prepare_data_loader
+from accelerate.utils import send_to_device
+from torch.utils.data import IterableDataset
+from transformers.trainer import Trainer
+from transformers.trainer_utils import seed_worker
+
+from pushreduce.communication.runtime.health.shutdown import say
+from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.integrations.accelerate import distributed_optimizer_in
+from pushreduce.integrations.overrides import overriding, wrapping
+from pushreduce.integrations.trainer_order import (
+    ShardedOrder,
+    SharedGenerators,
+    TrainerOrder,
+    has_sharded_order,
+    of_rank_0,
+)
+
+_KNOWN_MODULES = (Trainer.__module__, "trl.trainer.sft_trainer")
+"""The modules whose trainers compute each micro-batch by itself, and gather nothing but metrics."""
+
+
+def _own_method(trainer: Trainer, *names: str) -> str:
+    """Returns a clause that names the first of these methods that a subclass or the script has replaced, or ""."""
+    for name in names:
+        if getattr(getattr(trainer, name), "__module__", "") not in _KNOWN_MODULES:
+            return f"{type(trainer).__name__} has its own {name}"
+    return ""
+
+
+def _without_gathering(values: Any, **_: object) -> Any:
+    return torch.atleast_1d(values) if torch.is_tensor(values) else values
+
+
+class _MicroBatch(NamedTuple):
+    """The inputs of one forward and backward pass, with the numbers by which the trainer may divide its loss."""
+
+    inputs: Any
+    num_items: Any
+    num_accumulated: int
+    may_be_short: bool = False
+    weight: float = 1.0
+
+
+def _in_equal_parts(micro_batches: Sequence[_MicroBatch], num_ranks: int) -> list[_MicroBatch]:
+    """Returns micro-batches with the same gradient, of which all ranks get equally many with equally many samples.
+
+    Collective calls need that. Every rank computes those that are left over, with a fraction of their weight.
+    """
+    full = [each for each in micro_batches if not each.may_be_short]
+    short = [each for each in micro_batches if each.may_be_short]
+    end = len(full) - len(full) % num_ranks
+    copies = [each._replace(weight=1 / num_ranks) for each in full[end:] + short for _ in range(num_ranks)]
+    return full[:end] + copies
+
+
+class DividedTrainer:
+    """One rank's changes to a trainer, for one run of its loop. A method that takes `original` wraps the trainer's."""
+
+    def __init__(self, trainer: Trainer, checkpoint: str | None) -> None:
+        self._trainer = trainer
+        self._checkpoint = checkpoint
+        self._num_ranks: int = trainer.accelerator.num_processes
+        self._given_accumulation: int = trainer.args.gradient_accumulation_steps
+        self._job_accumulation = self._given_accumulation * self._num_ranks
+        self._has_known_loss = not _own_method(trainer, "compute_loss")
+        self._own_loader = _own_method(trainer, "get_train_dataloader", "_get_dataloader")
+        self._generates_batches = bool(self._own_loader and _own_method(trainer, "_prepare_inputs"))
+        """Whether the ranks make their micro-batches together and scale the loss for that, as in `GRPOTrainer`."""
+        self._reason_for_equal_parts = _own_method(trainer, "training_step", "_prepare_inputs")
+        self._has_loaded = False
+        self._whole_loader: Any = None
+        """The loader of one process, or None if each rank has to load its own micro-batches."""
+        self._short_inputs: Any = None
+        """The epoch's last inputs, once they are drawn, if they may have fewer samples than the others."""
+        self._collected: list[_MicroBatch] = []
+        self._changes = ExitStack()
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Returns the context in which the trainer's loop runs."""
+        with self._changes:
+            self._wrap(self._trainer, get_train_dataloader=self._get_train_dataloader)
+            if self._num_ranks > 1:
+                self._wrap(self._trainer, training_step=self._training_step)
+            yield
+
+    def _wrap(self, owner: object, **wrappers: Callable[..., Any]) -> None:
+        self._changes.enter_context(wrapping(owner, **wrappers))
+
+    @property
+    def _source(self) -> WholeMicroBatches:
+        """The object that assigns the micro-batches to the ranks, and combines their gradients."""
+        optimizer = distributed_optimizer_in(self._trainer.optimizer)
+        assert optimizer is not None
+        assert isinstance(optimizer.batches.source, WholeMicroBatches)
+        return optimizer.batches.source
+
+    # -- drawing the micro-batches of one process ------------------------------------------------------------------
+
+    def _get_train_dataloader(self, original: Callable[[], Any]) -> Any:
+        if self._has_loaded:  # The caller is a callback, and not the loop.
+            return original()
+        self._has_loaded = True
+        if self._num_ranks == 1:  # It may continue the job of several ranks, or they may continue its job.
+            return self._in_order(original())
+        was_sharded = has_sharded_order(self._checkpoint)
+        if reason := self._reason_for_shards(was_sharded):
+            return self._as_shard(original(), reason)
+        earlier_order = ShardedOrder(original(), self._trainer.args.seed) if was_sharded else None
+        with (
+            SharedGenerators().in_use(),
+            overriding(self._trainer.args, gradient_accumulation_steps=self._job_accumulation),
+            overriding(self._trainer.accelerator, prepare_data_loader=self._prepare_whole_loader),
+        ):
+            loader = original()
+        if loader is not self._whole_loader:  # The script may have sharded it.
+            return self._as_shard(original(), "its loader is not the result of accelerator.prepare()")
+        self._loop_as_one_process()
+        if earlier_order is None:
+            return self._in_order(loader)
+        loader.set_sampler(earlier_order)
+        return loader
+
+    def _reason_for_shards(self, was_sharded: bool) -> str:
+        """Returns why each rank has to load its own micro-batches, or ""."""
+        trainer = self._trainer
+        if self._generates_batches:
+            return self._own_loader
+        strategy = getattr(trainer.args, "train_sampling_strategy", "random")
+        if strategy not in ("random", "sequential", "group_by_length"):
+            return f"train_sampling_strategy is {strategy!r}"
+        if trainer.accelerator.split_batches:
+            return "the accelerator has split_batches"
+        if was_sharded and (
+            self._own_loader
+            or self._reason_for_equal_parts
+            or isinstance(trainer.train_dataset, IterableDataset)
+            or trainer.accelerator.dispatch_batches
+            or not trainer.accelerator.even_batches
+        ):
+            return "the checkpoint continues a run in which each rank had a fixed shard of the data"
+        return _own_method(trainer, "get_batch_samples")
+
+    def _as_shard(self, loader: Any, reason: str) -> Any:
+        self._whole_loader = None
+        self._reason_for_equal_parts = reason
+        if not self._generates_batches:
+            self._wrap(self._trainer, get_batch_samples=self._counting_all_ranks)
+        return loader
+
+    def _counting_all_ranks(self, original: Callable[..., Any], *arguments: Any) -> Any:
+        with overriding(self._trainer.args, average_tokens_across_devices=True):
+            return original(*arguments)
+
+    def _in_order(self, loader: Any) -> Any:
+        self._changes.enter_context(TrainerOrder(self._trainer, loader, self._checkpoint).installed())
+        return loader
+
+    def _prepare_whole_loader(self, loader: Any, *_: object, **__: object) -> Any:
+        """Prepares a loader as Accelerate does for one process, but leaves its micro-batches on the CPU."""
+        if getattr(loader.worker_init_fn, "func", None) is seed_worker:
+            loader.worker_init_fn = partial(loader.worker_init_fn, rank=0)
+        loader.in_order = True  # Otherwise each rank's order would depend on the timing of its workers.
+        config = self._trainer.accelerator.dataloader_config
+        self._whole_loader = prepare_data_loader(
+            loader,
+            num_processes=1,
+            process_index=0,
+            use_seedable_sampler=config.use_seedable_sampler,
+            data_seed=config.data_seed,
+            use_stateful_dataloader=config.use_stateful_dataloader,
+        )
+        return self._whole_loader
+
+    def _loop_as_one_process(self) -> None:
+        trainer = self._trainer
+        self._changes.enter_context(
+            overriding(trainer.args, gradient_accumulation_steps=self._job_accumulation)
+        )
+        self._wrap(trainer.callback_handler, call_event=self._with_given_accumulation)
+        self._wrap(
+            trainer,
+            _save=self._with_given_accumulation,
+            create_optimizer=self._with_given_accumulation,
+            get_total_train_batch_size=self._with_given_accumulation,
+            get_batch_samples=self._get_batch_samples,
+            # Every rank sees all micro-batches, and the trainer adds up these counts over the ranks.
+            _track_num_input_tokens=self._track_num_input_tokens,
+            floating_point_ops=lambda original, inputs: original(inputs) / self._num_ranks,
+        )
+
+    def _with_given_accumulation(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Calls code that stores the accumulation steps, or multiplies them by the ranks itself."""
+        with overriding(self._trainer.args, gradient_accumulation_steps=self._given_accumulation):
+            return original(*arguments, **keywords)
+
+    def _track_num_input_tokens(self, original: Callable[[Any], None], inputs: Any) -> None:
+        with overriding(self._trainer.accelerator, gather=_without_gathering):
+            original(inputs)
+
+    def _get_batch_samples(
+        self, original: Callable[..., Any], iterator: Iterator[Any], num_wanted: int, device: torch.device
+    ) -> Any:
+        accelerator = self._trainer.accelerator
+        dispatches = accelerator.dispatch_batches
+        if dispatches is None:
+            dispatches = isinstance(self._whole_loader.dataset, IterableDataset)
+        if dispatches:  # The data may exist only on rank 0, or differ each time that it is read.
+            result = self._draw(iterator, num_wanted) if accelerator.is_main_process else None
+            drawn, may_end_short = of_rank_0(result)
+        else:
+            drawn, may_end_short = self._draw(iterator, num_wanted)
+        self._short_inputs = drawn[-1] if drawn and may_end_short else None
+        with overriding(self._trainer.args, average_tokens_across_devices=False):
+            return original(iter(drawn), num_wanted, device)
+
+    def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool]:
+        """Returns a step's inputs, and whether the last of them may have fewer samples than the others."""
+        drawn = list(islice(iterator, num_wanted))
+        state = self._trainer.accelerator.gradient_state
+        ends_epoch = len(drawn) < num_wanted or state.end_of_dataloader
+        return drawn, ends_epoch and state.remainder != 0
+
+    # -- computing this rank's part --------------------------------------------------------------------------------
+
+    def _training_step(
+        self,
+        original: Callable[..., Any],
+        model: torch.nn.Module,
+        inputs: Any,
+        num_items_in_batch: Any = None,
+    ) -> torch.Tensor:
+        """Returns a loss whose mean over the ranks is that of the step, once the trainer has added it up."""
+        trainer = self._trainer
+        # The micro-batch of a shard also stands for those that the other ranks have drawn at the same time.
+        num_places = self._num_ranks if self._whole_loader is None else 1
+        num_accumulated = trainer.current_gradient_accumulation_steps * num_places
+        micro_batch = _MicroBatch(inputs, num_items_in_batch, num_accumulated, inputs is self._short_inputs)
+        self._collected += [micro_batch] * num_places
+        if not trainer.accelerator.sync_gradients:
+            return torch.zeros((), device=trainer.args.device)
+        for each in (model, trainer.optimizer):  # A rank without a part would stay in an evaluation's mode.
+            getattr(each, "train", lambda: None)()
+        with self._counting_tokens():
+            loss = self._compute(partial(original, model), self._micro_batches_of_step())
+        self._collected = []
+        return loss
+
+    def _micro_batches_of_step(self) -> list[_MicroBatch]:
+        source = self._source
+        if self._reason_for_equal_parts and not source.communicates:
+            source.communicates = True
+            if self._trainer.accelerator.is_main_process:
+                say(
+                    "pushreduce: a fast host cannot compute more of each batch than a slow one, because "
+                    f"{self._reason_for_equal_parts}"
+                )
+        if source.communicates or (source.communicates is None and not self._has_known_loss):
+            return _in_equal_parts(self._collected, self._num_ranks)
+        return self._collected
+
+    def _compute(self, training_step: Callable[..., Any], micro_batches: list[_MicroBatch]) -> torch.Tensor:
+        trainer = self._trainer
+        accelerator = trainer.accelerator
+        losses = []
+
+        def run(index: int) -> None:
+            micro_batch = micro_batches[index]
+            # The trainer may remove the labels from its inputs, and these may be used again.
+            inputs = send_to_device(copy(micro_batch.inputs), trainer.args.device, accelerator.non_blocking)
+            # A script's own step reads this to recognise the rank's last pass.
+            accelerator.sync_gradients = index >= len(micro_batches) - self._num_ranks
+            with self._as_in_one_process(micro_batch, index):
+                losses.append(micro_batch.weight * training_step(inputs, micro_batch.num_items))
+
+        factor = 1 if self._generates_batches else self._num_ranks
+        self._source.accumulate(len(micro_batches), run, factor)
+        accelerator.sync_gradients = True
+        if not losses:
+            return torch.zeros((), device=trainer.args.device)
+        stacked = factor * torch.stack(losses)
+        if not trainer.args.logging_nan_inf_filter:
+            return stacked.sum()
+        # The mean over a micro-batch without labels is NaN, for which the trainer would discard the others' losses.
+        return torch.where(stacked.isnan().all(), stacked.sum(), stacked.nansum())
+
+    @contextmanager
+    def _as_in_one_process(self, micro_batch: _MicroBatch, index: int) -> Iterator[None]:
+        """Gives a pass the loss that it has in one process, however the trainer and the model scale it."""
+        trainer = self._trainer
+        if self._generates_batches:
+            yield
+            return
+        with (
+            overriding(trainer, current_gradient_accumulation_steps=micro_batch.num_accumulated),
+            overriding(trainer.args, gradient_accumulation_steps=self._job_accumulation),
+            overriding(trainer.args, average_tokens_across_devices=False),
+            torch.random.fork_rng(devices=[]),
+            ExitStack() as stack,
+        ):
+            # Dropout on a CPU would otherwise make the next epoch's order depend on the ranks' speeds.
+            torch.default_generator.manual_seed(hash((trainer.args.seed, trainer.state.global_step, index)))
+            if self._has_local_metrics:
+                stack.enter_context(overriding(trainer.accelerator, gather_for_metrics=_without_gathering))
+            if micro_batch.weight != 1:
+                for each in trainer.model.parameters():
+                    if each.requires_grad:
+                        stack.enter_context(each.register_hook(partial(torch.mul, other=micro_batch.weight)))
+            yield
+
+    @property
+    def _has_local_metrics(self) -> bool:
+        """Whether the passes skip gathering their metrics. An unknown loss may depend on what it gathers."""
+        return self._has_known_loss and not self._reason_for_equal_parts
+
+    @contextmanager
+    def _counting_tokens(self) -> Iterator[None]:
+        """Makes the `num_tokens` that TRL logs count each micro-batch of the step once, whoever computes it."""
+        trainer = self._trainer
+        before = getattr(trainer, "_total_train_tokens", None)
+        yield
+        if before is None or self._whole_loader is None:
+            return
+        if not self._has_known_loss and trainer._total_train_tokens == before:  # This loss counts none.
+            return
+        inputs = [each.inputs for each in self._collected]
+        if all("attention_mask" in each for each in inputs):
+            trainer._total_train_tokens = before + sum(int(each["attention_mask"].sum()) for each in inputs)
+        elif all("position_ids" in each for each in inputs):
+            trainer._total_train_tokens = before + sum(each["position_ids"].size(1) for each in inputs)
+        trainer._metrics["train"]["num_tokens"] = [trainer._total_train_tokens]

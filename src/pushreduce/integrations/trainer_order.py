@@ -1,0 +1,197 @@
+"""The random order of a Transformers `Trainer`'s data, which is that of one process on all ranks and after resuming.
+
+Samplers, streams and collators may use the global generators of Python, NumPy and torch. All ranks therefore load an
+epoch with a copy of the states that rank 0 had at its start, and a checkpoint stores those states.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from accelerate.data_loader import DataLoaderShard
+from accelerate.utils import broadcast_object_list
+from torch.utils.data import IterableDataset
+from transformers.trainer import Trainer
+from transformers.trainer_pt_utils import safe_globals
+
+from pushreduce.communication.interface.errors import CoordinationError
+from pushreduce.integrations.overrides import wrapping
+
+_STATES_FILE = "rng_state.pth"
+"""The file in which a trainer with one process stores its generators. Several ranks write one numbered file each."""
+_EPOCH_START = "pushreduce_epoch_start"
+
+
+def _get_states() -> dict[str, Any]:
+    """Returns the global generators' states, under the trainer's names and in a form that `==` can compare."""
+    kind, keys, *rest = np.random.get_state()
+    return {
+        "python": random.getstate(),
+        "numpy": (kind, np.asarray(keys).tolist(), *rest),
+        "cpu": torch.get_rng_state().tolist(),
+    }
+
+
+def _set_states(states: dict[str, Any]) -> None:
+    random.setstate(states["python"])
+    np.random.set_state(states["numpy"])
+    torch.set_rng_state(torch.as_tensor(states["cpu"], dtype=torch.uint8, device="cpu"))
+
+
+def of_rank_0(value: Any) -> Any:
+    """Returns the value that rank 0 has passed. All ranks must call it."""
+    try:
+        return broadcast_object_list([value])[0]
+    except CoordinationError as error:
+        cause = str(error).rsplit(": ", 1)[0]  # The general remedy is about a call that the script has made.
+        raise CoordinationError(
+            f"{cause}: ranks that divide each batch draw it together, so end training on all ranks at once, and make "
+            "the same collective calls on all"
+        ) from error
+
+
+class SharedGenerators:
+    """A copy of rank 0's global generators, which nothing but the data advances. The constructor is collective."""
+
+    def __init__(self) -> None:
+        self.first_states = of_rank_0(_get_states())
+        self._states = self.first_states
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Returns a context in which the copies are the global generators."""
+        own = _get_states()
+        before = self._states
+        _set_states(before)
+        try:
+            yield
+        finally:
+            self._states = _get_states()
+            # As in one process, the next epoch continues from what both the data and the script have drawn.
+            advanced = {name: state for name, state in self._states.items() if state != before[name]}
+            _set_states(own | advanced)
+
+
+class TrainerOrder:
+    """The order of a loader that yields all micro-batches, during one `train()`."""
+
+    def __init__(self, trainer: Trainer, loader: Any, checkpoint: str | None) -> None:
+        self._trainer = trainer
+        self._loader = loader
+        self._epoch_iterator: Iterator[Any] | None = None
+        self._generators: SharedGenerators | None = None
+        self._resumed_epoch_start: dict[str, Any] | None = None
+        self._stored: dict[str, Any] = {}
+        if checkpoint is not None and Path(checkpoint, _STATES_FILE).exists():
+            with safe_globals():
+                self._stored = torch.load(Path(checkpoint, _STATES_FILE), weights_only=True)
+
+    def installed(self) -> AbstractContextManager[None]:
+        """Returns a context in which the trainer follows this order."""
+        return wrapping(
+            self._trainer,
+            _init_training_state=self._init_training_state,
+            get_batch_samples=self._get_batch_samples,
+            _save_rng_state=self._save_rng_state,
+            _load_rng_state=self._load_rng_state,
+        )
+
+    def _init_training_state(self, original: Callable[..., Any], *arguments: Any) -> tuple[int, int]:
+        num_epochs, num_skipped = original(*arguments)
+        self._replay(num_epochs)
+        if num_skipped:  # Otherwise the trainer loads the generators before the epoch begins.
+            self._resumed_epoch_start = self._stored.get(_EPOCH_START)
+        return num_epochs, num_skipped
+
+    def _replay(self, num_epochs: int) -> None:
+        """Repeats the random draws of the completed epochs, without loading their samples.
+
+        That restores a sampler's own generator. It also finds the order of a plain trainer's checkpoint, unless the
+        model or the collator has used the sampler's generator.
+        """
+        loader = self._loader
+        if not isinstance(loader, DataLoaderShard) or isinstance(loader.dataset, IterableDataset):
+            return
+        evaluations_before = Counter(
+            math.ceil(entry.get("epoch", 0))
+            for entry in self._trainer.state.log_history
+            if any(name.startswith("eval_") and name.endswith("_runtime") for name in entry)
+        )
+        # Each pass over a loader begins by drawing the seed of its workers.
+        seed = torch.empty((), dtype=torch.int64, device="cpu")
+        for epoch in range(num_epochs):
+            if epoch == 0 or not loader.persistent_workers:
+                seed.random_(generator=loader.generator)
+            loader.set_epoch(epoch)
+            deque(loader.batch_sampler or loader.sampler, maxlen=0)
+            for _ in range(evaluations_before[epoch + 1]):
+                seed.random_()
+
+    def _get_batch_samples(
+        self, original: Callable[..., Any], iterator: Iterator[Any], *arguments: Any
+    ) -> Any:
+        if self._resumed_epoch_start is not None:
+            _set_states(self._resumed_epoch_start)
+            self._resumed_epoch_start = None
+        if self._generators is None or iterator is not self._epoch_iterator:
+            self._epoch_iterator = iterator
+            self._generators = SharedGenerators()
+        # One process needs the copies only after resuming, when the trainer rewinds the generators by one step.
+        if self._trainer.accelerator.num_processes == 1 and not self._stored:
+            return original(iterator, *arguments)
+        with self._generators.in_use():
+            return original(iterator, *arguments)
+
+    def _save_rng_state(self, original: Callable[[str], None], folder: str) -> None:
+        original(folder)
+        args = self._trainer.args
+        if not args.should_save or self._generators is None:
+            return
+        own_file = _STATES_FILE if args.world_size == 1 else f"rng_state_{args.process_index}.pth"
+        with safe_globals():
+            states = torch.load(Path(folder, own_file), weights_only=True)
+        if args.world_size > 1 and "cuda" in states:  # One process expects the state of one GPU.
+            states["cuda"] = torch.cuda.get_rng_state()
+        states[_EPOCH_START] = self._generators.first_states
+        torch.save(states, Path(folder, _STATES_FILE))
+
+    def _load_rng_state(self, original: Callable[[str], None], checkpoint: str) -> None:
+        original(checkpoint)
+        if self._stored:
+            _set_states(self._stored)
+
+
+def has_sharded_order(checkpoint: str | None) -> bool:
+    """Returns whether several ranks have written the checkpoint without a `TrainerOrder`. All ranks must call it."""
+    if checkpoint is None:
+        return False
+    names = {each.name for each in Path(checkpoint).glob("rng_state*.pth")}
+    return bool(of_rank_0(names and _STATES_FILE not in names))
+
+
+class ShardedOrder:
+    """A sampler with the samples of all ranks of a sharded loader, in the order that release 7f06147 gave them."""
+
+    def __init__(self, loader: Any, seed: int) -> None:
+        self._loader = loader
+        self._sampler = loader.batch_sampler.batch_sampler.sampler
+        self._seed = seed
+
+    def set_epoch(self, epoch: int) -> None:
+        self._loader.set_epoch(epoch)
+
+    def __len__(self) -> int:
+        return min(len(self._sampler), len(self._loader) * int(self._loader.total_batch_size))
+
+    def __iter__(self) -> Iterator[int]:
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(self._seed + self._loader.iteration)
+            return iter(list(self._sampler)[: len(self)])
