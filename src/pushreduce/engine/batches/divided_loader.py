@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -16,26 +16,32 @@ from pushreduce.engine.batches.random_state import State
 from pushreduce.engine.batches.weighing import Part
 from pushreduce.engine.membership.description import describe_sample, short_hash
 
+Stage = Callable[[Iterator[tuple[Part, Any]]], Iterator[tuple[Part, Any]]]
+
 
 class DividedLoader(PreparedLoader):
     """A loader that divides the indices of each batch, so that a rank loads only its own samples."""
 
     def __init__(self, loader: DataLoader[Any], loop: DividedLoop) -> None:
         super().__init__(loader)
-        self._loop = loop
+        self.loop = loop
 
     def __iter__(self) -> Iterator[Any]:
+        return self.iterate(iter)
+
+    def iterate(self, stage: Stage) -> Iterator[Any]:
+        """Begins an iteration whose parts pass through a trainer's `stage`, which may read ahead unnoticed."""
         # As torch's loader does, one with processes draws its order now, and any other at the first batch.
-        return self._begin() if self.original.num_workers else self._begin_later()
+        return self._begin(stage) if self.original.num_workers else self._begin_later(stage)
 
-    def _begin_later(self) -> Iterator[Any]:
-        yield from self._begin()
+    def _begin_later(self, stage: Stage) -> Iterator[Any]:
+        yield from self._begin(stage)
 
-    def _begin(self) -> Iterator[Any]:
-        iteration = self._loop.begin_iteration(self._generators.state())
+    def _begin(self, stage: Stage) -> Iterator[Any]:
+        iteration = self.loop.begin_iteration(self._generators.state())
         if iteration.epoch is None:  # An evaluation, or a look by one rank, gets whole batches.
-            return self._loop.hand_out(iteration, ((Part(1, 1), each) for each in self.original))
-        return self._loop.hand_out(iteration, self._parts(iteration, list(iteration.epoch.order)))
+            return self.loop.hand_out(iteration, stage((Part(1, 1), each) for each in self.original))
+        return self.loop.hand_out(iteration, stage(self._parts(iteration, list(iteration.epoch.order))))
 
     def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[Part, Any]]:
         drawn: deque[Part] = deque()
@@ -46,7 +52,7 @@ class DividedLoader(PreparedLoader):
             index = 0
             while (batch := next(batches if is_starting else later, None)) is not None:
                 rows = batch.tolist() if hasattr(batch, "tolist") else list(batch)
-                part, own = self._loop.cut(iteration, index, rows, short_hash(list(map(str, rows))))
+                part, own = self.loop.cut(iteration, index, rows, short_hash(list(map(str, rows))))
                 drawn.append(part)
                 index += 1
                 yield own
@@ -77,6 +83,6 @@ class CollatingLoader(DividedLoader):
         is_pinned = self.original.pin_memory and torch.cuda.is_available()
         for index, samples in enumerate(batches):
             checksum = checksum or describe_sample(samples[0])
-            part, own = self._loop.cut(iteration, index, samples, checksum)
+            part, own = self.loop.cut(iteration, index, samples, checksum)
             batch = self.original.collate_fn(own)
             yield part, torch_private.pin_batch(batch) if is_pinned else batch

@@ -103,6 +103,11 @@ def describe_loader(loader: object) -> dict[str, object]:
     """Returns what must be the same on all ranks. Raises UsageError unless this is a loader of one machine."""
     if isinstance(loader, PreparedLoader):
         raise UsageError("the loader has been prepared already: call prepare() once for each loader")
+    if hasattr(loader, "gradient_state"):
+        raise UsageError(
+            "Accelerate has prepared the loader already: make the DistributedOptimizer and call its prepare() before "
+            "accelerator.prepare()"
+        )
     if not isinstance(loader, DataLoader):
         raise UsageError(
             f"prepare() divides the batches of a DataLoader, but got a {type(loader).__name__}: pass the DataLoader, "
