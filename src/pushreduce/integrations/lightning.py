@@ -29,7 +29,7 @@ with explain_missing_extras():
     from lightning.pytorch.callbacks import Callback, Checkpoint, EarlyStopping, ProgressBar, Timer
     from lightning.pytorch.strategies import DDPStrategy, ParallelStrategy
     from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
-    from lightning.pytorch.trainer.states import TrainerFn
+    from lightning.pytorch.trainer.states import RunningStage, TrainerFn
     from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from pushreduce.communication.interface.errors import UsageError
@@ -38,7 +38,8 @@ from pushreduce.communication.runtime.launch import SIZE_OF_SRUN, SIZE_OF_TORCHR
 from pushreduce.engine import process
 from pushreduce.engine.guards.unfreezing import move_to_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.integrations.divided_loader import DividedLoader, undivided
+from pushreduce.integrations.lightning_fit import SKIPPED, DividedFit
+from pushreduce.integrations.lightning_loader import TrainingLoader
 from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
 from pushreduce.integrations.unsupported import refuse_in_trainer
 
@@ -136,7 +137,7 @@ class PushReduceStrategy(ParallelStrategy):
         super().__init__(cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
         self._is_fitting = self._has_failed = False
         self._running: list[DistributedOptimizer] = []
-        self._divided: DividedLoader | None = None
+        self._divided: DividedFit | None = None
         self.num_nodes = 1  # The trainer sets it.
         if _has_launcher():
             self._connect()
@@ -172,19 +173,7 @@ class PushReduceStrategy(ParallelStrategy):
 
     @property
     def is_distributed(self) -> bool:
-        """It is False only while Lightning sets up a loader that will be divided, so that it keeps its sampler.
-
-        At any other time, False would make Lightning ignore `sync_dist=True`.
-        """
-        if not self._divides_next_loader:
-            return True
-        return self.lightning_module.trainer.fit_loop._combined_loader is not None
-
-    @property
-    def _divides_next_loader(self) -> bool:
-        if self.lightning_module is None or not (self._divided or self._arguments.get("divide_batches")):
-            return False
-        return bool(self.lightning_module.trainer.training)
+        return True
 
     @property
     def root_device(self) -> torch.device:
@@ -204,6 +193,21 @@ class PushReduceStrategy(ParallelStrategy):
     def model_to_device(self) -> None:
         self.model.to(self.root_device)
 
+    def setup_environment(self) -> None:
+        super().setup_environment()
+        self.lightning_module.trainer._data_connector._prepare_dataloader = self._distribute_loader
+
+    def _distribute_loader(self, dataloader: object, shuffle: bool, mode: RunningStage) -> object:
+        """Replaces the method with which Lightning shards a loader."""
+        trainer = self.lightning_module.trainer
+        if mode != RunningStage.TRAINING or not (self._divided or self._arguments.get("divide_batches")):
+            connector = trainer._data_connector
+            return type(connector)._prepare_dataloader(connector, dataloader, shuffle, mode)
+        loader = TrainingLoader(dataloader, trainer)
+        if self._divided is not None:
+            loader.prepare_with(self._running[0])
+        return loader
+
     def setup(self, trainer: Any) -> None:
         self._is_fitting = trainer.state.fn == TrainerFn.FITTING
         if self._is_fitting and self._layer_sync is not None:  # sync_batchnorm=True
@@ -213,18 +217,8 @@ class PushReduceStrategy(ParallelStrategy):
             return
         self._running = []
         self.follow_optimizers(trainer)
-        if any(each.division for each in self._running):
-            if trainer.fit_loop._combined_loader is not None and not self._arguments:
-                raise UsageError(
-                    "the training data was loaded before the strategy knew of divide_batches=True: pass that to "
-                    "PushReduceStrategy, and return the plain optimizer from configure_optimizers"
-                )
-            if trainer.gradient_clip_algorithm == "value":
-                raise UsageError(
-                    'divide_batches=True can clip the mean gradient only by its norm: use "norm"'
-                )
-            # Lightning loads the data again if `configure_optimizers` has had it loaded in order to count the steps.
-            self._divided, trainer.fit_loop._combined_loader = DividedLoader(self._running), None
+        if any(each.batches.is_announced for each in self._running):
+            self._divide_batches(trainer)
         # With a process group, Lightning would broadcast a signal flag before every batch, for which all ranks wait.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
         if not any(isinstance(callback, _FirstCallback) for callback in trainer.callbacks):
@@ -233,18 +227,26 @@ class PushReduceStrategy(ParallelStrategy):
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         self.follow_optimizers(self.lightning_module.trainer)  # The module's own hook has just run.
 
-    def process_dataloader(self, dataloader: object) -> object:
-        if not self._divides_next_loader:
-            return dataloader
-        epoch = self.lightning_module.trainer.fit_loop.epoch_progress.current.processed
-        return undivided(dataloader) if self._divided is None else self._divided.divide(dataloader, epoch)
+    def _divide_batches(self, trainer: Any) -> None:
+        self._divided = DividedFit(trainer, self._gather)
+        if (loaded := trainer.fit_loop._combined_loader) is None:
+            return
+        if not self._arguments:
+            raise UsageError(
+                "the training data was loaded before the strategy knew of divide_batches=True: move that to "
+                "PushReduceStrategy, and return the plain optimizer from configure_optimizers"
+            )
+        loaded.flattened[0].prepare_with(self._running[0])
+
+    def batch_to_device(self, *arguments: Any, **keywords: Any) -> Any:
+        if self._divided is not None:
+            self._divided.begin_batch()
+        return super().batch_to_device(*arguments, **keywords)
 
     def training_step(self, *arguments: Any, **keywords: Any) -> Any:
-        if self._divided is None:
-            return super().training_step(*arguments, **keywords)
-        self._divided.begin_batch([*arguments, *keywords.values()][0])
-        self._divided.end_batch(output := super().training_step(*arguments, **keywords))
-        return output
+        output = super().training_step(*arguments, **keywords)
+        may_skip = self._divided is not None and self.lightning_module.automatic_optimization
+        return SKIPPED if output is None and may_skip else output
 
     def follow_optimizers(self, trainer: Any) -> None:
         """Wraps the optimizers, also if a hook has replaced them during the fit. All ranks must do that together."""
@@ -423,6 +425,9 @@ class PushReduceStrategy(ParallelStrategy):
                 optimizer.close()
             if self._layer_sync is not None:
                 self.model = self._layer_sync.revert(self.model)
-        self._is_fitting, self._divided = False, None
+        if self._divided is not None:
+            self._divided.close()
+        self._divided = None
+        self._is_fitting = False
         self._rendezvous = Rendezvous(process.own_communicator())  # No messages are in flight at this point.
         super().teardown()

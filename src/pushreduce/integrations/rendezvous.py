@@ -26,7 +26,8 @@ from pushreduce.engine.optimizer import DistributedOptimizer
 _END = "the end of training"
 _END_OF_EPOCH = "the end of an epoch"
 VALIDATION = "validation"
-_AFTER_LAST_BATCH = (_END_OF_EPOCH, VALIDATION)
+END_OF_STEP = "the end of training_step"
+_WITHOUT_BATCH = (_END_OF_EPOCH, VALIDATION, END_OF_STEP)
 
 
 class Rendezvous:
@@ -76,10 +77,10 @@ class Rendezvous:
             if _END in purposes:
                 self.others_ended = purpose != _END
                 return None
-            active = [each for each in told if each[0] not in _AFTER_LAST_BATCH]
+            active = [each for each in told if each[0] not in _WITHOUT_BATCH]
             if not active or {each[:2] for each in active} != {(active[0][0], False)}:
                 raise _different_points(purposes)
-            if purpose not in _AFTER_LAST_BATCH:
+            if purpose not in _WITHOUT_BATCH:
                 return [each for _, _, each in active]
 
     def end_epoch(self, *, wants_consensus: bool = False) -> None:
