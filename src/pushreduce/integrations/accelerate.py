@@ -1,4 +1,4 @@
-"""Checks the set-up of an Accelerate `Accelerator` that trains with a `DistributedOptimizer`.
+"""Adapts and checks an Accelerate `Accelerator` that trains with a `DistributedOptimizer`.
 
 Accelerate runs its usual multi-process code on the process group of `pushreduce.init()`. Scripts need not import this
 module, because `engine/trainers.py` loads it.
@@ -15,7 +15,7 @@ from typing import Any
 from weakref import WeakSet
 
 import torch
-from torch.optim.lr_scheduler import LRScheduler
+from torch.nn.parallel import DistributedDataParallel
 
 from pushreduce import patches
 from pushreduce.settings.error_text import explain_missing_extras
@@ -27,9 +27,13 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.engine import trainers
+from pushreduce.engine.batches.divided_loop import DividedLoop
+from pushreduce.engine.batches.loader import PreparedLoader
 from pushreduce.engine.divided_sampler import DividedBatchSampler
+from pushreduce.engine.guards.ddp import PassiveDDP
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.sampler import SharedBatchSampler
+from pushreduce.integrations.accelerate_loader import AcceleratedLoader
 from pushreduce.integrations.unsupported import refuse_in_trainer
 
 _SHARDING = {"FSDP": "FSDP", "DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM"}
@@ -96,21 +100,72 @@ def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: A
         if (optimizer := distributed_optimizer_in(each)) is not None:
             refuse_in_trainer(optimizer.part_keeper.worker)
             check_accelerator(self, optimizer.communicator.size)
-        elif isinstance(each, LRScheduler) and (optimizer := distributed_optimizer_in(each.optimizer)):
-            is_repeated = (
-                self.step_scheduler_with_optimizer and self.num_processes > 1 and not self.split_batches
-            )
-            if is_repeated and optimizer.batches.is_announced:
-                raise UsageError(
-                    "Accelerate would advance the scheduler once for every rank, but ranks that divide each batch take "
-                    "the steps of one machine: leave the scheduler out of prepare()"
-                )
-    return original(self, *arguments, **keywords)
+    result = original(self, *arguments, **keywords)
+    for wrapper in self._optimizers:
+        if (optimizer := distributed_optimizer_in(wrapper)) is not None:
+            wrapper.prepare = optimizer.prepare  # A script that calls it too late gets its message.
+            _follow_divided_batches(self, optimizer)
+    return result
 
 
-def _check_loader(
-    original: Callable[..., Any], self: Any, data_loader: Any, *arguments: Any, **keywords: Any
+def _follow_divided_batches(accelerator: Any, optimizer: DistributedOptimizer) -> None:
+    """Makes the accelerator take the steps of one machine if the ranks divide each batch."""
+    if not optimizer.batches.are_divided:
+        return
+    for scheduler in accelerator._schedulers:
+        scheduler.split_batches = True  # Otherwise it advances once for every rank.
+    source = optimizer.batches.source
+    if isinstance(source, DividedLoop) and source.has_loader and _was_made_late(optimizer, accelerator):
+        raise UsageError(
+            "Accelerate has prepared the model or the optimizer for equal parts of a batch: make the "
+            "DistributedOptimizer and call its prepare() before accelerator.prepare()"
+        )
+
+
+def _was_made_late(optimizer: DistributedOptimizer, accelerator: Any) -> bool:
+    model = optimizer.algorithm.model
+    has_active_ddp = isinstance(model, DistributedDataParallel) and not isinstance(model, PassiveDDP)
+    return has_active_ddp or optimizer.wrapped in accelerator._optimizers
+
+
+def _prepare_one(
+    original: Callable[..., Any], self: Any, item: Any, first_pass: bool = False, device_placement: Any = None
 ) -> Any:
+    """Makes Accelerate recognise a prepared loader, which is not a `DataLoader`."""
+    if isinstance(item, PreparedLoader):
+        return self.prepare_data_loader(item, device_placement)
+    return original(self, item, first_pass, device_placement)
+
+
+def _skip_first_batches(original: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
+    if isinstance(dataloader, PreparedLoader):
+        raise UsageError(
+            "skip_first_batches() would give every rank the whole batches: pass the loader through "
+            "accelerator.prepare() first"
+        )
+    if isinstance(dataloader, AcceleratedLoader):
+        return dataloader.without_first(num_batches)
+    return original(dataloader, num_batches)
+
+
+def _gather_parts(original: Callable[..., Any], self: Any, tensor: Any) -> Any:
+    loader = self.gradient_state.active_dataloader
+    return loader.gather(tensor) if isinstance(loader, AcceleratedLoader) else original(self, tensor)
+
+
+def _prepare_loader(
+    original: Callable[..., Any],
+    self: Any,
+    data_loader: Any,
+    device_placement: bool | None = None,
+    *arguments: Any,
+    **keywords: Any,
+) -> Any:
+    if isinstance(data_loader, PreparedLoader):
+        data_loader = AcceleratedLoader(data_loader, self, device_placement)
+        self._dataloaders.append(data_loader)
+    if isinstance(data_loader, AcceleratedLoader):
+        return data_loader
     samplers = (getattr(data_loader, name, None) for name in ("batch_sampler", "sampler"))
     kinds = (DividedBatchSampler, SharedBatchSampler) if self.num_processes > 1 else DividedBatchSampler
     if ours := [type(each).__name__ for each in samplers if isinstance(each, kinds)]:
@@ -118,16 +173,16 @@ def _check_loader(
             f"Accelerate would shard the parts of a {ours[0]} again: leave that loader, the optimizer and its "
             "scheduler out of prepare(), and move the batches to the device yourself"
         )
-    return original(self, data_loader, *arguments, **keywords)
+    return original(self, data_loader, device_placement, *arguments, **keywords)
 
 
 def _check_in_backward(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
     """Covers an optimizer that is wrapped after `prepare()`, which the accelerator therefore never sees."""
     for optimizer in _open_optimizers():
         refuse_in_trainer(optimizer.part_keeper.worker)
-        problem = _problem_of(self, optimizer.communicator.size)
-        if problem and (not self._models or _trains_a_model_of(optimizer, self)):
-            raise UsageError(problem)
+        if not self._models or _trains_a_model_of(optimizer, self):
+            check_accelerator(self, optimizer.communicator.size)
+            _follow_divided_batches(self, optimizer)
     return original(self, *arguments, **keywords)
 
 
@@ -165,7 +220,10 @@ def _trains_a_model_of(optimizer: DistributedOptimizer, accelerator: Any) -> boo
 
 patches.install("accelerate.accelerator:Accelerator.prepare", _check_when_preparing)
 patches.install("accelerate.accelerator:Accelerator.prepare_optimizer", _check_when_preparing)
-patches.install("accelerate.accelerator:Accelerator.prepare_data_loader", _check_loader)
+patches.install("accelerate.accelerator:Accelerator.prepare_data_loader", _prepare_loader)
+patches.install("accelerate.accelerator:Accelerator._prepare_one", _prepare_one)
+patches.install("accelerate.accelerator:Accelerator.gather", _gather_parts)
+patches.install("accelerate.data_loader:skip_first_batches", _skip_first_batches)
 patches.install("accelerate.accelerator:Accelerator.backward", _check_in_backward)
 patches.install("accelerate.accelerator:Accelerator.clip_grad_norm_", _clip_with_torch)
 patches.install("accelerate.state:PartialState._prepare_backend", _stay_alone_if_told)
