@@ -9,7 +9,7 @@ import numpy as np
 from torch.utils.data import Sampler
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.divided_loop import Iteration
+from pushreduce.engine.batches.iterations import Iteration
 from pushreduce.engine.batches.sampler_use import BatchUse
 from pushreduce.engine.batches.weighing import Part
 from pushreduce.engine.membership.description import describe_samples
@@ -90,7 +90,7 @@ class DividedBatchSampler(Sampler[list[int]]):
         # All ranks begin an epoch after the same step, whatever other iterations some of them have made.
         epoch = self._epoch + ((self._loop.shares.num_steps - self._steps_at_epoch) << 32)
         order = order_of_epoch(self._dataset, epoch, self._seed, self._shuffle)
-        yield from self._use.watch(self._loop.hand_out(iteration, self._parts(iteration, order)))
+        yield from self._use.watch(self._loop.iterations.hand_out(iteration, self._parts(iteration, order)))
 
     def _parts(self, iteration: Iteration, order: np.ndarray) -> Iterator[tuple[Part, list[int]]]:
         for index in range(self._length):

@@ -10,7 +10,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from pushreduce import torch_private
-from pushreduce.engine.batches.divided_loop import DividedLoop, Iteration
+from pushreduce.engine.batches.divided_loop import DividedLoop
+from pushreduce.engine.batches.iterations import Iteration
 from pushreduce.engine.batches.loader import PreparedLoader, batch_sampler_of, changed
 from pushreduce.engine.batches.random_state import State
 from pushreduce.engine.batches.weighing import Part
@@ -40,8 +41,12 @@ class DividedLoader(PreparedLoader):
     def _begin(self, stage: Stage) -> Iterator[Any]:
         iteration = self.loop.begin_iteration(self._generators.state())
         if iteration.epoch is None:  # An evaluation, or a look by one rank, gets whole batches.
-            return self.loop.hand_out(iteration, stage((Part(1, 1), each) for each in self.original))
-        return self.loop.hand_out(iteration, stage(self._parts(iteration, list(iteration.epoch.order))))
+            return self.loop.iterations.hand_out(
+                iteration, stage((Part(1, 1), each) for each in self.original)
+            )
+        return self.loop.iterations.hand_out(
+            iteration, stage(self._parts(iteration, list(iteration.epoch.order)))
+        )
 
     def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[Part, Any]]:
         drawn: deque[Part] = deque()

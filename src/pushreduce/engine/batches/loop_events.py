@@ -90,6 +90,10 @@ class LoopEvents:
         self.has_ended = False
         self._send(Place(self._num_calls), None)
 
+    def count_batches(self, count: int) -> None:
+        self.num_batches += count
+        self.num_passes = 0
+
     def count_iteration(self) -> None:
         """Records that all ranks have begun an iteration."""
         self._num_iterations += 1

@@ -92,17 +92,11 @@ class DividedPasses(Passes):
 
     `.grad` holds this rank's term of that gradient divided by `weight`. It thus has the usual magnitude, and a step
     with a single pass needs no further arithmetic.
-
-    Args:
-        catch_up: Takes the steps that the other ranks have taken without this one.
     """
 
-    def __init__(
-        self, worker: Worker, events: LoopEvents, catch_up: Callable[[], None], *, is_strict: bool
-    ) -> None:
+    def __init__(self, worker: Worker, events: LoopEvents, *, is_strict: bool) -> None:
         super().__init__(worker, is_strict=is_strict)
         self._events = events
-        self._catch_up = catch_up
         self._exact = ExactWeights()
         self._of_others: dict[int, Divisors] = {}
         self.knows_part = True
@@ -114,7 +108,8 @@ class DividedPasses(Passes):
         self.has_divisors = False
         """Whether the weights have come from the loss itself."""
 
-    def run_exactly(self, loss: torch.Tensor | None, run: RunPass) -> None:
+    def run_exactly(self, loss: torch.Tensor | None, run: RunPass, catch_up: Callable[[], None]) -> None:
+        """Runs a pass. `catch_up` takes the steps that the other ranks have taken without this one."""
         terms = self._read(loss)
         own = self._exact.describe(terms, self.part.num_rows)
         place = self._events.tell(Event.BACKWARD, list(own))
@@ -125,7 +120,7 @@ class DividedPasses(Passes):
         # The others' divisors arrive during the pass.
         gradients = gradients_of_pass(self._worker.parameters, run)
         while not (weights := self._weights(place, terms, own)):
-            self._catch_up()
+            catch_up()
             place = self._events.tell(Event.BACKWARD, list(own))
         add_gradients(gradients, weights[0])
 

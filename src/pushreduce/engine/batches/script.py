@@ -108,7 +108,7 @@ class ScriptBatches:
         loop = self.source
         if not isinstance(loop, DividedLoop):
             loop = self.divide_in_loop(batch_size_of(loader), has_loader=True)
-        loop.add_schedulers(schedulers)
+        loop.skipped.add_schedulers(schedulers)
         kind = CollatingLoader if reads_whole_batches(loader) else DividedLoader
         return kind(loader, loop), *schedulers
 

@@ -1,0 +1,226 @@
+"""Follows a script's iterations over its divided loaders, and tells training from a look at some batches."""
+
+from __future__ import annotations
+
+import threading
+import traceback
+import warnings
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+import torch
+from torch import nn
+from torch.utils.hooks import RemovableHandle
+
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.batches.loop_events import Event, LoopEvents
+from pushreduce.engine.batches.passes import DividedPasses
+from pushreduce.engine.batches.skipped_steps import Announcement, SkippedSteps
+from pushreduce.engine.batches.weighing import Part, Weigher, send_passes_to
+from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.membership.description import short_hash
+
+T = TypeVar("T")
+_MAX_SKIPPED_AT_START = 64
+"""A script that skips more is finding its place after a resume, and should not wait for the others at each batch."""
+
+
+@dataclass
+class Epoch:
+    """An iteration over a loader that all ranks have begun together."""
+
+    order: Any
+    """The value from which rank 0 draws the batches."""
+    first_number: int
+    """The number of its first batch for `Shares`."""
+    is_same_loop: bool
+    """Whether all have begun it from the same line. Otherwise some may only be looking at it."""
+    counts_batches: bool
+    """Whether all ranks ask for their batches at the same places in the loop."""
+    num_counted: int = 0
+    """The requests for batches that `LoopEvents.num_batches` includes."""
+    num_to_drop: int = 0
+    is_trained: bool = False
+    has_step: bool = False
+
+
+@dataclass
+class Iteration:
+    """One of this rank's iterators. Without an `epoch`, the rank looks at some batches by itself."""
+
+    epoch: Epoch | None
+    num_requests: int = 0
+    is_open: bool = False
+    thread: int = field(default_factory=threading.get_ident)
+
+
+class Iterations:
+    """One rank's iterations, and the batch that its script holds.
+
+    Args:
+        weigher: Runs the backward passes on those batches.
+        has_loader: See `DividedLoop`.
+    """
+
+    def __init__(
+        self,
+        worker: GuardedWorker,
+        events: LoopEvents,
+        passes: DividedPasses,
+        skipped: SkippedSteps,
+        weigher: Weigher,
+        *,
+        has_loader: bool,
+    ) -> None:
+        self._worker = worker
+        self._ranks = worker.coordinator.communicator
+        self._events = events
+        self._passes = passes
+        self._skipped = skipped
+        self._weigher = weigher
+        self._has_loader = has_loader
+        self._thread = threading.get_ident()
+        self._forward_hook: RemovableHandle | None = None
+        self.current = Iteration(None)
+        """The iteration whose batch the script holds."""
+        self.is_alone = False
+        """Whether that is over, and the script's last batch is from an iteration without the other ranks."""
+
+    @property
+    def may_train(self) -> bool:
+        return not (self._worker.is_closed or self._worker.is_in_consensus)
+
+    def begin(self, order: Any, num_drawn: int) -> Iteration:
+        """Finds out whether the other ranks begin an iteration too, and if so takes rank 0's `order`."""
+        if not self.may_train:
+            return Iteration(None)
+        self.end()
+        events = self._events
+        own = [order if self._ranks.rank == 0 else None, num_drawn, _checksum_of_stack()]
+        told = events.hear(events.tell(Event.ITERATION, own)) | {self._ranks.rank: own}
+        if len(told) < self._ranks.size:
+            # If this rank has only looked at the last epoch, the others are training on it.
+            last = self.current.epoch
+            was_look = last and not (last.is_trained or last.is_same_loop or self.current.is_open)
+            return Iteration(last if was_look else None)
+        events.count_iteration()
+        _, numbers, stacks = zip(*told.values(), strict=True)
+        counts_batches = self._has_loader and threading.get_ident() == self._thread
+        iteration = Iteration(Epoch(told[0][0], max(numbers), len(set(stacks)) == 1, counts_batches))
+        if not self.current.is_open:
+            self.current = iteration
+        return iteration
+
+    def end(self) -> None:
+        """Takes the steps that this rank has missed in an iteration that is over."""
+        epoch = self.current.epoch
+        is_over = epoch is not None and (epoch.is_trained or epoch.is_same_loop) and not self.current.is_open
+        if is_over and self.may_train:
+            self._skipped.note_schedule()
+            self._skipped.catch_up(has_ended=True)
+
+    def hand_out(self, iteration: Iteration, parts: Iterator[tuple[Part, T]]) -> Iterator[T]:
+        """Yields the batches to the script."""
+        outer = self.current
+        outer_part = self._passes.part
+        iteration.is_open = True
+        iteration.thread = threading.get_ident()
+        epoch = iteration.epoch
+        if epoch is not None and iteration.thread != self._thread:
+            epoch.counts_batches = False
+        try:
+            self._request(iteration)
+            for part, batch in parts:
+                if epoch is not None and epoch.num_to_drop:
+                    epoch.num_to_drop -= 1
+                    continue
+                self.is_alone = epoch is None and not self.current.is_open
+                if epoch is not None:
+                    self.current = iteration
+                    self._passes.hand_out(part)
+                    send_passes_to(self._weigher)
+                yield batch
+                self._request(iteration)
+            if epoch is not None and epoch.is_trained and epoch.counts_batches and self.may_train:
+                self._skipped.catch_up()
+        finally:
+            iteration.is_open = False
+            if self.current is iteration and outer.is_open:  # It has been a look from inside the loop.
+                self.current = outer
+                self._passes.return_to(outer_part)
+            self.remove_forward_hook()
+
+    def _request(self, iteration: Iteration) -> None:
+        """Runs when the script asks for a batch, and so is done with the last one."""
+        iteration.num_requests += 1
+        epoch = iteration.epoch
+        if epoch is None or not epoch.counts_batches or not self.may_train:
+            return
+        if epoch.is_trained:
+            epoch.num_counted = iteration.num_requests
+            self._skipped.leave_batch()
+        else:
+            self._request_before_training(iteration, epoch)
+
+    def _request_before_training(self, iteration: Iteration, epoch: Epoch) -> None:
+        if iteration.num_requests == 1:
+            return
+        if epoch.is_same_loop and iteration.num_requests <= _MAX_SKIPPED_AT_START:
+            self._count_requests(iteration, epoch)
+            self._skipped.catch_up()
+        elif self._forward_hook is None:  # Only a forward pass tells skipped batches from a look at some.
+            self._forward_hook = nn.modules.module.register_module_forward_pre_hook(self._before_forward)
+
+    def note_training(self) -> None:
+        if (epoch := self.current.epoch) is not None:
+            epoch.is_trained = True
+            self.remove_forward_hook()
+            self._count_requests(self.current, epoch)
+
+    def _count_requests(self, iteration: Iteration, epoch: Epoch) -> None:
+        if epoch.counts_batches and iteration.num_requests != epoch.num_counted:
+            self._events.count_batches(iteration.num_requests - epoch.num_counted)
+            epoch.num_counted = iteration.num_requests
+
+    def _before_forward(self, module: nn.Module, _: object) -> None:
+        if torch.compiler.is_compiling() or not (torch.is_grad_enabled() and module.training):
+            return
+        if not set(module.parameters()).isdisjoint(self._worker.parameters):
+            self.note_training()
+            self._skipped.catch_up()
+
+    def remove_forward_hook(self) -> None:
+        if self._forward_hook is not None:
+            self._forward_hook.remove()
+            self._forward_hook = None
+
+    def compare_first_steps(self, told: list[Announcement]) -> None:
+        """Checks an epoch's order, and finds out whether the loaders of a sampler draw equally far ahead."""
+        iteration = self.current
+        epoch = iteration.epoch
+        assert epoch is not None
+        are_level = len({each.num_requests for each in told}) == 1 and iteration.thread == self._thread
+        if are_level and len({each.checksum for each in told}) > 1:
+            raise UsageError(
+                "the ranks' loaders draw different batches: give every rank the loader of one machine, with all the "
+                "data and without sharding, and seed any generator of its own alike on all ranks"
+            )
+        if not self._has_loader:
+            epoch.counts_batches = are_level and len(told) == self._ranks.size
+            epoch.num_counted = iteration.num_requests
+            self._passes.knows_part = all(each.num_requests == each.num_passes for each in told)
+
+    def drop(self, num_batches: int) -> None:
+        """Leaves out the batches on which the other ranks have trained while this one has waited in a call."""
+        if num_batches and self.current.epoch is not None and self.current.is_open:
+            self.current.epoch.num_to_drop += num_batches
+            warnings.warn(
+                f"rank {self._ranks.rank} has waited in a collective call while the others trained, and loses its "
+                "part of those batches: make such calls after the same batch on all ranks, also after a skip",
+                stacklevel=1,
+            )
+
+
+def _checksum_of_stack() -> str:
+    return short_hash([(frame.f_code.co_name, line) for frame, line in traceback.walk_stack(None)])
