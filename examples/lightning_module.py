@@ -42,7 +42,7 @@ held_out = DataLoader(TensorDataset(inputs[:256], targets[:256]), batch_size=32)
 model = Classifier()
 checkpoint = ModelCheckpoint(monitor="validation_loss")
 trainer = Trainer(
-    strategy=PushReduceStrategy(algorithm="auto"),
+    strategy=PushReduceStrategy(algorithm="auto", divide_batches=True),
     max_epochs=5,
     gradient_clip_val=5.0,
     callbacks=[EarlyStopping("validation_loss", patience=2), checkpoint],

@@ -49,6 +49,6 @@ trainer = SFTTrainer(
     eval_dataset=data["test"],
     peft_config=LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM"),
 )
-distribute(trainer, algorithm="auto")
+distribute(trainer, algorithm="auto", divide_batches=True)
 trainer.train()
 trainer.save_model("runs/trl_lora/adapter")

@@ -66,14 +66,16 @@ def assert_results(output, cells):
 
 
 @pytest.mark.slow
-def test_the_cells_with_fixed_hosts(tmp_path):
+@pytest.mark.parametrize("source", ["prepare", "sampler"])
+def test_the_cells_with_fixed_hosts(source, tmp_path):
     cells = cells_that_join(False)
     (tmp_path / "jobs.json").write_text(json.dumps({title: each[0] for title, each in cells.items()}))
-    assert_results(succeed(command_on("2,1", PROGRAM, "jobs.json"), tmp_path), cells)
+    assert_results(succeed(command_on("2,1", PROGRAM, "jobs.json", source), tmp_path), cells)
 
 
 @pytest.mark.slow
-def test_the_cells_with_hosts_that_come_and_go(tmp_path):
+@pytest.mark.parametrize("source", ["prepare", "sampler"])
+def test_the_cells_with_hosts_that_come_and_go(source, tmp_path):
     cells, jobs = cells_that_join(True), {}
     with ExitStack() as stack:
         for title, (options, _) in cells.items():
@@ -82,7 +84,7 @@ def test_the_cells_with_hosts_that_come_and_go(tmp_path):
     (tmp_path / "jobs.json").write_text(json.dumps(jobs))
     variables = ENVIRONMENT | {"PUSHREDUCE_SECRET": "a secret for tests"}
     with ExitStack() as stack:
-        commands = [launched(size, python(PROGRAM, "jobs.json"), "torchrun") for size in (2, 1)]
+        commands = [launched(size, python(PROGRAM, "jobs.json", source), "torchrun") for size in (2, 1)]
         hosts = [
             stack.enter_context(
                 start_command(each, log=tmp_path / f"{index}.log", cwd=tmp_path, env=variables)

@@ -162,15 +162,19 @@ import torch
 
 torch.manual_seed(0)
 model, inputs = torch.nn.Linear(4, 1), torch.randn(8, 4)
+loader = torch.utils.data.DataLoader(inputs.repeat(20, 1), batch_size=8)
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, len(loader))
 
 def evaluate(model):
     return -model(inputs).square().mean()
 
-def train(model, optimizer):
-    for _ in range(20):
+def train(model, loader, optimizer, scheduler):
+    for batch in loader:
         optimizer.zero_grad()
-        (-evaluate(model)).backward()
+        model(batch).square().mean().backward()
         optimizer.step()
+        scheduler.step()
 
 before = evaluate(model)
 {example}

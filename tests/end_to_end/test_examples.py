@@ -10,6 +10,7 @@ import re
 from pathlib import Path
 
 import pytest
+import torch
 from launch import ROOT, launched, python, run_command
 from slow_cases import slow
 
@@ -17,7 +18,8 @@ GUIDE = (ROOT / "docs" / "your_own_loop.md").read_text()
 CHANGES = dict(re.findall(r"<!-- tested: (\w+) -->\n```diff\n(.*?)```", GUIDE, flags=re.DOTALL))
 CHECKS = Path(__file__).parent / "trainers"
 PROGRAMS = {
-    "ddp": ROOT / "examples" / "plain_loop.py",
+    "one_machine": ROOT / "examples" / "plain_loop.py",
+    "ddp": CHECKS / "programs" / "with_own_shards.py",
     "lightning": ROOT / "examples" / "lightning_module.py",
     "trl": ROOT / "examples" / "trl_lora.py",
     "trl_dpo": ROOT / "examples" / "trl_dpo.py",
@@ -48,7 +50,7 @@ def tiny_model(folder: Path) -> str:
 @pytest.mark.parametrize(
     ("names", "launcher", "num_ranks"),
     [
-        ("ddp", "torchrun", 2),
+        ("one_machine", "torchrun", 2),
         slow("ddp+horovod", "torchrun", 2),
         # In the short run, tests/conformance covers these trainers.
         slow("lightning", "torchrun", 2),
@@ -98,15 +100,33 @@ def test_the_page_shows_every_changed_line(name: str):
     assert sum(line.startswith("+") for line in CHANGES[name].splitlines()) <= 10
 
 
+def test_a_plain_loop_needs_five_lines_and_none_inside_the_loop():
+    lines = CHANGES["one_machine"].splitlines()
+    assert sum(line.startswith("+") for line in lines) == 5
+    assert not [line for line in lines if line.startswith(("+ ", "- "))]
+
+
+@pytest.mark.slow
+def test_the_plain_loop_gives_the_weights_of_its_script_for_one_machine(tmp_path: Path):
+    (tmp_path / "alone.py").write_text(without_changes("one_machine"))
+    (tmp_path / "exact.py").write_text(PROGRAMS["one_machine"].read_text().replace('"auto"', '"allreduce"'))
+    weights = []
+    for command in (python("alone.py"), launched(2, python("exact.py"), "torchrun")):
+        output_of(command, tmp_path)
+        saved = tmp_path / "runs/plain_loop/model.pt"
+        weights.append(torch.load(saved))
+        saved.unlink()
+    torch.testing.assert_close(*weights, rtol=0, atol=0.01)
+
+
 def test_every_example_is_tested_and_linked():
     examples = set(ROOT.glob("examples/*.py"))
     assert examples <= set(PROGRAMS.values())
     assert all(f"]({path.name})" in (ROOT / "examples" / "README.md").read_text() for path in examples)
-    assert all(f"](../{path.relative_to(ROOT)})" in GUIDE for path in PROGRAMS.values())
-    assert CHANGES.keys() == PROGRAMS.keys() - {
-        "transformers",
-        "trl_dpo",
-    }  # SFTTrainer's changes stand for all.
+    pages = GUIDE + (ROOT / "docs" / "script_reference.md").read_text()
+    assert all(f"](../{path.relative_to(ROOT)})" in pages for path in PROGRAMS.values())
+    # The changes of the plain loop and of SFTTrainer stand for these.
+    assert CHANGES.keys() == PROGRAMS.keys() - {"ddp", "transformers", "trl_dpo"}
     assert GUIDE.count("```diff") == len(CHANGES)
 
 

@@ -7,6 +7,7 @@ import signal
 import socket
 import sys
 from contextlib import ExitStack
+from textwrap import indent
 
 import pytest
 import torch
@@ -18,6 +19,7 @@ from pushreduce.engine.membership.ledger import Ledger
 from pushreduce.training.reporting.metrics import read_records
 
 SECRET, NUM_IMAGES = "a secret for tests", 1433
+IMAGES_OF_EXAMPLE = 1541
 ENDLESS = "--epochs", "1000"
 
 
@@ -89,16 +91,30 @@ def assert_same_model(jobs, folders, num_samples, num_early=0):
         assert evaluations(folder)[-1]["validation_loss"] < 0.2
 
 
-def script_of_manual():
+def script_of_manual(epochs=20, step_seconds=0.0):
+    """Returns the example with the manual's lines for resuming. Its arguments are the hosts and a checkpoint."""
     page = (ROOT / "docs" / "joining.md").read_text()
-    (script,) = re.findall(r"<!-- tested: join -->\n```python\n(.*?)```", page, flags=re.DOTALL)
-    return script
+    load, save = re.findall(r"```python\n(.*?)```", page, flags=re.DOTALL)
+    script = (ROOT / "examples" / "plain_loop.py").read_text()
+    for old, new in {
+        "import os\n": "import os, sys, time\n",
+        "EPOCHS = 10": f"EPOCHS = {epochs}",
+        'os.getenv("JOIN")': "sys.argv[1]",
+        "for _ in": f"path = sys.argv[2]\n{load}for _ in",
+        "scheduler.step()\n": f"scheduler.step(); time.sleep({step_seconds})\n{indent(save, '    ')}",
+        'torch.save(model.state_dict(), "runs/plain_loop/model.pt")': (
+            "loss = nn.functional.cross_entropy(model(inputs), targets).item()"
+        ),
+    }.items():
+        assert script.count(old) == 1, old
+        script = script.replace(old, new)
+    report = 'print(f"After {optimizer.global_samples} samples, the loss is {loss:.6f}.")'
+    return f"{script}if pushreduce.rank() == 0:\n    {report}\n"
 
 
 @pytest.mark.parametrize("epochs", [5, slow(20)])
 def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_every_sample(hosts, epochs):
-    """The manual trains for 20 epochs."""
-    (hosts.folder / "script.py").write_text(script_of_manual().replace("), 20\n", f"), {epochs}\n"))
+    (hosts.folder / "script.py").write_text(script_of_manual(epochs))
     commands = python("script.py"), launched(2, python("script.py"), "torchrun")
     losses = []
     for job in [hosts.start([*each, hosts.listed, name]) for each, name in zip(commands, "ab", strict=True)]:
@@ -106,7 +122,9 @@ def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_ever
         assert finished.exit_code == 0, finished.output
         assert "trains alone" not in finished.output
         assert "arning" not in finished.output.replace("learning", "")
-        losses += re.findall(rf"After {epochs * 1797} samples, the loss is ([\d.]+)\.", finished.output)
+        losses += re.findall(
+            rf"After {epochs * IMAGES_OF_EXAMPLE} samples, the loss is ([\d.]+)\.", finished.output
+        )
     assert losses[0] == losses[1]
     assert float(losses[0]) < 0.3
 
@@ -124,7 +142,7 @@ def sharded(script):
 @pytest.mark.slow
 @pytest.mark.parametrize("other", ["plain", "sharded"])
 def test_a_script_that_shards_its_model_joins_a_job(hosts, other):
-    script = script_of_manual().replace("), 20\n", "), 7\n")
+    script = script_of_manual(7)
     (hosts.folder / "plain.py").write_text(script)
     (hosts.folder / "sharded.py").write_text(sharded(script))
     losses = []
@@ -134,7 +152,9 @@ def test_a_script_that_shards_its_model_joins_a_job(hosts, other):
     ]:
         finished = job.finish()
         assert finished.exit_code == 0, finished.output
-        losses += re.findall(rf"After {7 * 1797} samples, the loss is ([\d.]+)\.", finished.output)
+        losses += re.findall(
+            rf"After {7 * IMAGES_OF_EXAMPLE} samples, the loss is ([\d.]+)\.", finished.output
+        )
     assert losses[0] == losses[1]
     assert float(losses[0]) < 0.3
 
@@ -211,7 +231,7 @@ def test_a_host_that_differs_is_refused_and_the_job_does_not_notice(hosts):
 
 @pytest.mark.slow
 def test_a_script_with_other_data_or_another_optimizer_is_refused(hosts):
-    script = script_of_manual().replace("targets), 20", "targets), 100_000")
+    script = script_of_manual(100_000)
 
     def start(name, text):
         (hosts.folder / name).write_text(text)
@@ -221,7 +241,7 @@ def test_a_script_with_other_data_or_another_optimizer_is_refused(hosts):
     until_shown(jobs[0], "membership 1")
     for old, new, message in [
         ("pixels / 16", "pixels / 255", "the checksum of some samples of the sampler's data set is"),
-        ("lr=0.01", "lr=0.01, weight_decay=0.1", "the optimizer's weight_decay is 0.01 there and 0.1 here"),
+        ("lr=0.1", "lr=0.1, weight_decay=0.1", "the optimizer's weight_decay is 0 there and 0.1 here"),
     ]:
         finished = start("other.py", script.replace(old, new)).finish()
         assert finished.exit_code == 2, finished.output
@@ -318,27 +338,29 @@ def test_a_host_that_starts_after_the_end_gets_the_final_model(hosts):
 
 @pytest.mark.slow
 def test_the_manuals_script_resumes_after_all_hosts_were_killed(hosts):
-    script = script_of_manual().replace(
-        "        done = ", "        __import__('time').sleep(0.01)\n        done = "
-    )
+    script = script_of_manual(step_seconds=0.01)
     (hosts.folder / "script.py").write_text(script)
     jobs = [hosts.start([sys.executable, "script.py", hosts.listed, name]) for name in "ab"]
     saved = hosts.folder / "a"
-    jobs[0].wait_until(lambda: saved.exists() and torch.load(saved)["samples"] > 3 * 1797)
+    jobs[0].wait_until(
+        lambda: (
+            saved.exists() and torch.load(saved)["optimizer"]["pushreduce"]["samples"] > 3 * IMAGES_OF_EXAMPLE
+        )
+    )
     for job in jobs:
         job.kill()
     (hosts.folder / "b").unlink(missing_ok=True)
-    # A round may end between `finish()` and `state_dict()`, so the script's own count can be lower.
+    # A round may end between `finish()` and `state_dict()`, so only the ledger has the exact count.
     ledger, _ = json.loads(torch.load(saved)["optimizer"]["pushreduce"]["own"]["ledger"])
     before = Ledger.from_list(ledger).version.samples
-    counting = "optimizer.step(num_samples=len(x))"
+    counting = "optimizer.step()"
     (hosts.folder / "script.py").write_text(script.replace(counting, f"{counting}; print('used', len(x))"))
     outputs = [
         job.finish().output
         for job in [hosts.start([*python("script.py"), hosts.listed, name]) for name in "ba"]
     ]
-    assert all(f"After {20 * 1797} samples" in each for each in outputs), outputs
-    assert sum(map(int, re.findall(r"used (\d+)", "".join(outputs)))) == 20 * 1797 - before
+    assert all(f"After {20 * IMAGES_OF_EXAMPLE} samples" in each for each in outputs), outputs
+    assert sum(map(int, re.findall(r"used (\d+)", "".join(outputs)))) == 20 * IMAGES_OF_EXAMPLE - before
 
 
 @pytest.mark.slow
@@ -346,20 +368,20 @@ def test_the_manuals_script_resumes_after_all_hosts_were_killed(hosts):
     "PUSHREDUCE_TEST_OTHER_PYTHON" not in os.environ, reason="see scripts/test_lower_bounds.sh"
 )
 def test_hosts_with_two_versions_of_torch_train_one_model(hosts):
-    script = script_of_manual().replace(
-        "        done = ", "        __import__('time').sleep(0.01)\n        done = "
-    )
+    script = script_of_manual(step_seconds=0.01)
     (hosts.folder / "script.py").write_text(script + "print('torch', torch.__version__, optimizer.hosts)")
     pythons = sys.executable, os.environ["PUSHREDUCE_TEST_OTHER_PYTHON"]
     jobs = [
         hosts.start([each, "script.py", hosts.listed, name]) for each, name in zip(pythons, "ab", strict=True)
     ]
     output = "".join(each.finish().output for each in jobs)
-    losses = list(map(float, re.findall(rf"After {20 * 1797} samples, the loss is ([\d.]+)\.", output)))
+    losses = list(
+        map(float, re.findall(rf"After {20 * IMAGES_OF_EXAMPLE} samples, the loss is ([\d.]+)\.", output))
+    )
     assert len(set(re.findall(r"torch (\d\S+)", output))) == len(losses) == 2, output
     assert losses[0] == pytest.approx(losses[1], rel=1e-3)
     assert losses[0] < 0.3
-    assert min(map(int, re.findall(r"num_samples=(\d+)", output))) > 1797
+    assert min(map(int, re.findall(r"num_samples=(\d+)", output))) > IMAGES_OF_EXAMPLE
     assert "drops the steps" not in output
 
 

@@ -1,6 +1,5 @@
 """Runs what docs/unequal_hosts.md describes on real ranks."""
 
-import re
 from itertools import product
 
 import numpy as np
@@ -16,16 +15,20 @@ TRAIN = str(ROOT / "src" / "train.py")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])
-@pytest.mark.parametrize(("number", "choice"), [(0, "because a divided batch takes"), (1, "--pace own")])
-def test_the_manuals_script_uses_every_sample_once_per_epoch(number, choice, launcher, tmp_path):
-    page = (ROOT / "docs" / "unequal_hosts.md").read_text()
-    script = re.findall(r"<!-- tested: pace -->\n```python\n(.*?)```", page, flags=re.DOTALL)[number]
-    (tmp_path / "script.py").write_text(script)
+@pytest.mark.parametrize(
+    ("keyword", "choice"), [("", "because a divided batch takes"), ('pace="own",', "--pace own")]
+)
+def test_the_example_uses_every_sample_once_per_epoch(keyword, choice, launcher, tmp_path):
+    script = (ROOT / "examples" / "plain_loop.py").read_text().replace('"auto",', f'"auto", {keyword}')
+    checks = """
+assert optimizer.global_samples == EPOCHS * len(data)
+assert scheduler.get_last_lr()[0] < 0.01
+assert accuracy > 0.85
+"""
+    (tmp_path / "script.py").write_text(script + checks)
     command = launched(2, python("script.py"), launcher)
     finished = run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
     assert finished.exit_code == 0, finished.output
-    (accuracy,) = re.findall(rf"After {5 * 1797} samples, the accuracy is (\d+)%", finished.output)
-    assert int(accuracy) >= 85
     assert choice in finished.output
 
 

@@ -7,10 +7,12 @@ from pathlib import Path
 import torch
 from torch import nn
 from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader
 
 import pushreduce
 
 pushreduce.init(worker="host")
+IS_PREPARED = sys.argv[2] == "prepare"
 INPUTS = torch.randn(512, 16, generator=torch.Generator().manual_seed(0))
 
 
@@ -30,12 +32,15 @@ def train(is_sharded, options):
         )
     except ValueError:
         return "refused"
-    sampler = pushreduce.SharedBatchSampler(INPUTS, 16, optimizer, epochs=4)
+    if IS_PREPARED:
+        batches = optimizer.prepare(DataLoader(range(len(INPUTS)), 24, shuffle=True), epochs=4)
+    else:
+        batches = pushreduce.SharedBatchSampler(INPUTS, 16, optimizer, epochs=4)
     for _ in range(4):
-        for rows in sampler:
+        for rows in batches:
             optimizer.zero_grad()
             loss_of(model, rows).backward()
-            optimizer.step(num_samples=len(rows))
+            optimizer.step(num_samples=None if IS_PREPARED else len(rows))
     with optimizer.consensus(), torch.no_grad():
         after = loss_of(model, slice(None)).item()
     samples = optimizer.global_samples

@@ -10,7 +10,7 @@ assert example["accuracy"] > 0.85, example["accuracy"]
 assert all_equal(example["accuracy"])
 with optimizer.consensus():
     assert all_equal(digest(model))
-    torch.testing.assert_close(torch.load("runs/plain_loop/model.pt"), model.state_dict())
+    torch.testing.assert_close(torch.load("runs/own_shards/model.pt"), model.state_dict())
 for _ in range(3 + 5 * rank):
     optimizer.zero_grad()
     nn.functional.cross_entropy(model(example["inputs"][:16]), example["targets"][:16]).backward()
