@@ -9,7 +9,7 @@ import numpy as np
 from torch.utils.data import Sampler
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.iterations import Iteration
+from pushreduce.engine.batches.loop.iterations import Iteration
 from pushreduce.engine.batches.sampler_use import BatchUse
 from pushreduce.engine.batches.weighing import Part
 from pushreduce.engine.membership.description import describe_samples

@@ -27,8 +27,8 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.engine import trainers
-from pushreduce.engine.batches.divided_loop import DividedLoop
 from pushreduce.engine.batches.loader import PreparedLoader
+from pushreduce.engine.batches.loop.divided_loop import DividedLoop
 from pushreduce.engine.divided_sampler import DividedBatchSampler
 from pushreduce.engine.guards.ddp import PassiveDDP
 from pushreduce.engine.optimizer import DistributedOptimizer

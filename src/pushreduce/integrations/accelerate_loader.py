@@ -12,8 +12,8 @@ from accelerate.data_loader import prepare_data_loader, skip_first_batches
 from accelerate.utils import gather_object, recursively_apply, send_to_device
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.divided_loader import DividedLoader
 from pushreduce.engine.batches.loader import PreparedLoader, reads_whole_batches
+from pushreduce.engine.batches.loop.divided_loader import DividedLoader
 from pushreduce.engine.batches.weighing import Part
 from pushreduce.integrations.held_batches import Held, looking_ahead
 

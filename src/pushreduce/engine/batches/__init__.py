@@ -5,7 +5,7 @@ forward and backward pass computes. There are two policies:
 
 | Policy | The ranks | A loop |
 | --- | --- | --- |
-| `divided.py` | Take equal steps, and divide every batch by their speeds | `divided_loop.py` |
+| `divided.py` | Take equal steps, and divide every batch by their speeds | `loop/divided_loop.py` |
 | `queued.py` | Take unequal steps, and are assigned their batches from a queue | `queued_loop.py` |
 
 `loader.py` connects a script's `DataLoader` to either. A trainer whose micro-batches cannot be cut uses

@@ -8,7 +8,17 @@ from copy import copy
 from itertools import islice
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+import torch
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    WeightedRandomSampler,
+    get_worker_info,
+)
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.random_state import Generators
@@ -92,11 +102,31 @@ def batch_size_of(loader: DataLoader[Any]) -> int:
     return max(map(len, Generators(loader).draw_all(first_batches(), 0)), default=0)
 
 
-def _describe_data(loader: DataLoader[Any]) -> object:
-    """It reads samples only if the loader does so in this process, which must otherwise not open their files."""
-    has_items = isinstance(loader.dataset, Sized) and len(loader.dataset) and loader.batch_sampler is not None
-    may_read = has_items and not loader.num_workers and not is_stream(loader)
-    return describe_samples(loader.dataset) if may_read else None
+def describe_data(loader: DataLoader[Any]) -> dict[str, str]:
+    """Returns a checksum of some samples, if they are known to have the indices 0, 1, 2 and so on."""
+    order = getattr(loader.batch_sampler, "sampler", None)
+    if not isinstance(order, SequentialSampler | RandomSampler | WeightedRandomSampler) or not len(order):
+        return {}
+    if not loader.num_workers:
+        return describe_samples(loader.dataset)
+    # This process must not open files that the loader's processes would then share.
+    reader = DataLoader(
+        loader.dataset,
+        batch_sampler=[[0]],
+        collate_fn=_describe_in_process,
+        num_workers=1,
+        worker_init_fn=loader.worker_init_fn,
+        multiprocessing_context=loader.multiprocessing_context,
+        generator=torch.Generator(),
+    )
+    (description,) = reader
+    return dict(description)
+
+
+def _describe_in_process(_: object) -> dict[str, str]:
+    process = get_worker_info()
+    assert process is not None
+    return describe_samples(process.dataset)
 
 
 def describe_loader(loader: object) -> dict[str, object]:
@@ -137,7 +167,7 @@ def describe_loader(loader: object) -> dict[str, object]:
         "the batch size": batch_size_of(loader),
         "the number of samples": len(loader.dataset) if isinstance(loader.dataset, Sized) else 0,
         "the split of the data": describe_split(loader.dataset),
-        "the training data": _describe_data(loader),
+        "the training data": describe_data(loader),
         "num_workers, which decides the batches of this loader,": loader.num_workers
         * reads_whole_batches(loader),
     }

@@ -93,15 +93,18 @@ class QueuedBatches:
                 the result may then be None although a lost host's units will follow.
         """
         end = (epoch + 1) * self._units_per_epoch - self._offset
+        queue = self._worker.batch_queue
+        own: list[int] = []
+        of_host: list[int] = []
         if not self._has_unit(end, holds_units=holds_units):
             return None
-        numbers, rows = self._draw_unit(end)
-        count = units_per_step(self._worker, self._divided_size)
-        while self._divided_size and len(numbers) < count and self._has_unit(end, holds_units=True):
-            further = self._draw_unit(end)
-            numbers += further.numbers
-            rows += further.rows
-        return Assigned(numbers, rows)
+        for index in range(units_per_step(self._worker, self._divided_size)):
+            if index and not self._has_unit(end, holds_units=True):
+                break
+            drawn = [queue.draw()] if queue.has_batch(end) else []
+            own += drawn
+            of_host += self._on_all_shards(drawn)
+        return Assigned(own, self._own_rows([row for each in of_host for row in self._rows_of(each)]))
 
     def mark_used(self, assigned: Assigned) -> None:
         """Records that the coming step trains on a micro-batch, so that no other host gets it if this one is lost."""
@@ -116,19 +119,20 @@ class QueuedBatches:
             worker.await_batch()
         return worker.on_any_shard(worker.batch_queue.has_batch(end))[0]
 
-    def _draw_unit(self, end: int) -> Assigned:
-        """The ranks of a sharded host divide their units' rows evenly, because at an epoch's end some may have none."""
-        queue = self._worker.batch_queue
-        own = [queue.draw()] if queue.has_batch(end) else []
+    def _on_all_shards(self, drawn: list[int]) -> list[int]:
         if (sharded := self._worker.sharded) is None:
-            return Assigned(own, self._rows_of(own[0]))
-        (numbers,) = sharded.lockstep.gather(Activity.DRAW, max(own, default=-1))
-        rows = [each for number in numbers if number >= 0 for each in self._rows_of(number)]
-        first = len(rows) * sharded.lockstep.rank // len(numbers)
-        last = len(rows) * (sharded.lockstep.rank + 1) // len(numbers)
-        return Assigned(
-            own, rows[first : max(last, first + 1)]
-        )  # With fewer rows than ranks, some are used twice.
+            return drawn
+        (numbers,) = sharded.lockstep.gather(Activity.DRAW, max(drawn, default=-1))
+        return [each for each in numbers if each >= 0]
+
+    def _own_rows(self, rows: list[Any]) -> list[Any]:
+        """The ranks of a sharded host divide their units' rows evenly, because at an epoch's end some may have none."""
+        if (sharded := self._worker.sharded) is None:
+            return rows
+        size = sharded.lockstep.size
+        first = len(rows) * sharded.lockstep.rank // size
+        end = max(len(rows) * (sharded.lockstep.rank + 1) // size, first + 1)  # Too few rows are used twice.
+        return rows[first:end]
 
     def _rows_of(self, number: int) -> list[Any]:
         """A lost host's unit may be from an earlier epoch."""

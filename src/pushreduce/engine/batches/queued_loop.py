@@ -13,14 +13,20 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.loader import PreparedLoader, batch_sampler_of, batch_size_of, is_stream
-from pushreduce.engine.batches.passes import Passes
+from pushreduce.engine.batches.loader import (
+    PreparedLoader,
+    batch_sampler_of,
+    batch_size_of,
+    describe_data,
+    is_stream,
+)
+from pushreduce.engine.batches.loop.passes import Passes
 from pushreduce.engine.batches.queued import Assigned, QueuedBatches, rows_per_unit
 from pushreduce.engine.batches.schedulers import JobScheduler, position_of
 from pushreduce.engine.batches.source import BatchSource
 from pushreduce.engine.batches.weighing import Part, RunPass, send_passes_to, stop_sending_passes_to
 from pushreduce.engine.guards.schedule import ScheduleCheck
-from pushreduce.engine.membership.description import describe_samples, short_hash
+from pushreduce.engine.membership.description import short_hash
 from pushreduce.engine.resuming.part import PartKeeper
 
 _EARLY_SHARE = 0.1
@@ -54,7 +60,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
         self._sampler = batch_sampler_of(loader)
         self._refuse_unsuitable()
         # A batch sampler of the script's may have grouped the samples, so its batches stay whole.
-        is_divided = worker.live and not worker.sharded and type(self._sampler) is BatchSampler
+        is_divided = worker.live and type(self._sampler) is BatchSampler
         self._divided_size = batch_size_of(loader) if is_divided else None
         self._units_of = lru_cache(2)(self._draw_units)
         first = self._units_of(0)
@@ -115,7 +121,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
         queue = QueuedBatches(self._worker, self._rows_at, self._units_per_epoch, self._divided_size, first)
         if is_live and self._epochs:
             order = short_hash([str(each) for each in chain(*self._units_of(0))])
-            checksums = {"the checksum of the loader's order": order, **describe_samples(self.dataset)}
+            checksums = {"the checksum of the loader's order": order, **describe_data(self.original)}
             description = f"{self._samples_per_epoch} samples in {len(self)} batches"
             queue.describe_run(description, self._epochs, self._samples_per_epoch, checksums)
         return queue

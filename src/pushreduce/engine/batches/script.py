@@ -13,9 +13,9 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine import joining
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.batches.divided import DividedScript
-from pushreduce.engine.batches.divided_loader import CollatingLoader, DividedLoader
-from pushreduce.engine.batches.divided_loop import DividedLoop, whole_number
 from pushreduce.engine.batches.loader import batch_size_of, describe_loader, reads_whole_batches
+from pushreduce.engine.batches.loop.divided_loader import CollatingLoader, DividedLoader
+from pushreduce.engine.batches.loop.divided_loop import DividedLoop, whole_number
 from pushreduce.engine.batches.micro_batches import WholeMicroBatches
 from pushreduce.engine.batches.queued_loop import QueuedLoop
 from pushreduce.engine.batches.source import BatchSource
@@ -92,7 +92,7 @@ class ScriptBatches:
         ranks = worker.coordinator.communicator
         first, *others = agree(ranks, lambda: self._describe(loader, schedulers, epochs))
         for name, value in first.items():
-            if value is not None and any(each[name] not in (None, value) for each in others):
+            if any(each[name] != value for each in others):
                 raise UsageError(
                     f"{name} differs between the ranks: give all the same loader of one machine, with all the data, "
                     "split with the same seed"

@@ -122,6 +122,8 @@ def _summaries_of(value: Any, field: str) -> Iterator[tuple[str, str]]:
     elif isinstance(value, tuple | list):
         for index, each in enumerate(value):
             yield from _summaries_of(each, f"{field}/{index}")
+    elif isinstance(value, str) and value.startswith("/"):  # The hosts may keep their files in other folders.
+        yield field, repr(value.rpartition("/")[2])
     elif isinstance(value, str | bytes):
         yield field, repr(value)
     elif isinstance(value, torch.Tensor) and is_plain(value):

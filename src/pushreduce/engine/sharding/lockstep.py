@@ -51,7 +51,9 @@ class Lockstep:
     """
 
     def __init__(self, host: HostGroup, roots: Sequence[nn.Module]) -> None:
-        self._host, self.rank = host, host.rank
+        self._host = host
+        self.rank = host.rank
+        self.size = host.size
         # Calls alternate between two tables, so that one barrier per call is enough.
         self._tables = list(
             host.shared(2 * host.size * (1 + _MAX_VALUES), torch.int64).view(2, host.size, -1)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from pushreduce.engine.batches.loop_events import Event, LoopEvents, Place
+from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents, Place
 from pushreduce.engine.batches.loss_terms import Term, read_loss
 from pushreduce.engine.batches.weighing import (
     Divisors,

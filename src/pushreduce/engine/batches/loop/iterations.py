@@ -14,9 +14,9 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.loop_events import Event, LoopEvents
-from pushreduce.engine.batches.passes import DividedPasses
-from pushreduce.engine.batches.skipped_steps import Announcement, SkippedSteps
+from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents
+from pushreduce.engine.batches.loop.passes import DividedPasses
+from pushreduce.engine.batches.loop.skipped_steps import Announcement, SkippedSteps
 from pushreduce.engine.batches.weighing import Part, Weigher, send_passes_to
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.membership.description import short_hash

@@ -10,9 +10,9 @@ import torch
 from torch.utils.data import DataLoader
 
 from pushreduce import torch_private
-from pushreduce.engine.batches.divided_loop import DividedLoop
-from pushreduce.engine.batches.iterations import Iteration
 from pushreduce.engine.batches.loader import PreparedLoader, batch_sampler_of, changed
+from pushreduce.engine.batches.loop.divided_loop import DividedLoop
+from pushreduce.engine.batches.loop.iterations import Iteration
 from pushreduce.engine.batches.random_state import State
 from pushreduce.engine.batches.weighing import Part
 from pushreduce.engine.membership.description import describe_sample, short_hash

@@ -11,8 +11,8 @@ import torch
 from pushreduce import torch_private
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.communication.interface.errors import CoordinationError
-from pushreduce.engine.batches.loop_events import Event, LoopEvents
-from pushreduce.engine.batches.passes import DividedPasses
+from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents
+from pushreduce.engine.batches.loop.passes import DividedPasses
 from pushreduce.engine.batches.schedulers import advance_to, position_of, schedulers_of
 from pushreduce.engine.collectives.coordinator import without_autograd
 from pushreduce.engine.guards.worker import GuardedWorker

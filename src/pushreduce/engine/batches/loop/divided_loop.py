@@ -20,11 +20,11 @@ from pushreduce.algorithms.base.shares import fewest_rows, has_batch_statistics
 from pushreduce.communication.interface.errors import CoordinationError, UsageError
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.batches.divided import DividedScript
-from pushreduce.engine.batches.gradient_edits import GradientEdits
-from pushreduce.engine.batches.iterations import Iteration, Iterations
-from pushreduce.engine.batches.loop_events import Event, LoopEvents
-from pushreduce.engine.batches.passes import DividedPasses
-from pushreduce.engine.batches.skipped_steps import Announcement, SkippedSteps
+from pushreduce.engine.batches.loop.gradient_edits import GradientEdits
+from pushreduce.engine.batches.loop.iterations import Iteration, Iterations
+from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents
+from pushreduce.engine.batches.loop.passes import DividedPasses
+from pushreduce.engine.batches.loop.skipped_steps import Announcement, SkippedSteps
 from pushreduce.engine.batches.weighing import Part, RunPass, send_passes_to, stop_sending_passes_to
 from pushreduce.engine.guards.worker import GuardedWorker, workers_of
 from pushreduce.engine.step_clock import StepClock

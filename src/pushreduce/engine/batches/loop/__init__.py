@@ -1,0 +1,1 @@
+"""Follows a script's own loop whose ranks divide each batch. Begin with `divided_loop.py`."""
