@@ -91,7 +91,8 @@ class AcceleratedLoader:
 
         def gather_one(tensor: torch.Tensor) -> torch.Tensor:
             own: torch.Tensor = torch.atleast_1d(tensor.detach())
-            if part.num_rows == part.rows_of_batch:
+            is_of_batch = part.num_copies == 1 or tensor.shape[:1] == (part.num_rows,)
+            if part.num_rows == part.rows_of_batch and is_of_batch:
                 return own
             return torch.cat(gather_object([own.cpu().clone()])).to(own.device)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sized
 from copy import copy
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -21,21 +22,28 @@ from torch.utils.data import (
 )
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.random_state import Generators
+from pushreduce.engine.batches.random_state import Generators, State, reseed
 from pushreduce.engine.membership.description import describe_samples, describe_split
 
 _NUM_MEASURED_BATCHES = 32
 
 
 class PreparedLoader(ABC):
-    """A loader of this rank's parts. Its length and its other attributes are those of one machine's loader."""
+    """A loader of this rank's parts. Its length and its other attributes are those of one machine's loader.
 
-    def __init__(self, loader: DataLoader[Any]) -> None:
+    Args:
+        salt: Unless it is 0, it sets this rank's augmentations apart, since the script seeds all ranks alike.
+    """
+
+    def __init__(self, loader: DataLoader[Any], salt: int) -> None:
         self.original = loader
+        self._salt = salt
         self._generators = Generators(loader)
         self._indices = _Indices(loader)
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
         self._of_indices = changed(loader, **{name: self._indices})
+        if salt:
+            self._of_indices.worker_init_fn = partial(_start_process, salt, loader.worker_init_fn)
 
     @abstractmethod
     def __iter__(self) -> Iterator[Any]: ...
@@ -49,10 +57,42 @@ class PreparedLoader(ABC):
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("original"), name)
 
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.startswith("_") or name not in vars(vars(self).get("original", object)):
+            super().__setattr__(name, value)
+        else:
+            setattr(self.original, name, value)
+            setattr(self._of_indices, name, value)
+
     def _load(self, indices: Callable[[], Iterator[list[Any]]]) -> Iterator[Any]:
         """Starts to load the batches with these indices, in the way of the script's loader and with its processes."""
-        self._indices.begin = indices
-        return iter(self._of_indices)
+        if not self._salt or self.original.num_workers:
+            self._indices.begin = indices
+            return iter(self._of_indices)
+        before: State = []
+
+        def noting_state(batches: Iterator[list[Any]]) -> Iterator[list[Any]]:
+            for each in batches:
+                before[:] = before or self._generators.state()
+                yield each
+
+        self._indices.begin = lambda: noting_state(indices())
+        return self._salting(iter(self._of_indices), before)
+
+    def _salting(self, batches: Iterator[Any], before: State) -> Iterator[Any]:
+        """Reseeds the generators that the first batch has used. The script may rely on the others being alike."""
+        for first in islice(batches, 1):
+            reseed(
+                self._salt, [old != new for old, new in zip(before, self._generators.state(), strict=False)]
+            )
+            yield first
+        yield from batches
+
+
+def _start_process(salt: int, of_script: Callable[[int], None] | None, index: int) -> None:
+    reseed(salt)
+    if of_script is not None:
+        of_script(index)
 
 
 class _Indices:
@@ -74,6 +114,11 @@ def changed(loader: DataLoader[Any], **attributes: object) -> DataLoader[Any]:
     result = copy(loader)
     vars(result).update(attributes, in_order=True, _iterator=None)
     return result
+
+
+def is_evaluating(model: torch.nn.Module) -> bool:
+    """Returns whether the script is in an evaluation, for which it wants the loader's whole batches."""
+    return not (model.training or torch.is_grad_enabled())
 
 
 def is_stream(loader: DataLoader[Any]) -> bool:

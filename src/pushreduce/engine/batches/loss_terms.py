@@ -30,6 +30,7 @@ _PENALTIES = ("AccumulateGrad", "LinalgVectorNorm", "Norm")
 _MEAN = 1
 _SUM = 2
 """The codes of a loss function's `reduction`."""
+_REDUCTIONS = {"Mean": _MEAN, "Sum": _SUM, "Nansum": _SUM}
 
 
 @uncompiled
@@ -68,6 +69,8 @@ def mark_loss(loss: torch.Tensor, divisor: float | torch.Tensor | Literal["sum"]
 class Kind(Enum):
     COUNTED = auto()
     """The divisor is known to be a count of the data."""
+    DIVIDED = auto()
+    """The divisor is a tensor, which is a count unless it never changes."""
     REDUCED = auto()
     """The term is a mean or a sum, but perhaps over features or weights. Its divisor may be a constant."""
     SUM = auto()
@@ -99,7 +102,7 @@ class Term:
         return self.divisor / abs(self.multiplier) if self.multiplier else 0.0
 
     def over(self, divisor: float | torch.Tensor) -> Term:
-        kind = self.kind if _is_python_number(divisor) else Kind.COUNTED
+        kind = self.kind if _is_python_number(divisor) else Kind.DIVIDED
         return replace(self, kind=kind, divisors=(*self.divisors, float(divisor)))
 
 
@@ -111,7 +114,7 @@ def read_loss(loss: torch.Tensor | None) -> tuple[list[Term], float]:
     terms = list(_terms_below(loss.grad_fn, Term(multiplier=1 / scale)))
     only = terms[0]
     # `count.clamp(min=1)` makes a part without labels look like one with a single label.
-    if len(terms) == 1 and only.kind is Kind.COUNTED and only.divisors[-1] == 1 and loss == 0:
+    if len(terms) == 1 and only.kind is Kind.DIVIDED and only.divisors[-1] == 1 and loss == 0:
         return [only.over(0)], scale
     return terms, scale
 
@@ -156,16 +159,27 @@ def _read_node(node: Any, above: Term) -> tuple[Term, bool]:
         if operation == "Div":
             return above.over(constant), False
         return replace(above, multiplier=above.multiplier * float(constant)), False
-    reduction = {"Mean": _MEAN, "Sum": _SUM, "Nansum": _SUM}.get(operation)
-    if reduction is not None:
-        shape = torch_private.shape_of_input(node)
-        has_terms = not shape or (len(shape) == 1 and _operation_of(node.next_functions[0][0]) == "Stack")
-        return _reduced(above, reduction, math.prod(shape)), not has_terms
+    if operation in _REDUCTIONS:
+        return _read_reductions(node, above)
     if (reduction := torch_private.saved_by(node, "reduction")) not in (_MEAN, _SUM):
         return replace(above, kind=Kind.UNKNOWN, operation=operation), True
     if reduction == _MEAN and operation.startswith("NllLoss"):
-        return above.over(torch_private.saved_by(node, "total_weight")), True
+        return replace(above.over(torch_private.saved_by(node, "total_weight")), kind=Kind.COUNTED), True
     return _reduced(above, reduction, math.prod(torch_private.shape_of_input(node))), True
+
+
+def _read_reductions(node: Any, above: Term) -> tuple[Term, bool]:
+    """Reads a chain such as `sum(0).mean()`, of which any link may reduce over the batch."""
+    shape = torch_private.shape_of_input(node)
+    child = node.next_functions[0][0]
+    term = _reduced(above, _REDUCTIONS[_operation_of(node)], math.prod(shape))
+    if not shape or (len(shape) == 1 and _operation_of(child) == "Stack"):  # Its inputs are terms themselves.
+        return term, False
+    while _operation_of(child) in _REDUCTIONS and (size := math.prod(shape)):
+        shape = torch_private.shape_of_input(child)
+        term = _reduced(term, _REDUCTIONS[_operation_of(child)], math.prod(shape) // size)
+        child = child.next_functions[0][0]
+    return term, True
 
 
 def _reduced(above: Term, reduction: int, size: int) -> Term:

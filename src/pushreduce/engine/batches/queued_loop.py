@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import secrets
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Sized
 from functools import lru_cache
@@ -29,6 +31,7 @@ from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.membership.description import short_hash
 from pushreduce.engine.resuming.part import PartKeeper
 
+_SEED_SPACING = 100_003
 _EARLY_SHARE = 0.1
 """Within this share of a run, a step at the initial learning rate does no harm."""
 
@@ -37,7 +40,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
     """A loader whose iterations each yield this rank's micro-batches up to the end of an epoch.
 
     A host may be assigned any epoch's batches, and cannot ask the others for their random state. So the script's
-    sampler draws each epoch with that epoch's number as the seed.
+    sampler draws each epoch with a seed from that epoch's number, and from the loader's generator if it has one.
 
     Args:
         keeper: It saves the number of completed epochs with the optimizer's state.
@@ -52,12 +55,17 @@ class QueuedLoop(PreparedLoader, BatchSource):
         global_samples: Callable[[], int],
         epochs: int | None,
     ) -> None:
-        super().__init__(loader)
+        # Every host that joins has a rank 0.
+        super().__init__(
+            loader,
+            secrets.randbits(31) if keeper.worker.live else keeper.worker.coordinator.communicator.rank,
+        )
         self._worker = worker = keeper.worker
         self._keeper = keeper
         self._global_samples = global_samples
         self._epochs = epochs
         self._sampler = batch_sampler_of(loader)
+        self._seed = 0 if loader.generator is None else loader.generator.initial_seed() * _SEED_SPACING
         self._refuse_unsuitable()
         # A batch sampler of the script's may have grouped the samples, so its batches stay whole.
         is_divided = worker.live and type(self._sampler) is BatchSampler
@@ -80,6 +88,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
         self._num_used = 0
         self._num_loops = 0
         self._has_stepped = False
+        self._is_evaluated = False
         self._num_completed = 0
         self._schedulers: list[object] = []
         self.schedule_check = ScheduleCheck(worker)
@@ -99,7 +108,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
     def _draw_units(self, epoch: int) -> list[list[Any]]:
         for each in (self._sampler, getattr(self._sampler, "sampler", None)):
             getattr(each, "set_epoch", lambda _: None)(epoch)
-        drawn = self._generators.draw_all(self._sampler, epoch)
+        drawn = self._generators.draw_all(self._sampler, (self._seed + epoch) % (1 << 32))
         batches = [each.tolist() if hasattr(each, "tolist") else list(each) for each in drawn]
         if self._divided_size is None:
             return batches
@@ -116,6 +125,12 @@ class QueuedLoop(PreparedLoader, BatchSource):
     def _open_queue(self) -> QueuedBatches:
         """It runs at the first batch, because the script may load a state after `prepare`."""
         is_live = self._worker.live is not None
+        if self._epochs is not None and self.own_epochs >= self._epochs:
+            warnings.warn(
+                f"the loaded state has completed {self.own_epochs} epochs, so none is left: to train on, include "
+                "those in the epochs of prepare()",
+                stacklevel=1,
+            )
         # A host's loop may be ahead of the shared model.
         first = self._global_samples() // self._samples_per_epoch if is_live else self.own_epochs
         queue = QueuedBatches(self._worker, self._rows_at, self._units_per_epoch, self._divided_size, first)
@@ -130,9 +145,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
 
     def __iter__(self) -> Iterator[Any]:
         if self._worker.is_closed or self._worker.is_in_consensus or not torch.is_grad_enabled():
-            return iter(
-                self.original
-            )  # An evaluation gets all the data, and must not use up an epoch of the job.
+            self._is_evaluated = (
+                True  # An evaluation gets all the data, and must not use up an epoch of the job.
+            )
+            return iter(self.original)
         self.schedule_check.allow_change()
         return self._iterate()
 
@@ -180,6 +196,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
         for batch in self._load(indices):
             held.append(loading.popleft())
             self._held = held
+            self._is_evaluated = False
             num_rows = len(held[-1].rows)
             self._passes.hand_out(Part(num_rows, self._divided_size or num_rows))
             yield batch
@@ -209,6 +226,11 @@ class QueuedLoop(PreparedLoader, BatchSource):
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """It counts rows whatever the script says, because they measure the job's progress."""
+        if self._is_evaluated and not self._num_loops:
+            raise UsageError(
+                "the script trains on an iterator that it has made under no_grad() or consensus(), which gives every "
+                "rank all the data: make it outside"
+            )
         if not self._passes.count:
             self._passes.count_part()
         self._mark_used(self._held)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -14,6 +14,17 @@ T = TypeVar("T")
 State = list[Any]
 """The states of the global generators of Python and NumPy, and then those of torch's, as plain data."""
 _NUM_GLOBAL = 3
+
+
+def reseed(salt: int, are_wanted: Sequence[bool] = (True,) * _NUM_GLOBAL) -> None:
+    """Seeds the wanted global generators, in the order of a `State`, with their next number plus `salt`."""
+    of_python, of_numpy, of_torch, *_ = are_wanted
+    if of_python:
+        random.seed(random.getrandbits(32) + salt)
+    if of_numpy:
+        np.random.seed((np.random.randint(1 << 31) + salt) % (1 << 32))
+    if of_torch:
+        torch.default_generator.manual_seed(int(torch.randint(1 << 31, (), device="cpu")) + salt)
 
 
 class Generators:
@@ -42,7 +53,8 @@ class Generators:
     def continuing(self, shared: State) -> Iterator[None]:
         """Draws from the `shared` state, and advances it in place.
 
-        A global generator that was in that state advances too, as it would on one machine. The others are restored.
+        A global generator that was in that state advances too, as it would on one machine. The others are restored,
+        and take a new course if the data has used them, or the next epoch would draw the same numbers again.
         """
         own = self.state()
         are_kept = [index < _NUM_GLOBAL and own[index] != its for index, its in enumerate(shared)]
@@ -50,8 +62,10 @@ class Generators:
         try:
             yield
         finally:
+            before = list(shared)
             shared[:] = self.state()
             self._set([own[index] if are_kept[index] else its for index, its in enumerate(shared)])
+            reseed(0, [kept and old != new for kept, old, new in zip(are_kept, before, shared, strict=True)])
 
     def iterate(self, items: Iterator[T], shared: State) -> Iterator[T]:
         """Yields the items, and draws each from the `shared` state."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 from collections import Counter, deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from statistics import median_low
 from typing import Any, Protocol
 
@@ -27,17 +28,22 @@ def advance_to(scheduler: Any, position: int) -> None:
         scheduler.step()
 
 
-def schedulers_of(optimizers: Collection[Optimizer], objects: Iterable[object]) -> dict[str, LRScheduler]:
-    """Returns the outermost schedulers that count their calls, under names that are the same on all ranks."""
+def counts_calls(scheduler: object) -> bool:
+    return scheduler is not None and not isinstance(scheduler, ReduceLROnPlateau)
+
+
+def schedulers_of(optimizers: Collection[Optimizer]) -> dict[str, LRScheduler]:
+    """Returns the outermost schedulers that count their calls, under names that are the same on all ranks.
+
+    An optimizer does not know its schedulers, so this searches all objects.
+    """
     found = [
         each
-        for each in objects
+        for each in gc.get_objects()
         if issubclass(type(each), LRScheduler) and getattr(each, "optimizer", None) in optimizers
     ]
     inner = [each for outer in found for each in torch_private.schedulers_in(outer)]
-    wanted: list[Any] = [
-        each for each in found if each not in inner and not isinstance(each, ReduceLROnPlateau)
-    ]
+    wanted: list[Any] = [each for each in found if each not in inner and counts_calls(each)]
     counts = Counter(map(type, wanted))
     return {type(each).__name__: each for each in wanted if counts[type(each)] == 1}
 
@@ -93,6 +99,12 @@ class JobScheduler:
             for _ in range(1 + ahead - self._epochs_ahead):
                 self._scheduler.step()
             self._epochs_ahead = ahead
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.startswith("_"):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._scheduler, name, value)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_scheduler"), name)

@@ -133,7 +133,13 @@ class ScriptBatches:
         if self._automatic is not None:
             self._automatic.divide_batches(self._worker)
         self.source = loop = DividedLoop(
-            self._worker, self._clock, self._automatic, self._optimizer, batch_size, has_loader=has_loader
+            self._worker,
+            self._clock,
+            self._automatic,
+            self._optimizer,
+            batch_size,
+            has_loader=has_loader,
+            is_strict=not self.is_announced,
         )
         self._worker.has_sampler = True
         return loop

@@ -25,6 +25,8 @@ Weigher = Callable[[torch.Tensor | None, RunPass], None]
 
 _weigher: ContextVar[Weigher | None] = ContextVar("weigher", default=None)
 """Simulated ranks share a process, but not a context."""
+_NUM_EQUAL_COUNTS = 6
+"""A count of tokens is not the same by chance in this many further passes."""
 _MARK_AS_MEAN = "loss = pushreduce.mark_loss(loss, n), with the number of samples or tokens"
 
 
@@ -63,33 +65,51 @@ class Part(NamedTuple):
 
 
 class Divisors(NamedTuple):
-    """What a rank tells the others about one backward pass."""
+    """What a rank tells the others about one backward pass. Each list has an entry for every term."""
 
     num_rows: int
     values: list[float]
+    net_values: list[float]
+    sizes: list[int]
     are_counts: list[bool]
+    are_rows: list[bool]
+    """Whether the divisor has always been a multiple of the rows, and not a tensor."""
     terms_per_row: int
     """It is 0 unless the script seems to take the mean of a separate loss for each of its samples."""
 
 
 class ExactWeights:
-    """The weights that make the sum of the ranks' gradients that of one machine."""
+    """The weights that make the sum of the ranks' gradients that of one machine.
+
+    It remembers a term by the number of terms and its index.
+    """
 
     def __init__(self) -> None:
         self._counts: set[tuple[int, int]] = set()
-        """The number of terms and the index of each whose divisor has differed between ranks, so that it is a count."""
+        """The terms whose divisor has differed between ranks, so that it is not a constant."""
+        self._not_of_rows: set[tuple[int, int]] = set()
 
     def describe(self, terms: Sequence[Term], num_rows: int) -> Divisors:
+        net_values = [each.net_divisor for each in terms]
         # Multipliers of several terms say how those are mixed, which may differ between ranks as it does in mixup.
-        values = [terms[0].net_divisor] if len(terms) == 1 else [each.divisor for each in terms]
-        are_counts = [
-            each.kind is Kind.COUNTED or (len(terms), index) in self._counts
-            for index, each in enumerate(terms)
-        ]
+        values = net_values if len(terms) == 1 else [each.divisor for each in terms]
+        by_key = {(len(terms), index): each for index, each in enumerate(terms)}
+        for key, term in by_key.items():
+            is_of_rows = term.kind is Kind.REDUCED and term.divisor > 0 and term.divisor % num_rows == 0
+            if term.multiplier and not is_of_rows:
+                self._not_of_rows.add(key)
         per_row, rest = divmod(len(terms), num_rows)
         are_alike = len({(each.multiplier, len(each.divisors)) for each in terms}) <= per_row
         is_per_row = not rest and are_alike and all(num_rows in each.divisors[:-1] for each in terms)
-        return Divisors(num_rows, values, are_counts, per_row if is_per_row else 0)
+        return Divisors(
+            num_rows,
+            values,
+            net_values,
+            [each.size for each in terms],
+            [term.kind is Kind.COUNTED or key in self._counts for key, term in by_key.items()],
+            [key not in self._not_of_rows for key in by_key],
+            per_row if is_per_row else 0,
+        )
 
     def of_terms(
         self, terms: Sequence[Term], part: Part, own: Divisors, others: Collection[Divisors]
@@ -100,24 +120,43 @@ class ExactWeights:
         told = [own, *(each for each in others if any(each.values))]
         is_per_row = own.terms_per_row and all(each.terms_per_row == own.terms_per_row for each in told)
         is_per_row = is_per_row and any(each.num_rows > 1 for each in told)
-        are_comparable = not is_per_row and all(len(each.values) == len(terms) for each in told)
+        have_same_terms = all(len(each.values) == len(terms) for each in told)
+        if not (is_per_row or have_same_terms):
+            warnings.warn(
+                "the ranks' losses have different terms, so each part counts by its samples: compute every term on "
+                "all ranks, even if it is a mean over nothing",
+                stacklevel=1,
+            )
         weights: list[float | None] = []
         for index, term in enumerate(terms):
             if term.kind is Kind.SUM:
                 weights.append(1 / part.num_copies)
-            elif are_comparable:
-                weights.append(self._share_of_divisor(index, told))
-            else:
+            elif is_per_row or not have_same_terms:
                 weights.append(None if term.divisor else 0.0)
+            elif len(told) <= len(others) and all(all(each.are_rows) for each in (own, *others)):
+                # A mean over all rows also counts those of a rank whose loss is a placeholder of zero.
+                weights.append(own.num_rows / sum(each.num_rows for each in (own, *others)))
+            else:
+                weights.append(self._share_of_divisor(term, index, told))
         return weights
 
-    def _share_of_divisor(self, index: int, told: list[Divisors]) -> float | None:
+    def _share_of_divisor(self, term: Term, index: int, told: list[Divisors]) -> float | None:
         values = [each.values[index] for each in told]
-        if not math.isclose(min(values), max(values)):
+        net_per_row = [each.net_values[index] / each.num_rows for each in told]
+        has_other_sizes = len({each.sizes[index] for each in told}) > 1
+        if not _are_equal(values) or (term.kind is Kind.DIVIDED and has_other_sizes):
             self._counts.add((len(told[0].values), index))
         elif len(told) > 1 and not any(each.are_counts[index] for each in told):
             return None
+        if _are_equal(net_per_row) and net_per_row[0]:  # The multiplier has made it a mean over the rows.
+            values = [each.num_rows for each in told]
         return values[0] / sum(values) if sum(values) > 0 else None
+
+
+def _are_equal(values: Sequence[float]) -> bool:
+    return math.isclose(
+        min(values), max(values), rel_tol=1e-6
+    )  # A script may compute its factors in float32.
 
 
 def local_weights(terms: Sequence[Term], part: Part) -> list[float]:
@@ -171,6 +210,16 @@ def add_gradients(gradients: dict[nn.Parameter, torch.Tensor], weight: float) ->
             parameter.grad.add_(gradient)
 
 
+def _is_normalised(term: Term, earlier: Term) -> bool:
+    """Returns whether two values of a term show that it is no plain sum. A scheduled multiplier does not show that."""
+    if term.kind in (Kind.SUM, Kind.UNKNOWN):
+        return True
+    if _are_equal([term.net_divisor, earlier.net_divisor]):
+        return False
+    follows_size = _are_equal([term.net_divisor * earlier.size, earlier.net_divisor * term.size])
+    return follows_size or term.divisor != earlier.divisor
+
+
 class UnclearLoss:
     """The messages for a loss whose graph does not tell how to weigh it.
 
@@ -178,7 +227,7 @@ class UnclearLoss:
     divisor stays the same. The script may still have normalised the summands, so only it can say which is meant.
 
     Args:
-        is_strict: Whether such a sum is an error. The released samplers only warn.
+        is_strict: Whether such a sum is an error. Scripts with `divide_batches=True` only get a warning.
     """
 
     def __init__(self, *, is_strict: bool) -> None:
@@ -201,19 +250,21 @@ class UnclearLoss:
 
     def add_pass(self, terms: Sequence[Term]) -> None:
         self._num_passes += 1
-        if self._num_passes > self._last_pass:
-            return
         if not self._first:
             self._first = [replace(each, parent=None) for each in terms]
             self._warn_of_unknown(terms)
+        has_tensor = any(each.kind is Kind.DIVIDED for each in self._first)
+        last_pass = self._last_pass + (_NUM_EQUAL_COUNTS if has_tensor else 0)
+        if self._num_passes > last_pass:
+            return
         self._has_other_terms |= len(terms) != len(self._first)
         for index, (term, first) in enumerate(zip(terms, self._first, strict=False)):
-            if term.divisor != first.divisor or (term.kind is Kind.REDUCED and term.size != first.size):
+            if (term.size, term.divisor) != (first.size, first.divisor):
                 self._resized.add(index)
-            if term.kind in (Kind.SUM, Kind.UNKNOWN) or not math.isclose(term.net_divisor, first.net_divisor):
+            if _is_normalised(term, first):
                 self._normalised.add(index)
         is_sum = self._resized - self._normalised or (self._has_other_terms and not self._normalised)
-        if self._num_passes == self._last_pass and is_sum:
+        if self._num_passes == last_pass and is_sum:
             self._report_sum()
 
     def _warn_of_unknown(self, terms: Sequence[Term]) -> None:

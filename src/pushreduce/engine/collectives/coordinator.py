@@ -276,7 +276,7 @@ class Coordinator:
     def wait_assisting(self, is_done: Callable[[], bool]) -> None:
         """Waits between two steps, and meanwhile assists the ranks whose step needs that."""
         ranks = self.communicator
-        limit = math.inf if self._left_step_at is None else self._channel.time_limit_seconds
+        limit = self._channel.time_limit_seconds
         while not is_done():
             stood_still = ranks.stood_still_seconds
             has_news = ranks.wait_until(lambda: is_done() or self._to_assist() is not None, limit)

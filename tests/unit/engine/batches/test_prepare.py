@@ -5,6 +5,7 @@ from itertools import chain, islice
 
 import pytest
 import torch
+from slow_cases import slow
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.checkpoint import checkpoint
@@ -12,6 +13,7 @@ from torch.utils.data import (
     BatchSampler,
     DataLoader,
     DistributedSampler,
+    IterableDataset,
     RandomSampler,
     WeightedRandomSampler,
 )
@@ -28,6 +30,7 @@ INPUTS = torch.randn(len(ROWS), 4, generator=GENERATOR, dtype=torch.float64)
 LABELS = INPUTS[:, :3].argmax(1)
 MASK = torch.rand(len(ROWS), generator=GENERATOR) < 0.6
 MASKED = LABELS.masked_fill(~MASK, -100)
+FEATURES = torch.tensor([1.0, 2.0, 4.0])
 STREAMING = {"algorithm": "localsgd", "outer": "whitened", "local_steps": 2, "staleness": 1}
 
 
@@ -123,6 +126,13 @@ LOSSES = {
     ),
     "sum over its length": lambda out, rows, _: each_loss(out, rows).sum() / len(rows),
     "sum over features": lambda out, rows, _: out.square().mean(0).sum(),
+    "weighted features": lambda out, rows, _: (out.square().mean(0) * FEATURES).sum() / FEATURES.sum(),
+    "placeholder": lambda out, rows, _: (
+        each_loss(out, rows)[rows % 16 < 9].sum() / len(rows) if (rows % 16 < 9).any() else out.sum() * 0
+    ),
+    "selected share": lambda out, rows, _: (
+        out.mean() + each_loss(out, rows)[rows % 3 > 0].mean() * (rows % 3 > 0).double().mean()
+    ),
     "three terms": lambda out, rows, model: (
         cross_entropy(out, MASKED[rows])
         + 0.3 * mse_loss(out, INPUTS[rows, :3])
@@ -143,8 +153,8 @@ LOSSES = {
 @pytest.mark.parametrize("has_sampler", [False, True])
 @pytest.mark.parametrize("name", LOSSES)
 def test_accumulated_losses_give_one_machines_update(name, has_sampler):
-    fast, slow = assert_like_one_process(with_loss(LOSSES[name]), has_sampler=has_sampler)
-    assert len(fast.drawn) > len(slow.drawn)
+    fast, slower = assert_like_one_process(with_loss(LOSSES[name]), has_sampler=has_sampler)
+    assert len(fast.drawn) > len(slower.drawn)
 
 
 @pytest.mark.parametrize(
@@ -152,6 +162,8 @@ def test_accumulated_losses_give_one_machines_update(name, has_sampler):
     [
         lambda out, rows, _: cross_entropy(out, LABELS[rows], reduction="sum"),
         lambda out, rows, _: each_loss(out, rows).sum() / 8,
+        lambda out, rows, _: out.square().sum(0).mean(),
+        lambda out, rows, _: out.mean() + (1 + int(rows[0]) // 16) * out.square().sum() / 1000,
         lambda out, rows, _: each_loss(out, rows).mean() * len(rows),
         lambda out, rows, _: cross_entropy(out, LABELS[rows]) * len(rows),
         lambda out, rows, _: sum(each.square().mean() for each in out),
@@ -189,7 +201,8 @@ def test_gradients_that_the_script_sets_itself_count_by_samples():
                 weight.grad = gradient
             script.step()
 
-    assert_like_one_process(loop)
+    with pytest.warns(UserWarning, match="do not come from backward"):
+        assert_like_one_process(loop)
 
 
 def test_a_rank_that_skips_the_end_of_a_scaled_step_keeps_its_earlier_gradients():
@@ -281,6 +294,47 @@ def test_skipped_steps_leave_the_same_weights_data_and_schedule(has_sampler, ahe
     assert first.scheduler.last_epoch == second.scheduler.last_epoch == 18
     if first.optimizer.algorithm.replicas_are_identical:
         torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("has_sampler", [False, True])
+@pytest.mark.parametrize("looks", [False, True])
+def test_rank_0_does_not_wait_for_ranks_that_wait_for_it_or_are_late(has_sampler, looks):
+    def loop(script):
+        if script.ranks is not None and looks:
+            script.rank or next(iter(script.loader))
+            script.ranks.barrier()
+        elif script.ranks is not None:
+            script.ranks.clock.sleep(60 * script.rank)
+        script.train()
+
+    assert_like_one_process(loop, has_sampler=has_sampler)
+
+
+class RandomItems:
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, _):
+        return torch.randint(1 << 40, ())
+
+
+class RandomStream(IterableDataset):
+    def __iter__(self):
+        return map(RandomItems().__getitem__, range(64))
+
+
+@pytest.mark.parametrize(("data", "num_workers"), [(RandomStream, 0), (RandomItems, 0), slow(RandomItems, 1)])
+def test_random_samples_differ_between_ranks_and_epochs(data, num_workers):
+    seen = set()
+
+    def loop(script):
+        for numbers in chain(*[script.loader] * 3):
+            seen.update(numbers.tolist())
+            torch.rand(1)
+            script.train([numbers % len(ROWS)])
+
+    run(loop, lambda: DataLoader(data(), 16, num_workers=num_workers))
+    assert len(seen) >= 3 * 64 - 8  # Only the first batch shows that the samples are random.
 
 
 def test_a_count_of_accumulated_batches_that_a_skip_has_shifted_is_named():

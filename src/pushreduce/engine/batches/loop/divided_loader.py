@@ -24,7 +24,7 @@ class DividedLoader(PreparedLoader):
     """A loader that divides the indices of each batch, so that a rank loads only its own samples."""
 
     def __init__(self, loader: DataLoader[Any], loop: DividedLoop) -> None:
-        super().__init__(loader)
+        super().__init__(loader, salt=loop.ranks.rank)
         self.loop = loop
 
     def __iter__(self) -> Iterator[Any]:

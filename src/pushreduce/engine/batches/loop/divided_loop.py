@@ -6,8 +6,8 @@ steps (`loop_events.py`). A rank that asks for the next batch while the others t
 
 from __future__ import annotations
 
-import gc
 import sys
+import warnings
 from collections import deque
 from statistics import median_low
 from typing import Any, TypeVar
@@ -40,6 +40,7 @@ class DividedLoop(DividedScript):
     Args:
         optimizer: The script's optimizer, whose `step` leads to `take_step`.
         has_loader: Whether the parts come from a prepared loader. A sampler cannot see which the script holds.
+        is_strict: See `UnclearLoss`.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class DividedLoop(DividedScript):
         batch_size: int,
         *,
         has_loader: bool,
+        is_strict: bool,
     ) -> None:
         super().__init__(worker, clock, automatic, batch_size)
         self._fewest_possible = 1 + has_batch_statistics(worker.model)
@@ -62,7 +64,7 @@ class DividedLoop(DividedScript):
         worker.average_in_step()
         self.has_loader = has_loader
         self._events = events = LoopEvents(worker)
-        self._passes = passes = DividedPasses(worker, events, is_strict=has_loader)
+        self._passes = passes = DividedPasses(worker, events, is_strict=is_strict)
         self.skipped = SkippedSteps(worker, optimizer, events, passes)
         self.iterations = Iterations(
             worker, events, passes, self.skipped, self.run_pass, has_loader=has_loader
@@ -180,7 +182,7 @@ class DividedLoop(DividedScript):
         if self.iterations.is_alone and self.iterations.may_train and self.has_loader:
             raise CoordinationError(
                 f"rank {self.ranks.rank} trains on an iteration over the loader that the other ranks have not begun: "
-                "begin and leave each epoch on all ranks at the same batch"
+                "begin and leave each epoch on all ranks at the same batch, and outside any evaluation"
             )
         passes = self._passes
         if not passes.count:  # The script may have set the gradients itself.
@@ -207,6 +209,17 @@ class DividedLoop(DividedScript):
             self.iterations.compare_first_steps(told)
         if not passes.count and any(each.num_passes for each in told):
             return 0, 0.0, told  # Its gradients are those of an earlier step.
+        if (
+            own.num_samples
+            and not (passes.count or self._events.num_steps)
+            and given is None
+            and len(told) > 1
+        ):
+            warnings.warn(
+                "the gradients do not come from backward(), so they are taken for a mean over this rank's samples: "
+                "make them a mean, and pass step() the num_samples that it is over",
+                stacklevel=1,
+            )
         is_weighed |= (
             passes.weight > 0
             and passes.knows_part
@@ -222,7 +235,7 @@ class DividedLoop(DividedScript):
             self.announce_equal_parts()  # Such a loss was written for DDP's equal parts.
         self._choose_least_rows()
         if self.ranks.size > 1 and not self.skipped.schedulers:
-            self.skipped.add_schedulers(gc.get_objects())  # An optimizer does not know its schedulers.
+            self.skipped.find_schedulers()
 
     def after_step(self) -> None:
         events = self._events
@@ -251,6 +264,7 @@ class DividedLoop(DividedScript):
     # -- collective calls -------------------------------------------------------------------------------------------
 
     def before_call(self) -> None:
+        self.iterations.confirm()
         if self.skipped.may_be_behind and not self._is_stepping and self.skipped.missed is None:
             self.iterations.end()
 

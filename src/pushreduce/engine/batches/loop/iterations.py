@@ -14,7 +14,8 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents
+from pushreduce.engine.batches.loader import is_evaluating
+from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents, Place
 from pushreduce.engine.batches.loop.passes import DividedPasses
 from pushreduce.engine.batches.loop.skipped_steps import Announcement, SkippedSteps
 from pushreduce.engine.batches.weighing import Part, Weigher, send_passes_to
@@ -22,6 +23,7 @@ from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.membership.description import short_hash
 
 T = TypeVar("T")
+_PATIENCE_SECONDS = 5.0
 _MAX_SKIPPED_AT_START = 64
 """A script that skips more is finding its place after a resume, and should not wait for the others at each batch."""
 
@@ -82,6 +84,7 @@ class Iterations:
         self._has_loader = has_loader
         self._thread = threading.get_ident()
         self._forward_hook: RemovableHandle | None = None
+        self._unconfirmed: tuple[Place, list[Any]] | None = None
         self.current = Iteration(None)
         """The iteration whose batch the script holds."""
         self.is_alone = False
@@ -93,24 +96,58 @@ class Iterations:
 
     def begin(self, order: Any, num_drawn: int) -> Iteration:
         """Finds out whether the other ranks begin an iteration too, and if so takes rank 0's `order`."""
-        if not self.may_train:
+        is_evaluation = self._has_loader and is_evaluating(self._worker.model)
+        if is_evaluation or not self.may_train:
             return Iteration(None)
+        self.confirm()
         self.end()
-        events = self._events
         own = [order if self._ranks.rank == 0 else None, num_drawn, _checksum_of_stack()]
-        told = events.hear(events.tell(Event.ITERATION, own)) | {self._ranks.rank: own}
-        if len(told) < self._ranks.size:
+        place = self._events.tell(Event.ITERATION, own)
+        last = self.current.epoch
+        # While a script sets up, rank 0 may look at a batch while the others wait for it in an unknown way.
+        if (
+            last is None
+            and self._ranks.rank == 0
+            and not self._events.is_answered_within(place, _PATIENCE_SECONDS)
+        ):
+            self._unconfirmed = place, own
+            self.current = Iteration(self._epoch_of({0: own}))
+            return self.current
+        if not (told := self._hear_all(place, own)):
             # If this rank has only looked at the last epoch, the others are training on it.
-            last = self.current.epoch
             was_look = last and not (last.is_trained or last.is_same_loop or self.current.is_open)
             return Iteration(last if was_look else None)
-        events.count_iteration()
-        _, numbers, stacks = zip(*told.values(), strict=True)
-        counts_batches = self._has_loader and threading.get_ident() == self._thread
-        iteration = Iteration(Epoch(told[0][0], max(numbers), len(set(stacks)) == 1, counts_batches))
+        iteration = Iteration(self._epoch_of(told))
         if not self.current.is_open:
             self.current = iteration
         return iteration
+
+    def confirm(self) -> None:
+        """Waits for the answers that `begin` has gone on without. Call it before any further event."""
+        if self._unconfirmed is None:
+            return
+        told = self._hear_all(*self._unconfirmed)
+        self._unconfirmed = None
+        if told and self.current.epoch is not None:
+            self.current.epoch.is_same_loop = self._epoch_of(told).is_same_loop
+        else:
+            self.current.epoch = None
+            self.current = Iteration(None)
+            self.is_alone = True
+
+    def _hear_all(self, place: Place, own: list[Any]) -> dict[int, list[Any]]:
+        """Returns the values of all ranks if they all begin an iteration at this place, and otherwise none."""
+        told = self._events.hear(place) | {self._ranks.rank: own}
+        if len(told) < self._ranks.size:
+            return {}
+        self._events.count_iteration()
+        return told
+
+    def _epoch_of(self, told: dict[int, list[Any]]) -> Epoch:
+        order, first_number, stack = told[0]
+        is_same_loop = sum(its == stack for *_, its in told.values()) == self._ranks.size
+        counts_batches = self._has_loader and threading.get_ident() == self._thread
+        return Epoch(order, first_number, is_same_loop, counts_batches)
 
     def end(self) -> None:
         """Takes the steps that this rank has missed in an iteration that is over."""
@@ -132,6 +169,7 @@ class Iterations:
         try:
             self._request(iteration)
             for part, batch in parts:
+                epoch = iteration.epoch
                 if epoch is not None and epoch.num_to_drop:
                     epoch.num_to_drop -= 1
                     continue
@@ -173,6 +211,7 @@ class Iterations:
             self._forward_hook = nn.modules.module.register_module_forward_pre_hook(self._before_forward)
 
     def note_training(self) -> None:
+        self.confirm()
         if (epoch := self.current.epoch) is not None:
             epoch.is_trained = True
             self.remove_forward_hook()

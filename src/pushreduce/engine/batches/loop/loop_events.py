@@ -102,16 +102,19 @@ class LoopEvents:
 
     def hear(self, place: Place) -> dict[int, Any]:
         """Returns the values of the ranks that have an event at this place. It returns early after a `missed_step`."""
-
-        def is_answered() -> bool:
-            self._read_up_to(place)
-            has_left = shutdown.has_exiting_rank()
-            return all(self._inboxes.values()) or self.missed_step(place) is not None or has_left
-
         algorithm = self._worker.algorithm
         with Timed(algorithm.stats, "blocked_seconds", self._ranks.clock, algorithm.device_timer):
-            self._worker.coordinator.wait_assisting(is_answered)
+            self._worker.coordinator.wait_assisting(lambda: self._is_answered(place))
         return {rank: each.value for rank, each in self._next_messages().items() if each.place == place}
+
+    def is_answered_within(self, place: Place, seconds: float) -> bool:
+        return self._ranks.wait_until(lambda: self._is_answered(place), seconds)
+
+    def _is_answered(self, place: Place) -> bool:
+        self._read_up_to(place)
+        return (
+            all(self._inboxes.values()) or self.missed_step(place) is not None or shutdown.has_exiting_rank()
+        )
 
     def missed_step(self, place: Place) -> Any:
         """Returns the value of a step before this place that another rank has taken without this one, or None."""

@@ -99,6 +99,7 @@ class DividedPasses(Passes):
         self._events = events
         self._exact = ExactWeights()
         self._of_others: dict[int, Divisors] = {}
+        self._own_values: list[float] = []
         self.knows_part = True
         """Whether the script holds `part`. A sampler's loader may have drawn ahead, but its first parts are equal."""
 
@@ -129,9 +130,10 @@ class DividedPasses(Passes):
         told = self._events.hear(place)
         if self._events.missed_step(place) is not None:
             return []
-        if not place.num_passes:
+        if not place.num_passes or not all(map(math.isclose, own.values, self._own_values)):
             self._of_others = {}
-        # A rank with a smaller part may need fewer passes for it, and then keeps its last divisors.
+        self._own_values = own.values
+        # A rank with a smaller part may need fewer micro-batches for it, which all have the same divisors.
         self._of_others |= {rank: Divisors(*each) for rank, each in told.items()}
         others = self._of_others.values()
         part = self.part if self.knows_part else self.part._replace(num_copies=1)

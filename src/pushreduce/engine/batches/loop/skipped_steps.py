@@ -13,7 +13,7 @@ from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.communication.interface.errors import CoordinationError
 from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents
 from pushreduce.engine.batches.loop.passes import DividedPasses
-from pushreduce.engine.batches.schedulers import advance_to, position_of, schedulers_of
+from pushreduce.engine.batches.schedulers import advance_to, counts_calls, position_of, schedulers_of
 from pushreduce.engine.collectives.coordinator import without_autograd
 from pushreduce.engine.guards.worker import GuardedWorker
 
@@ -134,10 +134,14 @@ class SkippedSteps:
         self._batches_at_step = num_batches
         return num_passed
 
-    def add_schedulers(self, objects: Iterable[object]) -> None:
-        """Makes this optimizer's schedulers among the objects make up for the steps that the script skips."""
+    def add_schedulers(self, schedulers: Iterable[object]) -> None:
+        """Makes schedulers make up for the steps that the script skips. All ranks pass them in the same order."""
+        for each in filter(counts_calls, schedulers):
+            self.schedulers[str(len(self.schedulers))] = each
+
+    def find_schedulers(self) -> None:
         wrapped = self._worker.optimizer
-        self.schedulers |= schedulers_of([self._optimizer, wrapped, *parts_of(wrapped)], objects)
+        self.schedulers = schedulers_of([self._optimizer, wrapped, *parts_of(wrapped)])
 
     def note_schedule(self) -> None:
         self._events.schedule = {name: position_of(each) for name, each in self.schedulers.items()}
