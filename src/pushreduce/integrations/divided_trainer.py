@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from copy import copy
 from functools import partial
 from itertools import islice
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import torch
@@ -99,7 +100,9 @@ class DividedTrainer:
         with self._changes:
             self._wrap(self._trainer, get_train_dataloader=self._get_train_dataloader)
             if self._num_ranks > 1:
-                self._wrap(self._trainer, training_step=self._training_step)
+                self._wrap(
+                    self._trainer, training_step=self._training_step, _finalize_training=self._finalize
+                )
             yield
 
     def _wrap(self, owner: object, **wrappers: Callable[..., Any]) -> None:
@@ -263,6 +266,12 @@ class DividedTrainer:
             loss = self._compute(partial(original, model), self._micro_batches_of_step())
         self._collected = []
         return loss
+
+    def _finalize(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Averages the losses since the last log, which the trainer would add to `train_loss` as they are."""
+        unlogged = self._trainer._tr_loss
+        unlogged.fill_(fmean(self._source.worker.coordinator.meet("the end of train()", float(unlogged))))
+        return original(*arguments, **keywords)
 
     def _micro_batches_of_step(self) -> list[_MicroBatch]:
         source = self._source

@@ -111,6 +111,8 @@ def one_machine():
     torch.testing.assert_close(
         torch.tensor(logged), torch.tensor(losses).view(-1, 2).mean(1), rtol=1e-3, atol=1e-4
     )
+    unlogged, _ = train(Model((0.01, 0.1)), logging_steps=5)
+    assert abs(unlogged.state.log_history[-1]["train_loss"] / (sum(losses) / 14) - 1) < 1e-2
     assert isinstance(next(iter(trainer.get_train_dataloader()))["rows"], torch.Tensor)
     with choosing(ALL_REDUCE):
         train(resumed := Model((0.1, 0.01)), checkpoint="runs/checkpoint-6", save_steps=6)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sized
 from copy import copy
@@ -26,6 +27,12 @@ from pushreduce.engine.batches.random_state import Generators, State, reseed
 from pushreduce.engine.membership.description import describe_samples, describe_split
 
 _NUM_MEASURED_BATCHES = 32
+NUM_WARM_UP_STEPS = 4
+"""A script may take fewer steps than this on made-up data."""
+UNUSED_LOADER = (
+    "the script trains without the loader that prepare() has returned, so every rank computes all samples: write "
+    "loader = optimizer.prepare(loader)"
+)
 
 
 class PreparedLoader(ABC):
@@ -66,6 +73,7 @@ class PreparedLoader(ABC):
 
     def _load(self, indices: Callable[[], Iterator[list[Any]]]) -> Iterator[Any]:
         """Starts to load the batches with these indices, in the way of the script's loader and with its processes."""
+        self._salt_gpu()
         if not self._salt or self.original.num_workers:
             self._indices.begin = indices
             return iter(self._of_indices)
@@ -78,6 +86,11 @@ class PreparedLoader(ABC):
 
         self._indices.begin = lambda: noting_state(indices())
         return self._salting(iter(self._of_indices), before)
+
+    def _salt_gpu(self) -> None:
+        """Keeps the parts from all getting the same dropout and noise. On a CPU, unequal parts see to that."""
+        if self._salt and torch.cuda.is_initialized():
+            torch.cuda.manual_seed(zlib.crc32(torch.cuda.get_rng_state().numpy().tobytes()) + self._salt)
 
     def _salting(self, batches: Iterator[Any], before: State) -> Iterator[Any]:
         """Reseeds the generators that the first batch has used. The script may rely on the others being alike."""

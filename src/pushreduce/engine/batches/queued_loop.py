@@ -16,6 +16,8 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.loader import (
+    NUM_WARM_UP_STEPS,
+    UNUSED_LOADER,
     PreparedLoader,
     batch_sampler_of,
     batch_size_of,
@@ -226,6 +228,8 @@ class QueuedLoop(PreparedLoader, BatchSource):
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """It counts rows whatever the script says, because they measure the job's progress."""
+        if self._queue is None and self._worker.batch_queue.num_steps == NUM_WARM_UP_STEPS:
+            warnings.warn(UNUSED_LOADER, stacklevel=1)
         if self._is_evaluated and not self._num_loops:
             raise UsageError(
                 "the script trains on an iterator that it has made under no_grad() or consensus(), which gives every "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections import Counter, deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from statistics import median_low
 from typing import Any, Protocol
 
@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from pushreduce import torch_private
+from pushreduce.engine.collectives.coordinator import Coordinator
 
 _NUM_RECENT_CALLS = 5
 
@@ -48,6 +49,51 @@ def schedulers_of(optimizers: Collection[Optimizer]) -> dict[str, LRScheduler]:
     return {type(each).__name__: each for each in wanted if counts[type(each)] == 1}
 
 
+class _Wrapper:
+    """A scheduler with another `step`. Its class and its other attributes are those of the script's scheduler."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+
+    @property  # type: ignore[misc]  # Scripts choose the arguments of step() with isinstance.
+    def __class__(self) -> Any:
+        return type(self._scheduler)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_scheduler"), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.startswith("_"):
+            vars(self)[name] = value
+        else:
+            setattr(self._scheduler, name, value)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self._scheduler.__reduce_ex__(protocol)
+
+
+class SharedPlateau(_Wrapper):
+    """A `ReduceLROnPlateau` that gets the mean of the ranks' metrics, since a training loss is that of a part.
+
+    Args:
+        own_rows: Returns the rows that this rank has trained on.
+    """
+
+    def __init__(self, scheduler: Any, coordinator: Coordinator, own_rows: Callable[[], int]) -> None:
+        super().__init__(scheduler)
+        self._coordinator = coordinator
+        self._own_rows = own_rows
+        self._rows_at_call = own_rows()
+
+    def step(self, metrics: Any, *arguments: Any, **keywords: Any) -> None:
+        own = float(metrics), max(self._own_rows() - self._rows_at_call, 1)
+        self._rows_at_call = self._own_rows()
+        told = self._coordinator.meet("ReduceLROnPlateau.step()", own)
+        mean = sum(value * rows for value, rows in told) / sum(rows for _, rows in told)
+        are_equal = len({value for value, _ in told}) == 1
+        self._scheduler.step(metrics if are_equal else mean, *arguments, **keywords)
+
+
 class LoopProgress(Protocol):
     """How far a job and one rank's loop have got. Its length is that of one machine's loader."""
 
@@ -64,15 +110,15 @@ class LoopProgress(Protocol):
         """It is None outside the loop over the batches."""
 
 
-class JobScheduler:
-    """A scheduler for ranks that take unequal steps. Its other attributes are those of the script's scheduler.
+class JobScheduler(_Wrapper):
+    """A scheduler for ranks that take unequal steps.
 
     `step()` moves it to where one machine's would be after the samples of all ranks. It counts steps if it is called
     inside the loop over the batches, and otherwise epochs. A call with arguments is passed on as it is.
     """
 
     def __init__(self, scheduler: Any, progress: LoopProgress) -> None:
-        self._scheduler = scheduler
+        super().__init__(scheduler)
         self._progress = progress
         self._position = 0
         """The calls that have been passed on, for a scheduler that does not count them."""
@@ -99,12 +145,3 @@ class JobScheduler:
             for _ in range(1 + ahead - self._epochs_ahead):
                 self._scheduler.step()
             self._epochs_ahead = ahead
-
-    def __setattr__(self, name: str, value: object) -> None:
-        if name.startswith("_"):
-            super().__setattr__(name, value)
-        else:
-            setattr(self._scheduler, name, value)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(vars(self).get("_scheduler"), name)

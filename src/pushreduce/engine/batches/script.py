@@ -110,7 +110,7 @@ class ScriptBatches:
             loop = self.divide_in_loop(batch_size_of(loader), has_loader=True)
         loop.skipped.add_schedulers(schedulers)
         kind = CollatingLoader if reads_whole_batches(loader) else DividedLoader
-        return kind(loader, loop), *schedulers
+        return kind(loader, loop), *map(loop.share_metric, schedulers)
 
     def _describe(self, loader: object, schedulers: Sequence[Any], epochs: int | None) -> dict[str, object]:
         """Returns what must be the same on all ranks, or raises UsageError."""

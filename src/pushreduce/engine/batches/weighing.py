@@ -278,8 +278,8 @@ class UnclearLoss:
     def _report_sum(self) -> None:
         message = (
             "the loss, or a term of it, adds up the samples without dividing by their number, but each rank has only "
-            'a part of the batch: add loss = pushreduce.mark_loss(loss, "sum") for that term, or if it is a mean '
-            f"after all, {_MARK_AS_MEAN}"
+            'a part of the batch: add loss = pushreduce.mark_loss(loss, "sum") for that term, and divide it later '
+            f"only by a count of all ranks. If it is a mean after all, add {_MARK_AS_MEAN}"
         )
         if self._is_strict:
             raise UsageError(message)

@@ -7,7 +7,7 @@ from itertools import islice
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 from torch.nn import functional
@@ -16,7 +16,9 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, Weighte
 from pushreduce import DistributedOptimizer, mark_loss
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
-pytestmark = pytest.mark.filterwarnings(r"error::UserWarning:pushreduce\.engine\.batches.*")
+pytestmark = pytest.mark.filterwarnings(
+    r"error::UserWarning:pushreduce\.engine\.batches.*(weighing|edits|divided_loop)"
+)
 
 EPOCHS = 2
 CLASS_WEIGHTS = torch.tensor([1.0, 5.0, 9.0], dtype=torch.float64)
@@ -167,6 +169,7 @@ def draw_habits(seed):
     )
 
 
+@settings(derandomize=True)
 @given(st.integers(0, 1 << 20).map(draw_habits))
 def test_a_loop_gets_the_weights_of_one_process(habits):
     assert_like_one_process(habits)

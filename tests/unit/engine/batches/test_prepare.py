@@ -1,5 +1,6 @@
 """`prepare` among fixed ranks: the kinds of losses and loaders, skipped steps, and what it refuses."""
 
+import warnings
 from collections import deque
 from itertools import chain, islice
 
@@ -335,6 +336,45 @@ def test_random_samples_differ_between_ranks_and_epochs(data, num_workers):
 
     run(loop, lambda: DataLoader(data(), 16, num_workers=num_workers))
     assert len(seen) >= 3 * 64 - 8  # Only the first batch shows that the samples are random.
+
+
+@pytest.mark.parametrize("num_steps", [12, 14])
+def test_a_rank_whose_own_count_of_steps_lags_ends_with_the_same_weights(num_steps):
+    def loop(script):
+        batches = enumerate(chain(*[script.loader] * 4))
+        script.train(
+            islice((rows for index, rows in batches if not (script.rank and 2 < index < 7)), num_steps)
+        )
+
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*loses its part")
+        first, second = run(loop)
+    torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    ("batches", "cause"),
+    [
+        (lambda loader: (rows for rows in loader if len(rows) == 16), "not taken a step"),
+        (lambda loader: (rows for rows in chain(*[loader] * 4) if len(rows) > 4), "skips most"),
+        (lambda loader: loader.original, "without the loader"),
+    ],
+)
+def test_a_loop_that_does_not_use_its_parts_is_told(batches, cause):
+    with pytest.warns(UserWarning, match=cause):
+        run(lambda script: script.train(batches(script.loader)))
+
+
+def test_a_plateau_scheduler_gets_the_loss_of_all_ranks():
+    def loop(script):
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(script.optimizer)
+        loader, prepared = script.optimizer.prepare(DataLoader(ROWS, 16), plateau)
+        script.train(loader)
+        prepared.step(sum(script.drawn) / len(script.drawn))
+        assert isinstance(prepared, type(plateau))
+        assert prepared.best == pytest.approx(sum(ROWS) / len(ROWS))
+
+    run(loop)
 
 
 def test_a_count_of_accumulated_batches_that_a_skip_has_shifted_is_named():

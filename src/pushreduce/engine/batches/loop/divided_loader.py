@@ -79,6 +79,7 @@ class CollatingLoader(DividedLoader):
             self.load_state_dict = self._of_samples.load_state_dict
 
     def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[Part, Any]]:
+        self._salt_gpu()
         with self._generators.continuing(shared):
             batches = iter(self._of_samples)
         return self._collated(iteration, self._generators.iterate(batches, shared))

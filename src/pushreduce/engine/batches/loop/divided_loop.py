@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from pushreduce.algorithms.base.algorithm import WEIGHTED
 from pushreduce.algorithms.base.shares import fewest_rows, has_batch_statistics
@@ -25,6 +26,7 @@ from pushreduce.engine.batches.loop.iterations import Iteration, Iterations
 from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents
 from pushreduce.engine.batches.loop.passes import DividedPasses
 from pushreduce.engine.batches.loop.skipped_steps import Announcement, SkippedSteps
+from pushreduce.engine.batches.schedulers import SharedPlateau
 from pushreduce.engine.batches.weighing import Part, RunPass, send_passes_to, stop_sending_passes_to
 from pushreduce.engine.guards.worker import GuardedWorker, workers_of
 from pushreduce.engine.step_clock import StepClock
@@ -61,6 +63,11 @@ class DividedLoop(DividedScript):
                 f"each of the {self.ranks.size} ranks needs a part of every batch: raise batch_size from {batch_size} "
                 f"to {needed}, or use fewer ranks"
             )
+        if has_loader and batch_size >= 4 * self.ranks.size > 4:
+            self._fewest_possible = 2  # Code for one machine may squeeze or skip a batch of one sample.
+        self._earlier_workers = [each for each in workers_of(worker.coordinator) if each.has_stepped]
+        self._is_served = False
+        """Whether other ranks take part in this step from inside a collective call."""
         worker.average_in_step()
         self.has_loader = has_loader
         self._events = events = LoopEvents(worker)
@@ -72,6 +79,8 @@ class DividedLoop(DividedScript):
         self._edits = GradientEdits(worker)
         self._is_stepping = False
         self._seconds_per_row: deque[float] = deque(maxlen=_NUM_RECENT_STEPS)
+        self.num_rows = 0
+        """The rows that this rank has trained on."""
         self._rows_of_step = 0.0
         self._samples_per_row = 0.0
         self._vector_calls = worker.coordinator.num_vector_calls
@@ -84,12 +93,17 @@ class DividedLoop(DividedScript):
 
     def _choose_least_rows(self) -> None:
         # Another optimizer, or FSDP, averages its gradients with equal weights.
-        has_other_mean = self.worker.sharded is not None or (
-            self.has_loader and len(workers_of(self.worker.coordinator)) > 1
-        )
+        others = set(workers_of(self.worker.coordinator)) - {self.worker, *self._earlier_workers}
+        has_other_mean = self.worker.sharded is not None or (self.has_loader and bool(others))
         self._has_equal_parts = self._is_coupled or has_other_mean
         fewest = fewest_rows(self.worker.model, self.batch_size // self.ranks.size)
-        self.give_each(sys.maxsize if self._has_equal_parts else fewest)
+        self.give_each(sys.maxsize if self._has_equal_parts else max(fewest, self._fewest_possible))
+
+    def share_metric(self, scheduler: object) -> object:
+        """Returns a scheduler that decides alike on all ranks."""
+        if isinstance(scheduler, ReduceLROnPlateau):
+            return SharedPlateau(scheduler, self.worker.coordinator, lambda: self.num_rows)
+        return scheduler
 
     # -- batches ----------------------------------------------------------------------------------------------------
 
@@ -179,11 +193,6 @@ class DividedLoop(DividedScript):
             given = whole_number(given)
         iteration = self.iterations.current
         epoch = iteration.epoch
-        if self.iterations.is_alone and self.iterations.may_train and self.has_loader:
-            raise CoordinationError(
-                f"rank {self.ranks.rank} trains on an iteration over the loader that the other ranks have not begun: "
-                "begin and leave each epoch on all ranks at the same batch, and outside any evaluation"
-            )
         passes = self._passes
         if not passes.count:  # The script may have set the gradients itself.
             passes.count_part()
@@ -202,6 +211,14 @@ class DividedLoop(DividedScript):
         place = self._events.tell(Event.STEP, list(own))
         is_weighed = passes.weight > 0 and (passes.has_divisors or given is None)
         is_first = epoch is not None and not epoch.has_step
+        is_alone = self.has_loader and self.iterations.is_alone and self.iterations.may_train
+        self._is_served = self.is_exact and self.skipped.num_taken > 0 and self._events.has_rank_in_call()
+        if is_alone and not self._is_served:
+            raise CoordinationError(
+                f"rank {self.ranks.rank} trains on an iteration over the loader that the other ranks have not begun: "
+                "begin it outside any evaluation, and leave the loop by a count that all ranks share, such as "
+                "optimizer.global_samples"
+            )
         if own.num_samples and not is_first and (is_weighed or not self.is_exact):
             return own.num_samples, passes.weight, [own]
         told = [own, *(Announcement(*each) for each in self._events.hear(place).values())]
@@ -211,6 +228,7 @@ class DividedLoop(DividedScript):
             return 0, 0.0, told  # Its gradients are those of an earlier step.
         if (
             own.num_samples
+            and epoch
             and not (passes.count or self._events.num_steps)
             and given is None
             and len(told) > 1
@@ -246,7 +264,15 @@ class DividedLoop(DividedScript):
             self.iterations.current.epoch.has_step = True
         if self.skipped.missed is None:
             self._add_time()
-        self.shares.end_step(self._first_batch_after)
+        if (
+            self._is_served
+        ):  # The script's own count lags by the steps that it has skipped, so it stops later.
+            self.skipped.num_taken -= 1
+        else:
+            self.shares.end_step(self._first_batch_after)
+        self._is_served = False
+        self.num_rows += self._passes.num_rows
+        self.iterations.warn_if_unused()
         self._passes.clear()
         self._is_stepping = False
 
@@ -271,9 +297,11 @@ class DividedLoop(DividedScript):
     def entering_call(self) -> None:
         if not self.worker.is_closed:  # A later optimizer may have taken its place.
             self.skipped.note_schedule()
+            self._edits.at_call()
             self._events.tell_of_call()
 
     def at_drain(self) -> None:
+        self.iterations.warn_if_unused()
         self.iterations.drop(self.skipped.level_after_drain())
         self.settle_at(self._events.num_steps)
 

@@ -20,13 +20,19 @@ class GradientEdits:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self._norms: dict[nn.Parameter, torch.Tensor] = {}
+        self._has_called = False
         self._first_exponent: float | None = None
 
     def after_pass(self, step: int) -> None:
+        self._has_called = False
         is_checked = (step + 1).bit_count() == 1  # The check waits for a GPU, so it gets rarer.
         self._norms = (
             self._read_norms() if is_checked and self._worker.algorithm.replicas_are_identical else {}
         )
+
+    def at_call(self) -> None:
+        """A script that makes a collective call after its pass may scale by a value of all ranks."""
+        self._has_called = True
 
     def before_step(self) -> None:
         """A constant factor is the same for a part as for the whole batch. A loss scale is a power of two."""
@@ -36,13 +42,13 @@ class GradientEdits:
         factors = (float(now[each] / norm) for each, norm in before.items() if each in now)
         if not (exponents := [math.log2(each) for each in factors if 0 < each < math.inf]):
             return
-        if self._first_exponent is None:
+        if self._first_exponent is None or self._has_called:
             self._first_exponent = exponents[0]
         if any(abs(math.remainder(each - self._first_exponent, 1.0)) > _ROUNDING for each in exponents):
             warnings.warn(
                 "the gradients were changed before step(), when they still belong to this rank's part of the batch. "
-                "Masks and constant factors are fine, but clipping then differs from one machine's: clip only with "
-                "clip_grad_norm_ over all parameters, in its default norm",
+                "Masks and factors that all ranks share are fine: clip only with clip_grad_norm_ over all parameters, "
+                "in its default norm, and divide a sum only by pushreduce.size() * pushreduce.mean(count)",
                 stacklevel=1,
             )
 

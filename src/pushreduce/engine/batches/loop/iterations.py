@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.loader import is_evaluating
+from pushreduce.engine.batches.loader import NUM_WARM_UP_STEPS, UNUSED_LOADER, is_evaluating
 from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents, Place
 from pushreduce.engine.batches.loop.passes import DividedPasses
 from pushreduce.engine.batches.loop.skipped_steps import Announcement, SkippedSteps
@@ -84,6 +84,7 @@ class Iterations:
         self._has_loader = has_loader
         self._thread = threading.get_ident()
         self._forward_hook: RemovableHandle | None = None
+        self._has_completed = False
         self._unconfirmed: tuple[Place, list[Any]] | None = None
         self.current = Iteration(None)
         """The iteration whose batch the script holds."""
@@ -180,6 +181,7 @@ class Iterations:
                     send_passes_to(self._weigher)
                 yield batch
                 self._request(iteration)
+            self._has_completed |= epoch is not None
             if epoch is not None and epoch.is_trained and epoch.counts_batches and self.may_train:
                 self._skipped.catch_up()
         finally:
@@ -249,6 +251,19 @@ class Iterations:
             epoch.counts_batches = are_level and len(told) == self._ranks.size
             epoch.num_counted = iteration.num_requests
             self._passes.knows_part = all(each.num_requests == each.num_passes for each in told)
+
+    def warn_if_unused(self) -> None:
+        """Warns if the script takes steps without the prepared loader, or goes through that without any."""
+        if not self._has_loader or self._ranks.size == 1:
+            return
+        if self.current.epoch is None and self._events.num_steps == NUM_WARM_UP_STEPS:
+            warnings.warn(UNUSED_LOADER, stacklevel=1)
+        elif self._has_completed and not self._events.num_steps:
+            warnings.warn(
+                "the loop has not taken a step in a whole epoch: remove any test of a batch's size, because a rank "
+                "gets only a part, and pass drop_last=True instead",
+                stacklevel=1,
+            )
 
     def drop(self, num_batches: int) -> None:
         """Leaves out the batches on which the other ranks have trained while this one has waited in a call."""

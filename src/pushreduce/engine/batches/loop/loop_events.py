@@ -120,6 +120,10 @@ class LoopEvents:
         """Returns the value of a step before this place that another rank has taken without this one, or None."""
         return next((each.value for each in self._next_messages().values() if each.place < place), None)
 
+    def has_rank_in_call(self) -> bool:
+        """Returns whether a rank has answered by entering a collective call that this one has not made."""
+        return any(each.place.num_calls > self._num_calls for each in self._next_messages().values())
+
     def schedules_of_others(self) -> list[dict[str, int]]:
         """Returns the `schedule` of the ranks that have answered."""
         return [each.schedule for each in self._next_messages().values()]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import deque
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ from pushreduce.engine.collectives.coordinator import without_autograd
 from pushreduce.engine.guards.worker import GuardedWorker
 
 _NUM_RECENT_STEPS = 3
+_NUM_WATCHED_STEPS = 16
 _OUT_OF_PHASE = [False, True] * 5
 """A rank that leaves out every second of so many steps, each after a backward pass, counts its batches differently."""
 
@@ -53,6 +55,8 @@ class SkippedSteps:
         self._events = events
         self._passes = passes
         self.missed: Announcement | None = None
+        self.num_taken = 0
+        self._were_skipped: deque[bool] = deque(maxlen=_NUM_WATCHED_STEPS)
         self.may_be_behind = False
         """Whether steps have been taken since the ranks have last compared them at the end of an iteration."""
         self.schedulers: dict[str, Any] = {}
@@ -62,6 +66,14 @@ class SkippedSteps:
 
     def count_step(self) -> None:
         self.may_be_behind = True
+        self.num_taken += self.missed is not None
+        self._were_skipped.append(self.missed is not None)
+        if sum(self._were_skipped) > 0.75 * _NUM_WATCHED_STEPS:
+            warnings.warn(
+                f"rank {self._worker.coordinator.communicator.rank} skips most of its batches, so their samples are "
+                "lost: remove any test of a batch's size, because a rank gets only a part",
+                stacklevel=1,
+            )
         if self.missed is None:
             self._were_rejected.append(False)
             self._batches_by_step.append(self._events.num_batches - self._batches_at_step)
