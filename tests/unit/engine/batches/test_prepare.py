@@ -229,6 +229,16 @@ def test_a_script_that_reads_ahead_keeps_its_weights_and_its_count():
     assert scripts[0].optimizer.global_samples == len(ROWS)
 
 
+def test_reading_ahead_with_a_loss_that_hides_its_rows_gets_a_remedy():
+    def loop(script):
+        for rows in reading_ahead(script.loader, 1):
+            LOSSES["weighted features"](script.forward(rows), rows, None).backward()
+            script.step()
+
+    with pytest.warns(UserWarning, match="reading batches ahead.*mark_loss"):
+        run(loop)
+
+
 LOADERS = {
     "own generator": lambda: DataLoader(ROWS, 16, shuffle=True, generator=torch.Generator().manual_seed(5)),
     "lists of indices": lambda: DataLoader(

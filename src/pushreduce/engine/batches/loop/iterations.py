@@ -215,6 +215,8 @@ class Iterations:
     def note_training(self) -> None:
         self.confirm()
         if (epoch := self.current.epoch) is not None:
+            if not epoch.is_trained and self._skipped.missed is None:
+                self._passes.may_read_ahead = self._has_loader and self.current.num_requests > 1
             epoch.is_trained = True
             self.remove_forward_hook()
             self._count_requests(self.current, epoch)

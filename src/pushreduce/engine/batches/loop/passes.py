@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
 
@@ -100,6 +101,8 @@ class DividedPasses(Passes):
         self._exact = ExactWeights()
         self._of_others: dict[int, Divisors] = {}
         self._own_values: list[float] = []
+        self.may_read_ahead = False
+        """Whether the script has got several batches of a prepared loader before its first pass over them."""
         self.knows_part = True
         """Whether the script holds `part`. A sampler's loader may have drawn ahead, but its first parts are equal."""
 
@@ -140,6 +143,12 @@ class DividedPasses(Passes):
         weights = self._exact.of_terms(terms, part, own, others)
         known = [each for each in weights if each is not None]
         self.has_divisors |= bool(known)
+        if self.may_read_ahead and not known and any(each.num_rows != own.num_rows for each in others):
+            warnings.warn(
+                "the script may be reading batches ahead, and its loss does not show which one it belongs to: add "
+                "loss = pushreduce.mark_loss(loss, len(inputs))",
+                stacklevel=1,
+            )
         if self.knows_part:
             usual = own.num_rows / (own.num_rows + sum(each.num_rows for each in others if any(each.values)))
         else:
