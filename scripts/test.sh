@@ -121,6 +121,8 @@ on_ranks() {
   # shellcheck disable=SC2016
   timeout --kill-after=10 1800 mpirun -np "$ranks" bash -c '
     rank=${OMPI_COMM_WORLD_RANK:-${PMI_RANK:-0}}
+    # Ranks that end together would race to clean up a common folder.
+    set -- "$@" --basetemp "$0/temp$rank"
     if [ "$rank" = 0 ]; then exec python -m pytest "$@"; fi
     exec python -m pytest "$@" -p no:cacheprovider >"$0/rank$rank.log" 2>&1
   ' "$logs" "$@" || code=$?
