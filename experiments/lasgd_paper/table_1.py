@@ -1,6 +1,6 @@
 """Trains the counterpart of the LASGD paper's table 1, and prints it beside the paper's.
 
-    python -m experiments.lasgd_paper.table_1 --quick    one seed, in under 20 minutes on two fast cores
+    python -m experiments.lasgd_paper.table_1 --quick    one seed, in about 15 minutes on two cores
     python -m experiments.lasgd_paper.table_1            five seeds, which take five times as long
 
 It runs SGD-AR, SGP, LASGD and WLASGD on 8, 16 and 32 simulated nodes, and fetches Fashion-MNIST if necessary. You can
