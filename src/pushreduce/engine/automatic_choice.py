@@ -77,6 +77,7 @@ class AutomaticChoice:
         self.chosen = _as_data(self._choose())
         self.is_final, self._has_begun = joins, False
         self._num_timed = 0
+        self._own_clock: StepClock | None = None
         self.seconds_of_batch: Callable[[], float] = lambda: 0.0
         """Returns the time in which this rank would compute a whole global batch, if that is not a step's."""
         self._own_seconds: float | None = None
@@ -128,10 +129,13 @@ class AutomaticChoice:
             self.describe(chooser.job._replace(whole_seconds=whole.seconds_by_rank(*job, lambda _: True)))
         return self._choose_finally(seconds)
 
-    def after_step(self, worker: GuardedWorker, clock: StepClock) -> None:
-        """Makes the final choice when enough steps have been timed."""
+    def after_step(self, worker: GuardedWorker, clock: StepClock | None = None) -> None:
+        """Makes the final choice when enough steps have been timed. Programs of release a5a8bcc pass no clock."""
         if self.is_final:
             return
+        if clock is None:
+            clock = self._own_clock = self._own_clock or StepClock(worker)
+            clock.end_step(waits_for_gpu=True)
         self._has_begun = True
         self._num_timed += 1
         if self._count_pass is None:
