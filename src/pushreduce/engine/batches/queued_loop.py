@@ -147,9 +147,8 @@ class QueuedLoop(PreparedLoader, BatchSource):
 
     def __iter__(self) -> Iterator[Any]:
         if self._worker.is_closed or self._worker.is_in_consensus or not torch.is_grad_enabled():
-            self._is_evaluated = (
-                True  # An evaluation gets all the data, and must not use up an epoch of the job.
-            )
+            # An evaluation gets all the data, and must not use up an epoch of the job.
+            self._is_evaluated = True
             return iter(self.original)
         self.schedule_check.allow_change()
         return self._iterate()
@@ -245,6 +244,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
                 gradient.zero_()
         self._has_stepped = True
         count = max(self._passes.num_rows, 1)
+        self._passes.unclear.check_equal_parts()
         self._passes.clear()
         self._worker.step(count if is_usable and self._worker.gradients else None)
 

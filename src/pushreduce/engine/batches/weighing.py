@@ -45,9 +45,8 @@ def stop_sending_passes_to(weigher: Weigher) -> None:
 def _backward(original: Callable[..., None], tensors: Any, *arguments: Any, **keywords: Any) -> None:
     run = partial(original, tensors, *arguments, **keywords)
     weigher = _weigher.get()
-    if (
-        weigher is None or torch_private.current_backward_pass() != -1
-    ):  # Activation checkpointing nests passes.
+    # Activation checkpointing nests passes.
+    if weigher is None or torch_private.current_backward_pass() != -1:
         run()
     else:
         weigher(tensors if isinstance(tensors, torch.Tensor) else None, run)
@@ -154,9 +153,8 @@ class ExactWeights:
 
 
 def _are_equal(values: Sequence[float]) -> bool:
-    return math.isclose(
-        min(values), max(values), rel_tol=1e-6
-    )  # A script may compute its factors in float32.
+    # A script may compute its factors in float32.
+    return math.isclose(min(values), max(values), rel_tol=1e-6)
 
 
 def local_weights(terms: Sequence[Term], part: Part) -> list[float]:
@@ -220,6 +218,12 @@ def _is_normalised(term: Term, earlier: Term) -> bool:
     return follows_size or term.divisor != earlier.divisor
 
 
+def _looks_like_sum(term: Term, num_rows: int) -> bool:
+    """Returns whether it has some numbers for each row, but no divisor that could be their count."""
+    has_count = any(each and each % num_rows == 0 and term.size % each == 0 for each in term.divisors)
+    return term.kind is Kind.REDUCED and term.size % num_rows == 0 and not has_count
+
+
 class UnclearLoss:
     """The messages for a loss whose graph does not tell how to weigh it.
 
@@ -239,6 +243,7 @@ class UnclearLoss:
         """The pass by which the script has trained on parts of two sizes, however far it reads ahead."""
         self._first: list[Term] = []
         self._has_other_terms = False
+        self._has_checked_shapes = False
         self._resized: set[int] = set()
         self._normalised: set[int] = set()
 
@@ -265,7 +270,16 @@ class UnclearLoss:
                 self._normalised.add(index)
         is_sum = self._resized - self._normalised or (self._has_other_terms and not self._normalised)
         if self._num_passes == last_pass and is_sum:
-            self._report_sum()
+            self._report_sum(is_certain=True)
+
+    def check_equal_parts(self) -> None:
+        """Judges the terms by their shapes, because parts that stay equal would never reveal a sum."""
+        if self._num_passes < _NUM_EQUAL_COUNTS or self._last_pass < math.inf or self._has_checked_shapes:
+            return
+        self._has_checked_shapes = True
+        constant = (each for index, each in enumerate(self._first) if index not in self._normalised)
+        if any(_looks_like_sum(each, self._first_rows or 1) for each in constant):
+            self._report_sum(is_certain=False)
 
     def _warn_of_unknown(self, terms: Sequence[Term]) -> None:
         if operations := [each.operation for each in terms if each.kind is Kind.UNKNOWN]:
@@ -275,12 +289,12 @@ class UnclearLoss:
                 stacklevel=1,
             )
 
-    def _report_sum(self) -> None:
+    def _report_sum(self, *, is_certain: bool) -> None:
         message = (
             "the loss, or a term of it, adds up the samples without dividing by their number, but each rank has only "
             'a part of the batch: add loss = pushreduce.mark_loss(loss, "sum") for that term, and divide it later '
             f"only by a count of all ranks. If it is a mean after all, add {_MARK_AS_MEAN}"
         )
-        if self._is_strict:
+        if self._is_strict and is_certain:
             raise UsageError(message)
         warnings.warn(message, stacklevel=1)

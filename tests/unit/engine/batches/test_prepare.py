@@ -177,6 +177,15 @@ def test_a_sum_gets_its_remedy_also_on_equal_ranks(loss_of):
         run(with_loss(loss_of), has_sampler=True)
 
 
+@pytest.mark.parametrize("divisor", [1, 16])
+def test_a_sum_gets_its_remedy_if_the_parts_never_differ(divisor):
+    equal_parts = {"loader": lambda: DataLoader(ROWS[:72], 12), "algorithm": "lasgd"}
+    with pytest.warns(UserWarning, match=r'mark_loss\(loss, "sum"\)'):
+        run(with_loss(lambda out, rows, _: each_loss(out, rows).sum() / divisor), **equal_parts)
+    for name in ("three terms", "sum over its length", "loop over samples"):
+        run(with_loss(LOSSES[name]), loader=lambda: DataLoader(ROWS[:84], 14), algorithm="lasgd")
+
+
 def test_a_loss_that_hides_its_reduction_counts_by_samples_and_says_so():
     loop = with_loss(lambda out, rows, _: checkpoint(cross_entropy, out, LABELS[rows], use_reentrant=True))
     with pytest.warns(UserWarning, match="CheckpointFunction.*mark_loss"):

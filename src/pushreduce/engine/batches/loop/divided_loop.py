@@ -84,18 +84,26 @@ class DividedLoop(DividedScript):
         self._rows_of_step = 0.0
         self._samples_per_row = 0.0
         self._vector_calls = worker.coordinator.num_vector_calls
-        # Under SyncBatchNorm, a rank's gradients also come from the others' losses, so they cannot be weighed.
+        # Under SyncBatchNorm, a rank's gradients also come from the others' losses.
         self._is_coupled = any(isinstance(each, nn.SyncBatchNorm) for each in worker.model.modules())
         self._has_equal_parts = False
         self._choose_least_rows()
         worker.coordinator.callers.append(self)
         send_passes_to(self.run_pass)
 
-    def _choose_least_rows(self) -> None:
-        # Another optimizer, or FSDP, averages its gradients with equal weights.
+    @property
+    def _has_other_mean(self) -> bool:
+        """Whether another optimizer, or FSDP, averages its gradients with equal weights."""
         others = set(workers_of(self.worker.coordinator)) - {self.worker, *self._earlier_workers}
-        has_other_mean = self.worker.sharded is not None or (self.has_loader and bool(others))
-        self._has_equal_parts = self._is_coupled or has_other_mean
+        return self.worker.sharded is not None or (self.has_loader and bool(others))
+
+    @property
+    def _can_vary(self) -> bool:
+        has_spare_rows = self.batch_size // self.ranks.size > self._fewest_possible
+        return has_spare_rows and self.shares.follow_speeds and not self._has_equal_parts
+
+    def _choose_least_rows(self) -> None:
+        self._has_equal_parts = self._is_coupled or self._has_other_mean
         fewest = fewest_rows(self.worker.model, self.batch_size // self.ranks.size)
         self.give_each(sys.maxsize if self._has_equal_parts else max(fewest, self._fewest_possible))
 
@@ -151,7 +159,8 @@ class DividedLoop(DividedScript):
         passes = self._passes
         if not (self._events.num_steps or passes.count):
             self._is_coupled |= self.worker.coordinator.num_vector_calls != self._vector_calls
-        if self.ranks.size == 1 or self._is_coupled:
+            passes.mixes_gradients = self._is_coupled or self._has_other_mean
+        if self.ranks.size == 1:
             run()
         elif self.is_exact:
             passes.run_exactly(loss, run, self.skipped.catch_up)
@@ -252,6 +261,7 @@ class DividedLoop(DividedScript):
         if self._is_coupled and self.shares.follow_speeds and not self._has_equal_parts:
             self.announce_equal_parts()  # Such a loss was written for DDP's equal parts.
         self._choose_least_rows()
+        self._passes.mixes_gradients = self._has_equal_parts
         if self.ranks.size > 1 and not self.skipped.schedulers:
             self.skipped.find_schedulers()
 
@@ -264,9 +274,10 @@ class DividedLoop(DividedScript):
             self.iterations.current.epoch.has_step = True
         if self.skipped.missed is None:
             self._add_time()
-        if (
-            self._is_served
-        ):  # The script's own count lags by the steps that it has skipped, so it stops later.
+        if not self._can_vary:
+            self._passes.unclear.check_equal_parts()
+        if self._is_served:
+            # The script's own count lags by the steps that it has skipped, so it stops later.
             self.skipped.num_taken -= 1
         else:
             self.shares.end_step(self._first_batch_after)

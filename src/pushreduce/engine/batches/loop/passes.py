@@ -35,7 +35,7 @@ class Passes:
 
     def __init__(self, worker: Worker, *, is_strict: bool) -> None:
         self._worker = worker
-        self._unclear = UnclearLoss(is_strict=is_strict)
+        self.unclear = UnclearLoss(is_strict=is_strict)
         self._uncounted: deque[Part] = deque(maxlen=_MAX_AHEAD)
         self.part = Part(1, 1)
         """The part that the script has got last."""
@@ -53,7 +53,7 @@ class Passes:
         self._uncounted.append(part)
         self._is_divided |= part.num_rows < part.rows_of_batch
         if self._is_divided:
-            self._unclear.add_part(part)
+            self.unclear.add_part(part)
 
     def return_to(self, part: Part) -> None:
         """Forgets the parts that the script has only looked at since it got this one."""
@@ -75,7 +75,7 @@ class Passes:
     def _read(self, loss: torch.Tensor | None) -> list[Term]:
         terms, self.loss_scale = read_loss(loss)
         if self._is_divided:
-            self._unclear.add_pass(terms)
+            self.unclear.add_pass(terms)
         return terms
 
     def _run_with(
@@ -105,6 +105,8 @@ class DividedPasses(Passes):
         """Whether the script has got several batches of a prepared loader before its first pass over them."""
         self.knows_part = True
         """Whether the script holds `part`. A sampler's loader may have drawn ahead, but its first parts are equal."""
+        self.mixes_gradients = False
+        """Whether a pass adds up gradients of several ranks. Only the loss can then be weighed, in a common unit."""
 
     def clear(self) -> None:
         super().clear()
@@ -118,7 +120,8 @@ class DividedPasses(Passes):
         own = self._exact.describe(terms, self.part.num_rows)
         place = self._events.tell(Event.BACKWARD, list(own))
         is_large = sum(each.numel() * each.itemsize for each in self._worker.gradients) > _MAX_COPIED_BYTES
-        if (len(terms) > 1 or is_large) and (weights := self._weights(place, terms, own)):
+        needs_weights = len(terms) > 1 or is_large or self.mixes_gradients
+        if needs_weights and (weights := self._weights(place, terms, own)):
             self._run_with(weights, terms, loss, run)
             return
         # The others' divisors arrive during the pass.
@@ -154,6 +157,8 @@ class DividedPasses(Passes):
         else:
             usual = next((each for each in known if each < 1), 1 / (1 + len(others)))
         complete = [usual if each is None else each for each in weights]
+        if self.mixes_gradients:
+            self.weight = 1 / self._worker.algorithm.communicator.size
         self.weight = self.weight or max(complete) or 1.0
         return [
             1.0 if math.isclose(each, self.weight, rel_tol=1e-14) else each / self.weight for each in complete
