@@ -328,7 +328,8 @@ def test_the_parts_of_a_scripts_batch_follow_the_hosts_that_are_present(on_hosts
     parts = on_hosts(script, "abc")
     for by_host in zip(*parts, strict=True):
         assert sorted(row for own in by_host for rows in own for row in rows) == list(range(len(DATA)))
-    assert [[len(own[epoch][0]) for own in parts if own[epoch]] for epoch in (2, 13)] == [[18, 6], [12, 4, 8]]
+    sizes = [[len(own[epoch][0]) for own in parts if own[epoch]] for epoch in (2, 13)]
+    assert sizes == [[18, 12], [12, 8, 8]]  # BatchNorm keeps the slow host at an equal part.
 
 
 @pytest.mark.slow
