@@ -41,7 +41,7 @@ def test_the_loss_is_weighed_if_a_pass_mixes_the_gradients_of_ranks(ranks, mixer
         for rows in loader:
             LOSSES[name](model(INPUTS[rows]), LABELS[rows]).backward()
             for each in optimizers:
-                each.step()
+                each.step(**({"num_samples": len(rows)} if communicator else {}))
                 each.zero_grad()
         if communicator:
             optimizers[0].finish()

@@ -101,6 +101,14 @@ class Term:
         """The divisor over the multiplier, or 0 if the term does not count."""
         return self.divisor / abs(self.multiplier) if self.multiplier else 0.0
 
+    @property
+    def is_of_weights(self) -> bool:
+        """Whether it has one number for each element of the only parameter that it depends on, as a penalty does."""
+        node = self.parent and self.parent.next_functions[self.index][0]
+        while node and len(children := {each for each, _ in node.next_functions if each}) == 1:
+            (node,) = children
+        return hasattr(node, "variable") and node.variable.numel() == self.size
+
     def over(self, divisor: float | torch.Tensor) -> Term:
         kind = self.kind if _is_python_number(divisor) else Kind.DIVIDED
         return replace(self, kind=kind, divisors=(*self.divisors, float(divisor)))

@@ -42,6 +42,9 @@ class _OwnBatches(BatchSource):
             )
         if self._are_parts:
             num_samples = whole_number(num_samples) or None
+        elif self._worker.equal_samples is not None:
+            num_samples = self._worker.equal_samples
+            self._worker.equal_samples = None
         elif num_samples is None:
             num_samples = self._optimizer.samples_per_step
         self._worker.step(num_samples if is_usable else None)

@@ -221,7 +221,7 @@ def _is_normalised(term: Term, earlier: Term) -> bool:
 def _looks_like_sum(term: Term, num_rows: int) -> bool:
     """Returns whether it has some numbers for each row, but no divisor that could be their count."""
     has_count = any(each and each % num_rows == 0 and term.size % each == 0 for each in term.divisors)
-    return term.kind is Kind.REDUCED and term.size % num_rows == 0 and not has_count
+    return term.kind is Kind.REDUCED and term.size % num_rows == 0 and not (has_count or term.is_of_weights)
 
 
 class UnclearLoss:
@@ -243,7 +243,7 @@ class UnclearLoss:
         """The pass by which the script has trained on parts of two sizes, however far it reads ahead."""
         self._first: list[Term] = []
         self._has_other_terms = False
-        self._has_checked_shapes = False
+        self._shaped_like_sums: set[int] = set()
         self._resized: set[int] = set()
         self._normalised: set[int] = set()
 
@@ -257,6 +257,10 @@ class UnclearLoss:
         self._num_passes += 1
         if not self._first:
             self._first = [replace(each, parent=None) for each in terms]
+            rows = self._first_rows or 1
+            self._shaped_like_sums = {
+                index for index, each in enumerate(terms) if _looks_like_sum(each, rows)
+            }
             self._warn_of_unknown(terms)
         has_tensor = any(each.kind is Kind.DIVIDED for each in self._first)
         last_pass = self._last_pass + (_NUM_EQUAL_COUNTS if has_tensor else 0)
@@ -274,11 +278,10 @@ class UnclearLoss:
 
     def check_equal_parts(self) -> None:
         """Judges the terms by their shapes, because parts that stay equal would never reveal a sum."""
-        if self._num_passes < _NUM_EQUAL_COUNTS or self._last_pass < math.inf or self._has_checked_shapes:
+        if self._num_passes < _NUM_EQUAL_COUNTS or self._last_pass < math.inf:
             return
-        self._has_checked_shapes = True
-        constant = (each for index, each in enumerate(self._first) if index not in self._normalised)
-        if any(_looks_like_sum(each, self._first_rows or 1) for each in constant):
+        if self._shaped_like_sums - self._normalised:
+            self._shaped_like_sums.clear()
             self._report_sum(is_certain=False)
 
     def _warn_of_unknown(self, terms: Sequence[Term]) -> None:
@@ -293,7 +296,8 @@ class UnclearLoss:
         message = (
             "the loss, or a term of it, adds up the samples without dividing by their number, but each rank has only "
             'a part of the batch: add loss = pushreduce.mark_loss(loss, "sum") for that term, and divide it later '
-            f"only by a count of all ranks. If it is a mean after all, add {_MARK_AS_MEAN}"
+            f"only by a count of all ranks. If it is a mean after all, or does not depend on the samples, "
+            f"add {_MARK_AS_MEAN}"
         )
         if self._is_strict and is_certain:
             raise UsageError(message)

@@ -52,6 +52,8 @@ class GuardedWorker(ScriptWorker):
     ) -> None:
         self._averages_in_step = False
         self.has_sampler = False
+        self.equal_samples: int | None = None
+        """What the coming step counts on every rank, if another worker's loop has already weighed the loss."""
         self.at_drain: Callable[[], None] = lambda: None
         """Called on all ranks at the end of every drain."""
         self._weights = ShardGuard(self) if is_sharded(model) else ReplicaGuard(self)

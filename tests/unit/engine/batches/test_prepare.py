@@ -183,7 +183,7 @@ def test_a_sum_gets_its_remedy_if_the_parts_never_differ(divisor):
     with pytest.warns(UserWarning, match=r'mark_loss\(loss, "sum"\)'):
         run(with_loss(lambda out, rows, _: each_loss(out, rows).sum() / divisor), **equal_parts)
     for name in ("three terms", "sum over its length", "loop over samples"):
-        run(with_loss(LOSSES[name]), loader=lambda: DataLoader(ROWS[:84], 14), algorithm="lasgd")
+        run(with_loss(LOSSES[name]), **equal_parts)
 
 
 def test_a_loss_that_hides_its_reduction_counts_by_samples_and_says_so():

@@ -92,10 +92,13 @@ class DividedLoop(DividedScript):
         send_passes_to(self.run_pass)
 
     @property
+    def _other_workers(self) -> set[GuardedWorker]:
+        return set(workers_of(self.worker.coordinator)) - {self.worker, *self._earlier_workers}
+
+    @property
     def _has_other_mean(self) -> bool:
         """Whether another optimizer, or FSDP, averages its gradients with equal weights."""
-        others = set(workers_of(self.worker.coordinator)) - {self.worker, *self._earlier_workers}
-        return self.worker.sharded is not None or (self.has_loader and bool(others))
+        return self.worker.sharded is not None or (self.has_loader and bool(self._other_workers))
 
     @property
     def _can_vary(self) -> bool:
@@ -164,6 +167,9 @@ class DividedLoop(DividedScript):
             run()
         elif self.is_exact:
             passes.run_exactly(loss, run, self.skipped.catch_up)
+            if passes.mixes_gradients and passes.has_divisors:
+                for each in self._other_workers:
+                    each.equal_samples = self.batch_size // self.ranks.size
         else:
             passes.run_locally(loss, run)
         passes.count += 1
