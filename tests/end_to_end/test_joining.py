@@ -152,10 +152,9 @@ def test_a_script_that_shards_its_model_joins_a_job(hosts, other):
     ]:
         finished = job.finish()
         assert finished.exit_code == 0, finished.output
-        ((samples, loss),) = re.findall(r"After (\d+) samples, the loss is ([\d.]+)\.", finished.output)
-        # If a sharded host has a single row left in an epoch, both of its ranks compute it.
-        assert 0 <= int(samples) - 7 * IMAGES_OF_EXAMPLE <= 2 * 7
-        losses.append(loss)
+        losses += re.findall(
+            rf"After {7 * IMAGES_OF_EXAMPLE} samples, the loss is ([\d.]+)\.", finished.output
+        )
     assert losses[0] == losses[1]
     assert float(losses[0]) < 0.3
 

@@ -43,6 +43,8 @@ class Assigned(NamedTuple):
     numbers: list[int]
     """The numbers of its units in this rank's queue."""
     rows: list[Any]
+    num_repeated: int
+    """How many ranks of a sharded host compute another one's row, because there are too few."""
 
 
 class QueuedBatches:
@@ -104,7 +106,9 @@ class QueuedBatches:
             drawn = [queue.draw()] if queue.has_batch(end) else []
             own += drawn
             of_host += self._on_all_shards(drawn)
-        return Assigned(own, self._own_rows([row for each in of_host for row in self._rows_of(each)]))
+        rows = [row for each in of_host for row in self._rows_of(each)]
+        num_shards = self._worker.sharded.lockstep.size if self._worker.sharded else 0
+        return Assigned(own, self._own_rows(rows), max(num_shards - len(rows), 0))
 
     def mark_used(self, assigned: Assigned) -> None:
         """Records that the coming step trains on a micro-batch, so that no other host gets it if this one is lost."""

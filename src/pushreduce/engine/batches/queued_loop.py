@@ -213,6 +213,8 @@ class QueuedLoop(PreparedLoader, BatchSource):
                 self._open.remove(assigned)
                 self._queue.mark_used(assigned)
                 self._num_used += 1
+                if self._worker.sharded is not None:
+                    self._worker.sharded.num_repeated += assigned.num_repeated
 
     # -- steps -----------------------------------------------------------------------------------------------------
 

@@ -99,6 +99,9 @@ class ShardedWeights(HostWeights):
 
     updater: _ShardUpdater
 
+    num_repeated = 0
+    """The samples of the coming step that only repeat another rank's, and so are no progress."""
+
     def __init__(
         self,
         name: str,
@@ -173,9 +176,12 @@ class ShardedWeights(HostWeights):
             publish()
             self._host.barrier()
         self.lockstep.awaits_backward &= not own.samples
-        if has_gradient := min(samples) > 0:
+        total = 0
+        if min(samples) > 0:
             self._weigh_gradients(samples, loss_divisor)
-        return ControlCounters(sum(samples) * has_gradient, own.finishing * len(samples), sum(stops))
+            total = max(sum(samples) - self.num_repeated, 1)
+            self.num_repeated = 0
+        return ControlCounters(total, own.finishing * len(samples), sum(stops))
 
     def await_reads(self) -> None:
         """Waits until the leader's GPU has read the whole model. After the next barrier, the ranks may write to it."""
