@@ -15,6 +15,7 @@ nav:
       - Several hosts: docs/torchrun.md
       - What auto chooses: docs/automatic_choice.md
       - Unequal hosts: docs/unequal_hosts.md
+      - Forecasts: docs/forecast.md
       - Hosts that come and go: docs/joining.md
       - Sharding with FSDP2: docs/sharding.md
       - GPUs: docs/gpus.md

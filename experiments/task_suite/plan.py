@@ -152,7 +152,18 @@ DIVIDED_RULES = {
     for bits in (2.5, 0.25)
     for fleet in ((3, 1), (1, 1), (1, 1, 1, 1))
 }
-ALL_RULES = RULES | DIVIDED_RULES
+FORECAST_RULES = {
+    f"forecast-{'+'.join(map(str, fleet))}-{bits}": Rule(
+        f"{' + '.join(map(str, fleet))}, {bits}-bit",
+        "--algorithm pipesgd --forecast" + f" --compression {bits}bit:hadamard" * (bits < 32),
+        1.2 * bits * sum(fleet) / max(fleet),
+        tuple(each / max(fleet) for each in fleet),
+        True,
+    )
+    for fleet, widths in {(1, 1): (4, 2), (3, 1): (4,), (1, 1, 1, 1): (32, 4, 1)}.items()
+    for bits in widths
+}
+ALL_RULES = RULES | DIVIDED_RULES | FORECAST_RULES
 
 
 class Run(NamedTuple):

@@ -39,11 +39,20 @@ _MAX_GRAD_NORM, _WARMUP_SHARE = 1.0, 0.1
 
 def train(run: Run) -> dict[str, Any]:
     """Returns the validation loss and accuracy, and the options, traffic and waiting of a distributed run."""
+    return train_model(run, new_model(run))
+
+
+def new_model(run: Run) -> nn.Module:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # Subnormal numbers are slow on a CPU.
     problem = ALL_TASKS[run.task].problem()
     torch.manual_seed(run.seed)
-    model = problem.build_model().train()
+    return problem.build_model().train()
+
+
+def train_model(run: Run, model: nn.Module) -> dict[str, Any]:
+    """See `train`. One machine, and hosts that divide its batches, leave their last weights in the model."""
+    problem = ALL_TASKS[run.task].problem()
     if run.rule in (ALONE, DDP):
         return _train_in_one_piece(run, problem, model)
     return (_train_divided if ALL_RULES[run.rule].divides else _train_on_cluster)(run, problem, model)
@@ -113,9 +122,11 @@ def _train_divided(run: Run, problem: Problem, initial: nn.Module) -> dict[str, 
     def on_rank(communicator: Communicator) -> dict[str, Any]:
         model, clock, rank = copy.deepcopy(initial), communicator.clock, communicator.rank
         optimizer = task.optimizer(model)
-        chooser = GlobalBatchChooser(communicator, model, optimizer)
-        chooser.is_timed, chooser.job = True, Job(typical_rows, run.steps)
-        options = chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank).candidate.options
+        options = ALL_RULES[run.rule].options
+        if options == AUTO:
+            chooser = GlobalBatchChooser(communicator, model, optimizer)
+            chooser.is_timed, chooser.job = True, Job(typical_rows, run.steps)
+            options = chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank).candidate.options
         algorithm, start = _algorithm_for(options, model, optimizer, communicator), clock.now()
         shares = Shares(algorithm, typical_rows, min_rows)
         shares.begin_with(seconds_by_rank)
@@ -136,6 +147,7 @@ def _train_divided(run: Run, problem: Problem, initial: nn.Module) -> dict[str, 
         facts = {"bits": _bits_per_step(run, algorithm), "options": options}
         facts["time_share"] = max(communicator.allgather(clock.now() - start)) / (run.steps * STEP_SECONDS)
         with algorithm.consensus():
+            initial.load_state_dict(model.state_dict())
             return validate(problem, model) | facts if rank == 0 else {}
 
     return _on_ranks(run, initial, len(seconds_by_rank), on_rank)

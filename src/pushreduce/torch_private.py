@@ -7,13 +7,15 @@ Four subclasses also override or call private methods of their base classes: `Pa
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
 import torch
 from torch import nn
 from torch.distributed.utils import _to_kwargs
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from torch.utils import _pytree
 
 # Each of these handles a list of tensors in a few kernels.
@@ -95,6 +97,25 @@ def mark_as_stepped(optimizer: Any) -> None:
 def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
     """Returns False for a wrapper around an optimizer that has not called torch's constructor."""
     return "_optimizer_step_pre_hooks" in vars(optimizer)
+
+
+@contextmanager
+def without_step_hooks(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    """Returns a context in which `step` runs neither the optimizer's own hooks nor the global ones."""
+    tables: list[dict[int, Any]] = [
+        optimizer._optimizer_step_pre_hooks,
+        optimizer._optimizer_step_post_hooks,
+        _global_optimizer_pre_hooks,
+        _global_optimizer_post_hooks,
+    ]
+    saved = [dict(each) for each in tables]
+    for table in tables:
+        table.clear()
+    try:
+        yield
+    finally:
+        for table, hooks in zip(tables, saved, strict=True):
+            table.update(hooks)
 
 
 def cpu_supports(dtype: torch.dtype) -> bool:

@@ -22,6 +22,7 @@ ROWS = {
     "LASGD": {"algorithm": "lasgd"},
     "SGP": {"algorithm": "sgp"},
     "All-reduce SGD": {"algorithm": "allreduce"},
+    "Pipe-SGD with a forecast": {"algorithm": "pipesgd", "forecast": True},
 }
 COLUMNS = {
     "Own pace": {"pace": "own"},

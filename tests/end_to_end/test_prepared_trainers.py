@@ -1,4 +1,4 @@
-"""Compares Lightning and Accelerate on two ranks that divide each batch with the same scripts on one process."""
+"""Compares trainers on two ranks that divide each batch with the same scripts on one process."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ def test_lightning_has_the_weights_and_metrics_of_one_process(tmp_path: Path):
     assert "all checks passed" in output_of(launched(2, program, "torchrun"), tmp_path)
 
 
-def test_accelerate_has_the_batches_and_weights_of_one_process(tmp_path: Path):
-    path = str(PROGRAMS / "prepared_accelerate.py")
+@pytest.mark.parametrize("program", ["prepared_accelerate.py", "forecasting_trainer.py"])
+def test_a_program_has_the_batches_and_weights_of_one_process(program: str, tmp_path: Path):
+    path = str(PROGRAMS / program)
     output_of(python(path, "alone"), tmp_path)
     assert "all checks passed" in output_of(launched(2, python(path), "torchrun"), tmp_path)

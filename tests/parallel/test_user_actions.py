@@ -11,7 +11,7 @@ import pytest
 import torch
 from least_squares import vector
 from slow_cases import slow, slow_except
-from variants import MOVES_THE_MEAN, ONE_PER_FAMILY, TIMING_DEPENDENT, keywords, trials
+from variants import FORECAST, MOVES_THE_MEAN, ONE_PER_FAMILY, TIMING_DEPENDENT, keywords, trials
 
 import pushreduce
 from pushreduce import algorithms
@@ -261,7 +261,7 @@ def test_weights_that_only_rank_0_loads_reach_all_or_are_refused(trial):
     "by assignment-lasgd-0",
     "by assignment-pipesgd-0",
 )
-@pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))
+@pytest.mark.parametrize("trial", slow_except(trials(but=(FORECAST,)), *ONE_PER_FAMILY))
 @pytest.mark.parametrize("how", ["in place", "by assignment"])
 def test_a_clamp_holds(trial, how):
     def body(communicator):

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from variants import keywords, trials
+from variants import FORECAST, keywords, trials
 
 import pushreduce
 from pushreduce.communication.interface.errors import CoordinationError, UsageError
@@ -19,7 +19,6 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.optimizer import DistributedOptimizer
 
 every_algorithm = pytest.mark.parametrize("trial", trials())
-timing_independent = pytest.mark.parametrize("trial", trials(timing_independent=True))
 
 
 def wrap(communicator, trial, optimizer, model):
@@ -63,7 +62,7 @@ class OwnCopy(torch.optim.Optimizer):
 @pytest.mark.slow_except(
     "state-lasgd-0", "state-localsgd-3", "state-powersgd-0", "nowhere-sgp-0", "nowhere-pipesgd-0"
 )
-@timing_independent
+@pytest.mark.parametrize("trial", trials(timing_independent=True, but=(FORECAST,)))
 @pytest.mark.parametrize("place", ["state", "nowhere"])
 def test_an_optimizer_with_its_own_weights_trains_as_one_without(trial, place):
     def body(communicator, make):

@@ -42,6 +42,7 @@ SERVERS, STALE_SYNCHRONOUS = (
 )
 PREDUCE, PREDUCE_BLOCKING = PReduceSettings(), PReduceSettings(group_steps=0)
 SENT_AHEAD = SGPSettings(tau=1, send_ahead=True, graph="alternating-exponential")
+FORECAST = PipeSGDSettings(forecast=True)
 EXTRA_SETTINGS = {
     "preduce": [PREDUCE_BLOCKING],
     "parameter-server": [STALE_SYNCHRONOUS],
@@ -63,7 +64,10 @@ EXTRA_SETTINGS = {
         SLOWMO,
         DILOCO,
     ],
-    "pipesgd": [PipeSGDSettings(pipeline_steps=3, damped_rank=4, sent_rank=2)],
+    "pipesgd": [
+        PipeSGDSettings(pipeline_steps=3, damped_rank=4, sent_rank=2),
+        FORECAST,
+    ],
     "sgp": [SGPSettings(tau=1), SGPSettings(average_rounds=7), SENT_AHEAD],
 }
 VARIANTS = {
@@ -98,7 +102,10 @@ SCHEDULES = {
         LASGDSettings(tau_max=2, elastic_alpha=0.5, elastic_beta=0.7),
     ],
     "localsgd": [LocalSGDSettings(local_steps=3, wire_dtype="bfloat16"), DILOCO_ROUNDED, SPARSELOCO],
-    "pipesgd": [PipeSGDSettings(compression="2bit:hadamard", look_ahead=1.0)],
+    "pipesgd": [
+        PipeSGDSettings(compression="2bit:hadamard", look_ahead=1.0),
+        PipeSGDSettings(compression="8bit", forecast=True),
+    ],
     "sgp": [
         SGPSettings(num_peers=2),
         SGPSettings(two_peer_rounds=5),
@@ -145,9 +152,9 @@ def trials(
     with_oracle: bool = False,
     timing_independent: bool = False,
     among_hosts: bool = False,
-    but: tuple[str, ...] = (),
+    but: tuple[object, ...] = (),
 ) -> list[Any]:
-    """Returns the values for a test's `trial` parameter, leaving out the algorithms that `but` names.
+    """Returns the values for a test's `trial` parameter, leaving out the algorithms and settings in `but`.
 
     Trials from `EXTRA_SETTINGS` are marked `further_settings`. `conftest.py` explains where they run.
     """
@@ -162,7 +169,7 @@ def trials(
         for number, settings in enumerate(
             [spec.settings() if spec.settings else None, *EXTRA_SETTINGS.get(spec.name, [])]
         ):
-            if not (timing_independent and settings in TIMING_DEPENDENT):
+            if settings not in but and not (timing_independent and settings in TIMING_DEPENDENT):
                 marks = [pytest.mark.further_settings] if number else []
                 chosen.append(pytest.param((spec, settings), id=f"{spec.name}-{number}", marks=marks))
     return chosen

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -15,6 +15,7 @@ from pushreduce import torch_private
 from pushreduce.algorithms import spec
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.batch_queue import BatchQueue
+from pushreduce.algorithms.base.local_update import without_gradients
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import NoLockedVectorsError
@@ -208,19 +209,6 @@ def unfrozen(parameters: list[nn.Parameter]) -> Iterator[None]:
     finally:
         for each in frozen:
             each.requires_grad_(False)
-
-
-@contextmanager
-def without_gradients(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
-    """Sets the gradients aside, so that no update uses or changes them."""
-    gradients = {each: each.grad for each in parameters}
-    for parameter in gradients:
-        parameter.grad = None
-    try:
-        yield
-    finally:
-        for parameter, gradient in gradients.items():
-            parameter.grad = gradient
 
 
 def build_algorithm(

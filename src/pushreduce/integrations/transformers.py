@@ -317,7 +317,7 @@ class _Run:
         return self.in_consensus(call, is_needed=control.should_evaluate or control.should_save)
 
     def in_consensus_if_replicas_differ(self, call: Callable[[], Any]) -> Any:
-        return self.in_consensus(call, is_needed=not self.optimizer.algorithm.replicas_are_identical)
+        return self.in_consensus(call, is_needed=not self.optimizer.algorithm.holds_shared_weights)
 
     # -- when the script shards the data ---------------------------------------------------------------------------
 

@@ -36,7 +36,8 @@ def without_too_small_batch(settings: Settings, num_ranks: int) -> tuple[Setting
     ):
         return settings, ""
     is_baseline = settings.algorithm == algorithms.AUTO or algorithms.spec(settings.algorithm).is_baseline
-    if is_baseline or getattr(settings.of_algorithm, "is_lean", False):  # These can leave ranks idle.
+    follows_shares = any(getattr(settings.of_algorithm, each, False) for each in ("is_lean", "forecast"))
+    if is_baseline or follows_shares:  # These can leave ranks idle.
         return settings, ""
     return with_values(settings, {"global_batch_size": None}), (
         f"each rank takes its own batches, because {num_ranks} ranks cannot divide one of {batch_size} equally. To "

@@ -218,7 +218,9 @@ class TrainingLoop(Run):
     def _samples_so_far(self) -> int:
         """Ranks that divide each batch need the same count. All-reduce SGD has it, also if the batches differ."""
         order = self.divided_order
-        return self.algorithm.progress.samples if order is None or order.source.is_exact else order.samples
+        if order is None or (order.source.is_exact and not self.algorithm.forecasts):
+            return self.algorithm.progress.samples
+        return order.samples
 
     def _is_at_milestone(self, *, is_timed: bool) -> bool:
         """Returns whether the ranks have reached the next milestone. All ranks call it after a drain."""

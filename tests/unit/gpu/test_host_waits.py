@@ -41,6 +41,7 @@ VARIANTS = [
     ),
     ("localsgd", {"local_steps": 2, "outer": "sparseloco", "compression": "topk:0.01", "staleness": 2}),
     ("pipesgd", {"compression": "2bit:hadamard", "look_ahead": 1.0}),
+    ("pipesgd", {"compression": "8bit", "forecast": True}),
     ("pipesgd", {"compression": "topk:0.1"}),
     ("lasgd", {"compression": "lowrank:2"}),
     ("powersgd", {"residual": "feedback"}),

@@ -42,6 +42,7 @@ from pushreduce.workloads.images.workload import ImageClassification
 
 IMAGES = "--dataset synthetic --image-size 8 --num-synthetic-samples 400 --model mlp"
 STREAMING = "--algorithm localsgd --outer whitened --local-steps 4 --num-fragments 4 --staleness 1"
+FORECAST = "--algorithm pipesgd --forecast --compression 4bit:hadamard"
 
 
 def settings_of(options, folder, slowness=""):
@@ -130,7 +131,7 @@ def test_chats_of_different_lengths_have_the_weights_that_they_have_on_one_machi
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", ["--algorithm allreduce", STREAMING])
+@pytest.mark.parametrize("algorithm", ["--algorithm allreduce", STREAMING, FORECAST])
 def test_the_parts_follow_speeds_that_change_and_a_very_slow_rank_holds_up_nobody(
     algorithm, tmp_path, monkeypatch
 ):
@@ -151,7 +152,13 @@ def test_the_parts_follow_speeds_that_change_and_a_very_slow_rank_holds_up_nobod
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "sizes"),
-    [("--algorithm allreduce", (3, 1, 2)), (STREAMING, (2, 3, 2)), ("--algorithm lasgd", (2, 2, 2))],
+    [
+        ("--algorithm allreduce", (3, 1, 2)),
+        (STREAMING, (2, 3, 2)),
+        ("--algorithm lasgd", (2, 2, 2)),
+        (FORECAST, (3, 1, 2)),
+        (FORECAST, (2, 2, 3)),
+    ],
 )
 def test_stops_and_other_numbers_of_ranks_neither_repeat_nor_skip_a_sample(algorithm, sizes, used, tmp_path):
     options = f"{IMAGES} {algorithm} --global-batch-size 10 --batch-size-per-rank 3 --epochs 1"

@@ -33,7 +33,7 @@ _STATISTICS_MOMENTUM = 0.1
 _IN_CONSENSUS = "the consensus model has replaced this worker's model: leave consensus() first"
 
 WEIGHTED = -1
-"""The `loss_divisor` of gradients that have their weights already, so that all-reduce SGD only adds them up."""
+"""The `loss_divisor` of gradients that have their weights already, so that they are only added up."""
 
 Recorder = Callable[[dict[str, Any]], None]
 """Receives the events of a trace as JSON-serialisable dictionaries."""
@@ -82,6 +82,8 @@ class Algorithm(ABC):
     """Whether the algorithm could deadlock beside another one in the same process. See `group.py`."""
     replicas_are_identical = False
     """Whether all ranks apply the same mean gradients, so that weights are never averaged."""
+    forecasts = False
+    """Whether such ranks hold their own forecasts of the weights between two steps, until `finish()`."""
     has_own_pace = False
     """Whether workers take different numbers of steps, and share out the data accordingly. See `deal_batches_to`."""
     follows_shares = False
@@ -298,6 +300,15 @@ class Algorithm(ABC):
 
     def discard_state(self) -> None:
         """Drops the copies of the weights after `close()`, to make room for the algorithm that replaces this one."""
+
+    def discard_forecast(self) -> list[nn.Parameter]:
+        """Restores the shared weights, if it `forecasts`. Returns the parameters that no script had overwritten."""
+        return []
+
+    @property
+    def holds_shared_weights(self) -> bool:
+        """Whether all ranks have the same parameters between any two steps."""
+        return self.replicas_are_identical and not self.forecasts
 
     @property
     def is_in_flight(self) -> bool:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from inspect import Parameter, signature
 from typing import Any
 
@@ -48,6 +49,19 @@ def clear_gradients(optimizer: torch.optim.Optimizer, set_to_none: bool) -> None
         optimizer.zero_grad()
     else:
         optimizer.zero_grad(set_to_none)
+
+
+@contextmanager
+def without_gradients(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+    """Sets the gradients aside, so that no update uses or changes them."""
+    gradients = {each: each.grad for each in parameters}
+    for parameter in gradients:
+        parameter.grad = None
+    try:
+        yield
+    finally:
+        for parameter, gradient in gradients.items():
+            parameter.grad = gradient
 
 
 class LocalUpdater:

@@ -37,7 +37,7 @@ def dense_gradient(parameter: nn.Parameter) -> torch.Tensor:
     return gradient
 
 
-def own_gradients(parameters: Sequence[nn.Parameter], num_samples: int) -> dict[int, torch.Tensor]:
+def own_gradients(parameters: Sequence[nn.Parameter], num_samples: float) -> dict[int, torch.Tensor]:
     """Returns the dense gradients that exist, by index. With 0 samples, none count."""
     if num_samples == 0:
         return {}
@@ -74,7 +74,7 @@ class Contributions:
     def num_elements(self) -> int:
         return len(self._parameters) + len(self._optimizer.param_groups) + 1
 
-    def own(self, num_samples: int) -> list[float]:
+    def own(self, num_samples: float) -> list[float]:
         """Returns this rank's vector [num_elements], which ends with b. With b = 0, its gradients do not count."""
         present = [float(parameter.grad is not None) for parameter in self._parameters]
         learning_rates = [rate_of(group) for group in self._optimizer.param_groups]
@@ -149,7 +149,7 @@ class GradientPayload:
         return self._parameters.new_payload(self.contributions.num_elements)
 
     def write(
-        self, num_samples: int, payload: torch.Tensor, contributions: torch.Tensor | None = None
+        self, num_samples: float, payload: torch.Tensor, contributions: torch.Tensor | None = None
     ) -> None:
         """Writes this rank's payload. With 0 samples, its gradients do not count. The gradients may alias `payload`.
 

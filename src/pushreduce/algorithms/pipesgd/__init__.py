@@ -7,8 +7,11 @@ from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 def _memory_model_sizes(settings: PipeSGDSettings) -> float:
     """Returns the memory of the pipeline and its residuals, plus a copy each for damping and look-ahead.
 
-    Low-rank compression needs only one residual and the decompressed gradients.
+    Low-rank compression needs only one residual and the decompressed gradients. A forecast needs two copies of the
+    weights and one of the optimizer's state, for which Adam's is counted.
     """
+    if settings.forecast:
+        return 6.0 + 3.0 * settings.is_compressed
     pipeline = (settings.pipeline_steps + 1.0) * (1 + settings.is_compressed)
     return (
         (2.0 if settings.chosen_compression.rank else pipeline)
@@ -22,6 +25,9 @@ SPEC = AlgorithmSpec(
     title="Pipe-SGD",
     summary="gradients are averaged while the next steps compute, then applied with a delay",
     implementation="pushreduce.algorithms.pipesgd.algorithm:PipeSGD",
+    implementation_of_settings=lambda settings: (
+        "pushreduce.algorithms.pipesgd.forecasting:ForecastingPipeSGD" if settings.forecast else None
+    ),
     settings=PipeSGDSettings,
     oracle="pushreduce.algorithms.pipesgd.oracle:replay",
     cost_model="pushreduce.algorithms.pipesgd.cost_model:VARIANTS",

@@ -12,7 +12,7 @@ own learning rates would drift apart.
 There are three optional additions. At a high learning rate, stale gradients overshoot in the steepest directions, so
 the updates can be damped in those directions (`delay_compensation.py`, equations 2 to 4). The gradients can also be
 computed at a prediction of x_k (equation 5 there). If an all-reduce would take longer than a step, the gradients can be
-compressed with error feedback (`payloads.py`).
+compressed with error feedback (`payloads.py`). `forecasting.py` replaces the first two by a forecast.
 
 A single worker runs plain SGD.
 """
@@ -32,6 +32,7 @@ from pushreduce.algorithms.components.averaged_gradients import GradientPayload
 from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.pipesgd.delay_compensation import Damping, LookAhead
+from pushreduce.algorithms.pipesgd.forecast_payload import ForecastPayload
 from pushreduce.algorithms.pipesgd.payloads import (
     ElementwisePayload,
     LowRankPayload,
@@ -42,6 +43,8 @@ from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.compression.error_feedback import refuse_lost_residuals
 from pushreduce.compression.matrices import matrix_positions
+
+Slot = GradientPayload | LowRankPayload | ElementwisePayload | ForecastPayload
 
 
 @dataclass(frozen=True)
@@ -75,27 +78,43 @@ class PipeSGD(GradientAveraging):
         damped_rank = 0 if is_alone else settings.damped_rank or 0
         self._damping = Damping(self.parameters, damped_rank, settings.damped_share, seed)
         self._look_ahead = LookAhead(self.parameters, 0.0 if is_alone else settings.look_ahead)
-        compression, num_slots = settings.chosen_compression, self._length + 1
         self._low_rank: LowRankSlots | None = None
         self._elementwise: list[ElementwisePayload] = []
-        self._gradients: Sequence[GradientPayload | LowRankPayload | ElementwisePayload]  # One per slot.
-        if compression.is_none or is_alone:
-            self._gradients = [GradientPayload(self)] * num_slots
-        elif compression.rank is not None:
-            self._low_rank = LowRankSlots(self, compression.rank, num_slots, seed)
-            self._gradients = self._low_rank.slots
-        else:
-            self._gradients = self._elementwise = [
-                ElementwisePayload(self, compression) for _ in range(num_slots)
-            ]
-        num_elements = self._gradients[0].num_elements + ControlCounters.LENGTH
-        num_counters = self._gradients[0].contributions.num_elements + ControlCounters.LENGTH
+        self._gradients = self._new_slots(self._length + 1, seed)
+        num_further = ControlCounters.LENGTH + len(self._flags)
+        num_elements = self._gradients[0].num_elements + num_further
+        num_counters = self._gradients[0].contributions.num_elements + num_further
         dtype, device = self.parameters.payload_dtype, self.parameters.device
         self._payloads = [
             CountedMessage(torch.empty(num_elements, dtype=dtype, device=device), num_counters)
             for _ in range(self._length + 1)
         ]
         self._in_flight: deque[_InFlight] = deque()
+
+    def _new_slots(self, num_slots: int, seed: int) -> Sequence[Slot]:
+        compression = self.settings.chosen_compression
+        if compression.is_none or self.communicator.size == 1:
+            return [GradientPayload(self)] * num_slots
+        if compression.rank is not None:
+            self._low_rank = LowRankSlots(self, compression.rank, num_slots, seed)
+            return self._low_rank.slots
+        self._elementwise = [ElementwisePayload(self, compression) for _ in range(num_slots)]
+        return self._elementwise
+
+    @property
+    def _flags(self) -> list[bool]:
+        """What a subclass adds to the next message. `_apply_mean` gets their means."""
+        return []
+
+    def _weight_of(self, num_samples: int) -> float:
+        """Returns the weight of this rank's gradient in the mean."""
+        return num_samples
+
+    def _split(self, counters: torch.Tensor) -> Sequence[torch.Tensor]:
+        """Returns the `Contributions`, the `ControlCounters` and the flags with which a message ends."""
+        return counters.split(
+            [self._gradients[0].contributions.num_elements, ControlCounters.LENGTH, len(self._flags)]
+        )
 
     def _step(self, num_samples: int) -> None:
         if self.communicator.size == 1:
@@ -129,18 +148,21 @@ class PipeSGD(GradientAveraging):
         number = self._round + len(self._in_flight)
         slot = number % len(self._payloads)
         payload = self._payloads[slot]
-        contributions, counters = _split(payload.counters)
+        gradients = self._gradients[slot]
+        contributions, counters, flags = self._split(payload.counters)
+        flags.copy_(flags.new_tensor(self._flags))
+        weight = self._weight_of(num_samples)
         with self._computing():
-            self._gradients[slot].write(num_samples, payload.values, contributions)
+            gradients.write(weight, payload.values, contributions)
             learning_rate = 0.0 if finishing else self._compared_learning_rate
             ControlCounters(num_samples, int(finishing), int(self._stop_wanted), learning_rate).write_to(
                 counters
             )
             name = self._name(f"gradients.{slot}")
             handle = payload.start(self.communicator, name)
-            if self._elementwise:
-                handle = self._elementwise[slot].average_async(num_samples, f"{name}.compressed", handle)
-                self.stats.bytes_sent += self._elementwise[slot].compressor.num_bytes
+            if isinstance(gradients, ElementwisePayload | ForecastPayload):
+                handle = gradients.average_async(weight, f"{name}.compressed", handle)
+                self.stats.bytes_sent += gradients.num_bytes
         self._in_flight.append(_InFlight(handle, num_samples, learning_rate))
         self.progress.own_samples += num_samples
         step = self._num_steps if num_samples > 0 else None
@@ -153,7 +175,7 @@ class PipeSGD(GradientAveraging):
         """Waits for the oldest mean gradient and applies it. Returns whether all ranks were finishing."""
         oldest, slot = self._in_flight[0], self._round % len(self._payloads)
         payload, gradients = self._payloads[slot], self._gradients[slot]
-        contributions, counters = _split(payload.mean_counters)
+        contributions, counters, flags = self._split(payload.mean_counters)
         with self._timed("blocked_seconds"):
             self._wait(oldest.handle)
         self._in_flight.popleft()
@@ -163,7 +185,7 @@ class PipeSGD(GradientAveraging):
             with gradients.contributions.at_mean_rates(contributions):
                 with self._computing():
                     gradients.read(0, payload.mean_values, contributions)
-                self._local_update()
+                self._apply_mean(float(contributions[-1]), flags.tolist())
                 self._record("apply", round=self._round, learning_rate=self._learning_rate)
             for parameter, gradient in zip(self.parameters.parameters, own_gradients, strict=True):
                 parameter.grad = gradient
@@ -171,6 +193,9 @@ class PipeSGD(GradientAveraging):
         self.progress.own_samples -= oldest.num_samples
         self._round += 1
         return totals.finishing == self.communicator.size
+
+    def _apply_mean(self, mean_weight: float, flags: list[float]) -> None:
+        self._local_update()
 
     def _take_optimizer_step(self) -> None:
         self._look_ahead.before_update()
@@ -198,7 +223,7 @@ class PipeSGD(GradientAveraging):
         try:
             super()._refuse_non_finite(step)
         except FloatingPointError as error:
-            if self._elementwise and self.settings.chosen_compression.name == "float16":
+            if self._length and self.settings.chosen_compression.name == "float16":
                 error.args = (f"{error}, or a message does not fit float16 (bfloat16 has a larger range)",)
             raise
 
@@ -223,7 +248,11 @@ class PipeSGD(GradientAveraging):
             if self._low_rank
             else [each.feedback for each in compressors]
         )
-        remedy = "--compression" if state["slots"] else "--compression-rank or a lower one"
+        remedy = (
+            "--compression"
+            if state["slots"] or self.settings.forecast
+            else "--compression-rank or a lower one"
+        )
         refuse_lost_residuals(residuals, feedbacks, f"resume with the run's own {remedy}")
         super()._restore(state)
         if state["rights"] and self.settings.is_undamped_by_default:
@@ -240,8 +269,3 @@ class PipeSGD(GradientAveraging):
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
         self._restore({"round": self._round})
-
-
-def _split(counters: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Returns the `Contributions` and the `ControlCounters` with which a message ends."""
-    return counters[: -ControlCounters.LENGTH], counters[-ControlCounters.LENGTH :]

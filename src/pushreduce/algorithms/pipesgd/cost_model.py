@@ -71,6 +71,8 @@ _DAMPING_PASSES = COPY + ADD
 """Damping saves the weights and subtracts them. It also takes three products, of which the last adds the correction."""
 _LOOK_AHEAD_PASSES = 2 * ADD
 """Look-ahead changes the weights and their offset before and after the update, in pieces that stay in the cache."""
+_FORECAST_PASSES = 10 * COPY + ADD + 2 * READ
+"""The weights and Adam's two moments are saved, updated and restored. The forecast is saved and compared."""
 _ADDED_PASSES = ADD - COPY  # A gradient is added to the residual instead of being copied.
 
 
@@ -83,6 +85,8 @@ def variant_of(name: str, options: str, settings: PipeSGDSettings, demand: float
         return pipesgd(model, parameter_bytes, compute, settings.pipeline_steps, encoding=encoding)
 
     work = replace(_WORK, passes=_WORK.passes + _LOOK_AHEAD_PASSES * (settings.look_ahead > 0))
+    if settings.forecast:
+        work = replace(work, passes=work.passes + _FORECAST_PASSES)
     if rank := settings.damped_rank:
         passes = work.passes + _DAMPING_PASSES
         work = replace(work, passes=passes, product_ranks=(rank,) * 3, operations_per_parameter=5)

@@ -5,6 +5,7 @@ It must share no code with `algorithm.py`. The trace has one list of events per 
     {"event": "post", "round": k, "step": s, "num_samples": b}     a gradient at the current model (none if b = 0)
     {"event": "apply", "round": k, "learning_rate": eta}           x <- rule(x, sum_i b_i g_i / sum_i b_i)
     {"event": "retract"}                                           there is no look-ahead until the next "apply"
+    {"event": "forecast", "learning_rate": eta}                    the next gradient is taken at rule(x, g_i)
 
 The first "post" may have the lists "damped" and "factored". An entry [i, a, m, n] says that parameter i is a matrix
 [m, n] that starts at element a. Parameters in neither list are not damped and not compressed to low rank. The
@@ -14,11 +15,12 @@ other formats compress all gradients as one vector, with one residual for each o
 from __future__ import annotations
 
 import copy
+from collections import defaultdict
 from collections.abc import Sequence
 
 import numpy as np
 
-from pushreduce.algorithms.oracles.compressed import CompressedMean, Projected
+from pushreduce.algorithms.oracles.compressed import CompressedMean, Projected, compressed_mean
 from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector, orthonormal, reject
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 
@@ -52,6 +54,8 @@ def replay(
     for rank, rounds in enumerate(applied):
         if [event["round"] for event in rounds] != [event["round"] for event in applied[0]]:
             reject(rank, rounds[-1] if rounds else {}, "rank 0 applies other rounds")
+    if settings.forecast and len(events) > 1:
+        return _replay_forecasts(x0, events, gradient, rule, settings.chosen_compression.name)
     rule, first = copy.deepcopy(rule), events[0][0] if events[0] else {}
     damped = [_Damped(place, settings, seed) for place in first.get("damped", ())]
     compression, num_slots = settings.chosen_compression, settings.pipeline_steps + 1
@@ -91,6 +95,49 @@ def replay(
             x[matrix.own] -= matrix.excess((x - models[-1])[matrix.own])
         models.append(x)
     return np.tile(models[-1], (len(events), 1))
+
+
+def _replay_forecasts(
+    x0: Vector, events: Sequence[Sequence[Event]], gradient: Gradient, rule: Rule, compression: str
+) -> Vector:
+    """Runs each rank up to its next "apply", and then applies that round. A message gets a quarter of the residual."""
+    rule = copy.deepcopy(rule)
+    x = x0.astype(np.float64)
+    size = len(events)
+    traces = [iter(each) for each in events]
+    forecasts: dict[int, Vector] = {}
+    own, residuals = np.zeros((2, size, len(x)))
+    messages: dict[int, Vector] = defaultdict(lambda: np.zeros_like(own))
+    samples: dict[int, Vector] = defaultdict(lambda: np.zeros(size))
+    mean_samples = 0.0
+    while True:
+        due = None
+        for rank, trace in enumerate(traces):
+            for event in trace:
+                point = forecasts.pop(rank, x)
+                if event["event"] == "apply":
+                    due = event
+                    break
+                if event["event"] == "forecast":
+                    forecasts[rank] = copy.deepcopy(rule).update(x, own[rank], event["learning_rate"])
+                elif b := event.get("num_samples"):
+                    own[rank] = gradient(rank, event["step"], point)
+                    returned = residuals[rank] / 4
+                    residuals[rank] -= returned
+                    messages[event["round"]][rank] = b * (own[rank] + returned / event["relative_batch_size"])
+                    samples[event["round"]][rank] = b
+                elif event["event"] == "post":
+                    messages[event["round"]][rank] = mean_samples * residuals[rank] / 4
+        if due is None:
+            return np.tile(x, (size, 1))
+        sent = messages.pop(due["round"])
+        mean, errors = (
+            (sent.mean(axis=0), 0.0) if compression == "none" else compressed_mean(sent, compression)
+        )
+        counts = samples.pop(due["round"])
+        mean_samples = counts.mean()
+        residuals += (errors - sent * (counts == 0)[:, None]) / mean_samples
+        x = rule.update(x, mean / mean_samples, due["learning_rate"])
 
 
 class _Damped:
@@ -141,6 +188,8 @@ def _read(
                 ahead = settings.look_ahead
             case {"event": "retract"}:
                 ahead = 0.0
+            case {"event": "forecast", "learning_rate": _} if settings.forecast and num_steps:
+                pass
             case _:
                 reject(rank, event, "this is not an event of Pipe-SGD")
     return posted, applied

@@ -38,7 +38,7 @@ class LowRankPayload:
         """See `Projection`."""
 
     def write(
-        self, num_samples: int, payload: torch.Tensor, contributions: torch.Tensor | None = None
+        self, num_samples: float, payload: torch.Tensor, contributions: torch.Tensor | None = None
     ) -> None:
         """Writes this rank's payload, multiplied by b. See `GradientPayload.write`, also for the errors."""
         message = payload[: self._projection.num_elements]
@@ -93,8 +93,9 @@ class ElementwisePayload:
             algorithm.communicator, compression, dict(enumerate(self._parameters))
         )
         self._mean = self.compressor.new_mean()
+        self.num_bytes = self.compressor.num_bytes
 
-    def write(self, num_samples: int, payload: torch.Tensor, contributions: torch.Tensor) -> None:
+    def write(self, num_samples: float, payload: torch.Tensor, contributions: torch.Tensor) -> None:
         """Writes the `Contributions` and checks the gradients. See `GradientPayload.write`."""
         contributions.copy_(
             torch.tensor(self.contributions.own(num_samples), dtype=payload.dtype, device="cpu")
@@ -103,7 +104,7 @@ class ElementwisePayload:
         if gradients and not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, gradients)
 
-    def average_async(self, num_samples: int, name: str, counters: Handle) -> Handle:
+    def average_async(self, num_samples: float, name: str, counters: Handle) -> Handle:
         """Starts averaging b g. The handle that it returns also covers `counters`."""
         gradients = own_gradients(self._parameters, num_samples)
         handle = self.compressor.average_async(gradients, name, out=self._mean, weight=num_samples)

@@ -34,6 +34,10 @@ class PipeSGDSettings(WireSettings):
     """Compute each gradient at the weights plus this many times the last update, to make up for its delay. A value
     equal to --staleness predicts the weights to which the gradient will be applied.
     """
+    forecast: bool = field(default=False, kw_only=True)
+    """Compute each gradient after a provisional optimizer step with the rank's own last gradient. The model then stays
+    close to that of one machine, and ranks that divide a batch do so by their speeds.
+    """
     # `dataclasses.replace` passes this on, so that it can tell the default rank of 0 from a chosen one. It is not a
     # field, and so not a setting. Python 3.10 cannot evaluate the annotation `InitVar[str]`.
     _rank_origin: InitVar = field(default=_GIVEN, kw_only=True)
@@ -62,6 +66,14 @@ class PipeSGDSettings(WireSettings):
         """Whether there is no damping although nobody has turned it off."""
         return vars(self).get("_rank_origin") == _UNSET and self.damped_rank == 0
 
+    @property
+    def delay_steps(self) -> int:
+        return self.pipeline_steps
+
+    @property
+    def drain_gives_consensus(self) -> bool:
+        return True
+
     def _compressions_given(self) -> dict[str, str]:
         given = super()._compressions_given()
         if self.sent_rank is not None:
@@ -72,3 +84,12 @@ class PipeSGDSettings(WireSettings):
         super().check()
         if self.damped_rank == 0 and self.damped_share != _DAMPED_SHARE:
             raise SettingsError("--damped-share has no effect with --damped-rank 0: remove one of them")
+        if self.forecast and (self.pipeline_steps > 1 or self.look_ahead or self.damped_rank):
+            raise SettingsError(
+                "--forecast makes up for a delay of one step by itself: remove --staleness, --look-ahead and "
+                "--damped-rank"
+            )
+        if self.forecast and (self.chosen_compression.rank or self.chosen_compression.is_sparse):
+            raise SettingsError(
+                "--forecast needs every value of a gradient: give --compression 2bit:hadamard"
+            )

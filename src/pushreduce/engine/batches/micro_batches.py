@@ -60,9 +60,7 @@ class WholeMicroBatches(DividedScript):
             worker.early_average.before_accumulating()  # After an overflow, no step has used the last mean.
         if not self.communicates:
             self.shares.end_step()
-        if (
-            worker.algorithm.replicas_are_identical
-        ):  # The plain mean of the ranks' gradients is the right one.
+        if worker.algorithm.holds_shared_weights:  # The plain mean of the ranks' gradients is the right one.
             self._num_samples = max(count // size, 1)
             self._shares_of_step = [1 / size] * size
         else:

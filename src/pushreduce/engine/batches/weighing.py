@@ -15,10 +15,10 @@ import torch
 from torch import nn
 
 from pushreduce import patches, torch_private
+from pushreduce.algorithms.base.local_update import without_gradients
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.loss_terms import Kind, Term
 from pushreduce.engine.uncompiled import uncompiled
-from pushreduce.engine.worker import without_gradients
 
 RunPass = Callable[[], None]
 Weigher = Callable[[torch.Tensor | None, RunPass], None]

@@ -113,13 +113,12 @@ class _Visit:
         weights, buffers = find_averages(model, holders, skipped)
         self._knows_averages |= not all(map(is_unknown, weights))
         found = differing(communicator, weights | buffers | frozen | lent, saved)
-        if not algorithm.replicas_are_identical:
+        if not algorithm.holds_shared_weights:
             warn_of_unknown(name for name in found if is_unknown(name) and name in weights)
             _warn_of_masks([name for name in found if name in saved])
         found = {name: each for name, each in found.items() if not is_unknown(name)}
-        if (
-            algorithm.replicas_are_identical
-        ):  # Frozen parameters differ only as under DDP, which saves rank 0's.
+        if algorithm.holds_shared_weights:
+            # Frozen parameters differ only as under DDP, which saves rank 0's.
             lent |= frozen
         else:
             merged = self._changed_by_others({name: found[name] for name in found if name in frozen})
@@ -166,7 +165,7 @@ class _Visit:
         set_modes(modes)
         for tensor, value in kept:
             tensor.data.copy_(value)
-        if self._checksum is not None:
+        if not self._algorithm.holds_shared_weights:
             worker.frozen_checksums.clear()
             worker.frozen_checksums.update(checksums_of_frozen(self._algorithm.model.parameters()))
         constrained = worker.held.unexplained() if self._algorithm.communicator.size > 1 else []

@@ -14,7 +14,7 @@ _models: set[int] = set()
 
 
 def note_step(model: nn.Module, algorithm: Algorithm) -> None:
-    if algorithm.replicas_are_identical:
+    if algorithm.holds_shared_weights:
         note_consensus(model)
     elif algorithm.communicator.is_real and algorithm.communicator.rank == 0:
         _watch_exit()

@@ -99,7 +99,7 @@ class ValueChecks(Guard):
         has_mean = isinstance(algorithm, EarlyAverage) and algorithm.averages_early
         if not has_mean and algorithm.communicator.size > 1:
             warn_of_decisions_by_gradient(algorithm.model)
-        if not (self._frozen_checksums or algorithm.replicas_are_identical):
+        if not (self._frozen_checksums or algorithm.holds_shared_weights):
             self._frozen_checksums.update(checksums_of_frozen(algorithm.model.parameters()))
 
 

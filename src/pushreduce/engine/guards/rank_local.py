@@ -12,10 +12,10 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.finite import sum_of
+from pushreduce.algorithms.base.local_update import without_gradients
 from pushreduce.algorithms.base.rank_local import IGNORED, rank_local_tensors, trained_outside, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.worker import without_gradients
 
 
 class LocalParameters:

@@ -33,6 +33,8 @@ class ReplicaGuard(WeightsGuard):
         self._worker = worker
         self._deferred: DeferredChange | None = None
         self._written: list[torch.Tensor] = []
+        self._untouched: list[torch.nn.Parameter] = []
+        """The parameters for which `_written` holds only a forecast."""
         self._checksum_at_restart: int | None = None
 
     def begin(self) -> list[Guard]:
@@ -80,7 +82,9 @@ class ReplicaGuard(WeightsGuard):
             return True
         if self._replaced is None or (in_step and not has_moved and self._replaced.can_skip_check()):
             return False
-        return self._replaced.are_replaced()
+        # After a drain, a script may put back the forecast that it has saved.
+        is_drained = self._worker.algorithm.forecasts and not self._worker.algorithm.is_in_flight
+        return self._replaced.are_replaced() or (is_drained and self._replaced.are_changed())
 
     # -- drains ----------------------------------------------------------------------------------------------------
 
@@ -89,10 +93,12 @@ class ReplicaGuard(WeightsGuard):
         """Keeps accumulated gradients, and weights that the script has loaded, from being changed by a drain."""
         worker, algorithm, replaced = self._worker, self._worker.algorithm, self._replaced
         self.report, self._written = None, []
+        self._untouched = []
         must_restart = self._must_restart()
         worker.held.note_zeros(sample_has_new_zeros=replaced is not None and replaced.have_new_zeros())
         # Without a step since the last drain, there is no local update that could carry a small write.
-        if replaced is not None and not (algorithm.is_in_flight or worker.is_superseded):
+        has_local_update = algorithm.is_in_flight and not algorithm.forecasts
+        if replaced is not None and not (has_local_update or worker.is_superseded):
             must_restart = must_restart or replaced.are_changed()
         if must_restart:
             self._prepare_restart()
@@ -123,8 +129,9 @@ class ReplicaGuard(WeightsGuard):
             and not replaced.are_changed()
         )
         self._written = [] if is_stuck else flat.host_copies()
-        if replaced is not None and not is_deliberate:
+        if replaced is not None and not (is_deliberate or worker.algorithm.forecasts):
             replaced.note_write()  # A write that comes in every step must not cause a drain in every step.
+        self._untouched = worker.algorithm.discard_forecast()
 
     def after_drain(self, drain: Drain) -> None:
         worker, algorithm, reports = self._worker, self._worker.algorithm, drain.reports
@@ -132,13 +139,16 @@ class ReplicaGuard(WeightsGuard):
         if worker.drift is not None:
             worker.drift.settle()
         if is_needed(algorithm, reports):
+            drained = {each: each.detach().clone() for each in self._untouched}
             algorithm.parameters.restore(written)
+            for parameter, values in drained.items():
+                parameter.data.copy_(values)
             with account_of(algorithm.communicator).during("resume" if drain.loaded else "drains"):
                 if drain.loaded and drain.places:
                     restart_from_other_parameters(algorithm, reports, drain.loaded, drain.places)
                 else:
                     restart(algorithm, reports, drain.loaded)
-            if algorithm.replicas_are_identical:
+            if algorithm.holds_shared_weights:
                 self._checksum_at_restart = algorithm.parameters.checksum()
             if not all(reports) and drain.steps_behind > 0:
                 # Otherwise this rank would stay behind, and take its last steps on its own data alone.

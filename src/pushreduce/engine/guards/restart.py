@@ -53,7 +53,7 @@ def is_needed(algorithm: Algorithm, reports: Sequence[Report | None]) -> bool:
             f"rank {has_state.index(True)} has loaded an optimizer state, but rank {has_state.index(False)} has not: "
             "load it on all ranks, or on rank 0 before DistributedOptimizer is made"
         )
-    if all(reports):
+    if all(reports) or (algorithm.forecasts and any(reports)):
         return True
     return not algorithm.replicas_are_identical and any(each.is_deliberate for each in reports if each)
 
@@ -137,13 +137,13 @@ def _at_mean_weights(algorithm: Algorithm, reports: Sequence[Report | None]) -> 
     communicator, flat = algorithm.communicator, algorithm.parameters
     loaders = {rank: report for rank, report in enumerate(reports) if report is not None}
     checksums = {report.checksum for report in loaders.values()}
-    if algorithm.replicas_are_identical or (len(loaders) == len(reports) and len(checksums) == 1):
+    if algorithm.holds_shared_weights or (len(loaders) == len(reports) and len(checksums) == 1):
         yield
         return
     # The algorithm's own copies of the weights must be equal on all ranks, so they begin at the mean. Each rank's
-    # difference from that mean then counts as a local update.
+    # difference from that mean then counts as a local update, unless it comes from a forecast.
     has_loaded = communicator.rank in loaders
-    own = flat.host_copies() if has_loaded else []
+    own = flat.host_copies() if has_loaded and not algorithm.forecasts else []
     for first in range(0, flat.num_elements, _MESSAGE_ELEMENTS):
         size = min(_MESSAGE_ELEMENTS, flat.num_elements - first)
         part = torch.zeros(size, dtype=flat.payload_dtype, device=flat.device)

@@ -57,6 +57,11 @@ class GuardedWorker(ScriptWorker):
         self.at_drain: Callable[[], None] = lambda: None
         """Called on all ranks at the end of every drain."""
         self._weights = ShardGuard(self) if is_sharded(model) else ReplicaGuard(self)
+        for other in workers_of(coordinator):
+            # A forecast can be retracted only while the parameters are in its worker's buffer.
+            is_taken = not set(other.parameters).isdisjoint(model.parameters())
+            if is_taken and other.algorithm.forecasts and not other.is_in_consensus:
+                coordinator.meet("DistributedOptimizer()", drains=[other.algorithm.number])
         super().__init__(coordinator, model, optimizer, build)
         for other in workers_of(self.coordinator):
             if other is not self and not set(self.parameters).isdisjoint(other.parameters):

@@ -149,7 +149,7 @@ def _warn_of_rank_local(keys: list[str]) -> None:
 
 def _prefer_rank_0(planner: Any) -> None:
     """Otherwise the ranks take turns, and Adam would divide one rank's first moment by another's second moment."""
-    if not all(each.worker.algorithm.replicas_are_identical for each in list(plain_optimizer.keepers)):
+    if not all(each.worker.algorithm.holds_shared_weights for each in list(plain_optimizer.keepers)):
         planner.dedup_save_to_lowest_rank = True
 
 

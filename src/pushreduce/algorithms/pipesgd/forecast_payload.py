@@ -1,0 +1,108 @@
+"""The messages of Pipe-SGD with a forecast, whose error feedback is gradual.
+
+Ordinary error feedback adds the whole residual to the next message. With few bits, the messages then swing back and
+forth. Their sum is right, but their squares enlarge Adam's second moment, and so shorten its steps. Here a message gets
+only the share c of the residual e. That still conserves the sum, and needs no access to the optimizer's state:
+
+    message <- w g + c u e          e <- (1 - c) e                  when it is sent
+                                    e <- e + error / (mean of w)    when its mean has arrived
+
+w is the weight of the rank's gradient, and u the mean of all ranks' weights that it expects.
+
+A rank without a gradient still rounds its part of the mean, so it must return its residual too. It subtracts its
+message only on arrival, because a round in which no rank has a gradient is dropped.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from pushreduce import torch_private
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.components.averaged_gradients import Contributions, own_gradients
+from pushreduce.communication.interface.communicator import Handle
+from pushreduce.compression.compressors import CombinedHandle
+from pushreduce.compression.error_feedback import ErrorFeedback, views_of
+from pushreduce.compression.formats import format_named
+from pushreduce.compression.setting import Compression
+
+_RETURNED_SHARE = 0.25
+"""It is c. A smaller share delays the rounded part of a gradient by too many steps."""
+
+
+class Rounding:
+    """The format and the residual, which the slots share."""
+
+    def __init__(self, algorithm: Algorithm, compression: Compression) -> None:
+        self.format = format_named(compression.name)
+        self.residual = algorithm.parameters.new_payload().zero_()
+        self.mean_weight = 0.0
+        """That of the last round that was applied."""
+        parameters = algorithm.parameters.parameters
+        views = views_of(self.residual, parameters)
+        self.feedback = ErrorFeedback(dict(enumerate(parameters)), dict(enumerate(views)))
+
+
+class ForecastPayload:
+    """One slot of the pipeline, with the methods of `ElementwisePayload`. No kernel is launched per parameter."""
+
+    def __init__(self, algorithm: Algorithm, rounding: Rounding | None) -> None:
+        self._algorithm = algorithm
+        self._parameters = algorithm.parameters.parameters
+        self._rounding = rounding
+        self._finite = algorithm.new_finite_check()
+        self.contributions = Contributions(self._parameters, algorithm.optimizer)
+        self.num_elements = self.contributions.num_elements
+        self._message = message = algorithm.parameters.new_payload()
+        self._parts = views_of(message, self._parameters)
+        self._mean = torch.empty_like(message) if rounding else message
+        self._means = views_of(self._mean, self._parameters)
+        self._sent_while_idle: torch.Tensor | None = None
+        self.num_bytes = rounding.format.num_bytes(len(message)) if rounding else message.nbytes
+
+    @torch.no_grad()
+    def write(self, weight: float, payload: torch.Tensor, contributions: torch.Tensor) -> None:
+        own = self.contributions.own(weight)
+        contributions.copy_(torch.tensor(own, dtype=payload.dtype, device="cpu"))
+        gradients = own_gradients(self._parameters, weight)
+        if len(gradients) < len(self._parameters):
+            self._message.zero_()
+        if gradients:
+            torch_private.foreach_copy_([self._parts[index] for index in gradients], list(gradients.values()))
+            self._message.mul_(weight)
+        if not self._algorithm.updater.tolerates_non_finite:
+            self._algorithm.check_finite(self._finite, [self._message])
+        self._sent_while_idle = None
+        if self._rounding and weight:
+            expected = weight / (self._algorithm.relative_batch_size or 1.0)
+            self._message.add_(self._rounding.residual, alpha=_RETURNED_SHARE * expected)
+            self._rounding.residual.mul_(1 - _RETURNED_SHARE)
+        elif self._rounding:
+            self._sent_while_idle = self._rounding.residual * (_RETURNED_SHARE * self._rounding.mean_weight)
+            self._message.copy_(self._sent_while_idle)
+
+    def average_async(self, weight: float, name: str, counters: Handle) -> Handle:
+        ranks = self._algorithm.communicator
+        if self._rounding:
+            handle = ranks.average_compressed_async(
+                self._message, name, self._rounding.format, out=self._mean
+            )
+        else:
+            handle = ranks.average_async(self._message, name, out=self._mean)
+        return CombinedHandle([counters, handle], handle.wait)
+
+    def read(self, num_samples: int, payload: torch.Tensor, reduced: torch.Tensor) -> None:
+        *presences, mean_weight = reduced.tolist()
+        self._mean.div_(mean_weight)
+        if self._sent_while_idle is not None:
+            self._message.sub_(self._sent_while_idle)
+        if self._rounding:
+            self._rounding.mean_weight = mean_weight
+            self._rounding.residual.add_(self._message, alpha=1 / mean_weight)
+            unused = {index: each for index, each in enumerate(self._means) if not presences[index]}
+            self._rounding.feedback.add(unused)
+        by_dtype = {self._mean.dtype: self._means}
+        for dtype in {each.dtype for each in self._parameters} - by_dtype.keys():
+            by_dtype[dtype] = views_of(self._mean.to(dtype), self._parameters)
+        gradients = [by_dtype[each.dtype][index] for index, each in enumerate(self._parameters)]
+        self.contributions.place(gradients, reduced, num_samples)

@@ -1,0 +1,150 @@
+"""Pipe-SGD with a forecast, which hides the link and stays close to the model of one machine.
+
+All ranks keep the same weights x and optimizer state s, and apply each mean gradient one step late. Until it arrives,
+rank i computes at the weights y_i that its own gradient would have given:
+
+    y_i                <- step(x_k, s_k, g_(i,k))           the new state is discarded
+    g_(i,k+1)          <- the gradient at y_i
+    x_(k+1), s_(k+1)   <- step(x_k, s_k, mean_i g_(i,k))
+
+If all ranks have the same gradients, these are exactly the steps of one machine.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from pushreduce import torch_private
+from pushreduce.algorithms.base.algorithm import WEIGHTED
+from pushreduce.algorithms.base.waiting import Waits
+from pushreduce.algorithms.components.averaged_gradients import own_gradients
+from pushreduce.algorithms.pipesgd.algorithm import PipeSGD, Slot
+from pushreduce.algorithms.pipesgd.forecast import Forecast
+from pushreduce.algorithms.pipesgd.forecast_payload import ForecastPayload, Rounding
+from pushreduce.algorithms.pipesgd.payloads import merged_residuals
+from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
+
+_SCHEDULED = frozenset({"betas", "momentum", "weight_decay"})
+"""What schedulers change beside the learning rate, which is sent with the gradient."""
+
+
+class _Options(NamedTuple):
+    """What a script has set for one step."""
+
+    clipping_limit: float | None
+    groups: list[dict[str, Any]]
+
+
+class ForecastingPipeSGD(PipeSGD):
+    """One worker. Its parameters hold y_i between two steps, and x after `finish()`. Its optimizer always holds s."""
+
+    follows_shares = True
+
+    def _set_up_worker(self, settings: PipeSGDSettings | None, seed: int) -> None:
+        self.forecasts = self.communicator.size > 1
+        self._is_weighted = False
+        """Whether the gradients of this step are to be added up, and not averaged."""
+        self._options_in_flight: deque[_Options] = deque()
+        self._rounding: Rounding | None = None
+        super()._set_up_worker(settings, seed)
+        self._forecast = Forecast(self.parameters, self.optimizer, self._late_reads)
+
+    def _new_slots(self, num_slots: int, seed: int) -> Sequence[Slot]:
+        if self.forecasts and self.settings.is_compressed:
+            self._rounding = Rounding(self, self.settings.chosen_compression)
+        return [ForecastPayload(self, self._rounding) for _ in range(num_slots)]
+
+    def _step(self, num_samples: int) -> None:
+        if not self.forecasts:
+            super()._step(num_samples)
+            return
+        with self._computing():
+            self._forecast.retract()
+        super()._step(num_samples)
+        has_gradients = self._in_flight[-1].num_samples > 0
+        with self._timed("local_update_seconds"):
+            if has_gradients:
+                self.updater.clip()
+            self._forecast.make(has_gradients=has_gradients)
+        if has_gradients:
+            self._record("forecast", learning_rate=self._learning_rate)
+
+    def _finish(self) -> Waits[None]:
+        self._forecast.retract()
+        self._record("retract")
+        yield from super()._finish()
+
+    def discard_forecast(self) -> list[nn.Parameter]:
+        return self._forecast.discard()
+
+    # -- weights and clipping --------------------------------------------------------------------------------------
+
+    def _take_divisor(self, num_samples: int, loss_divisor: int | None) -> None:
+        self._is_weighted = loss_divisor == WEIGHTED
+        if self._is_weighted:  # The forecast needs an estimate of the whole batch's gradient.
+            self._scale_gradients(self.communicator.size / self._weight_of(num_samples))
+        else:
+            super()._take_divisor(num_samples, loss_divisor)
+
+    def _weight_of(self, num_samples: int) -> float:
+        return (self.relative_batch_size or 1.0) if self._is_weighted and num_samples else num_samples
+
+    @property
+    def _flags(self) -> list[bool]:
+        return [self._is_weighted]
+
+    def _send(self, num_samples: int, *, finishing: bool = False) -> None:
+        super()._send(num_samples, finishing=finishing)
+        self._options_in_flight.append(self._options())
+        self._is_weighted = False
+
+    def _update(self) -> bool:
+        current = self._options()
+        self._set_options(self._options_in_flight.popleft())
+        try:
+            return super()._update()
+        finally:
+            self._set_options(current)
+
+    def _options(self) -> _Options:
+        groups = [
+            {key: group[key] for key in _SCHEDULED & group.keys()} for group in self.optimizer.param_groups
+        ]
+        return _Options(self.updater.max_grad_norm, groups)
+
+    def _set_options(self, options: _Options) -> None:
+        self.updater.max_grad_norm = options.clipping_limit
+        for group, values in zip(self.optimizer.param_groups, options.groups, strict=False):
+            group.update(values)
+
+    def _apply_mean(self, mean_weight: float, flags: list[float]) -> None:
+        if any(flags):
+            self._scale_gradients(mean_weight)
+        super()._apply_mean(mean_weight, flags)
+
+    def _scale_gradients(self, factor: float) -> None:
+        if factor != 1.0 and (gradients := own_gradients(self.parameters.parameters, 1)):
+            torch_private.foreach_mul_(list(gradients.values()), factor)
+
+    # -- the trace and the state -----------------------------------------------------------------------------------
+
+    def _places(self, number: int) -> dict[str, Any]:
+        return {"relative_batch_size": self.relative_batch_size or 1.0}
+
+    def _state(self) -> dict[str, Any]:
+        state = super()._state()
+        if self._rounding:
+            state |= {"rests": self._rounding.feedback.residuals, "mean_weight": self._rounding.mean_weight}
+        return state
+
+    def _restore(self, state: dict[str, Any]) -> None:
+        if self._rounding:
+            self._rounding.mean_weight = state.get("mean_weight", 0.0)
+            slots = state.get("slots")
+            self._rounding.feedback.restore(merged_residuals(slots) if slots else state.get("rests", {}))
+            state = {"round": state["round"]}
+        super()._restore(state)
