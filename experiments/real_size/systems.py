@@ -22,9 +22,9 @@ PEERS = {
 }
 """The titles of PyTorch's own systems, which always run over gloo."""
 OF_AUTO: dict[str, tuple[str, dict[str, Any]]] = {
-    "whitened-4": ("localsgd", streaming(4, 1, 4, False).settings),
-    "whitened-10": ("localsgd", streaming(10, 1, 2, False).settings),
-    "low-rate-4": ("localsgd", streaming(4, 1, 4, False, whitens=False).settings),
+    "whitened-4": ("localsgd", streaming(4, 1, 4, False, outer="whitened").settings),
+    "whitened-10": ("localsgd", streaming(10, 1, 2, False, outer="whitened").settings),
+    "low-rate-4": ("localsgd", streaming(4, 1, 4, False, outer="nesterov").settings),
 }
 _VARIANTS = OF_AUTO | {
     "osgp": ("sgp", {"staleness": 1}),

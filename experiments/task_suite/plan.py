@@ -103,7 +103,12 @@ for _name in ("adamw", "convolutional"):
     _add_variant(_name, "high", "three times the rate", rate_factor=3.0)
 for _name in ("classifier", "fine-tuning"):
     _add_variant(_name, "low", "an eighth of the rate", rate_factor=1 / 8)
-ALL_TASKS = TASKS | SHORT_TASKS
+_SAME_MODEL_TASKS = {
+    "adapters": _tuning("LoRA on two layers, AdamW", problems.adapters, _adamw, 1e-4, 60, 4),
+    "preferences": Task("DPO with LoRA, AdamW", problems.preferences, _adamw, 5e-6, 60, 4),
+    "little-data": Task("Perceptron on little data, AdamW", problems.little_data, _adamw, 2e-4, 300, 32),
+}
+ALL_TASKS = TASKS | SHORT_TASKS | _SAME_MODEL_TASKS
 
 
 class Rule(NamedTuple):
@@ -118,11 +123,12 @@ class Rule(NamedTuple):
 
 
 ALONE, DDP, AUTO, FLEET = "alone", "ddp", "--algorithm auto", "fleet"
+WHITENED = f"{AUTO} --outer whitened"
 _LOCAL = "--algorithm localsgd --local-steps"
 RULES = {
-    "auto-2.5": Rule("`auto`, 2.5 bits", AUTO, 2.5),
-    "auto-0.25": Rule("`auto`, 0.25 bits", AUTO, 0.25),
-    FLEET: Rule("`auto` on unequal hosts", AUTO, 2.5, speeds=(1, 1 / 2, 1 / 4, 1 / 4)),
+    "auto-2.5": Rule("`auto`, 2.5 bits", WHITENED, 2.5),
+    "auto-0.25": Rule("`auto`, 0.25 bits", WHITENED, 0.25),
+    FLEET: Rule("`auto` on unequal hosts", WHITENED, 2.5, speeds=(1, 1 / 2, 1 / 4, 1 / 4)),
     "isoloco": Rule(
         "IsoLoCo",
         f"{_LOCAL} 5 --num-fragments 3 --staleness 2 --compression 4bit:hadamard --outer isoloco --outer-lr 0.8 "
@@ -144,7 +150,7 @@ RULES = {
 DIVIDED_RULES = {
     f"divided-{'+'.join(map(str, fleet))}-{bits}": Rule(
         f"{' + '.join(map(str, fleet))}, {bits} bits",
-        AUTO,
+        WHITENED,
         bits,
         tuple(each / max(fleet) for each in fleet),
         True,
@@ -152,18 +158,24 @@ DIVIDED_RULES = {
     for bits in (2.5, 0.25)
     for fleet in ((3, 1), (1, 1), (1, 1, 1, 1))
 }
-FORECAST_RULES = {
-    f"forecast-{'+'.join(map(str, fleet))}-{bits}": Rule(
-        f"{' + '.join(map(str, fleet))}, {bits}-bit",
-        "--algorithm pipesgd --forecast" + f" --compression {bits}bit:hadamard" * (bits < 32),
-        1.2 * bits * sum(fleet) / max(fleet),
+SAME_MODEL_RULES = {
+    f"same-{'+'.join(map(str, fleet))}-{bits}": Rule(
+        f"{' + '.join(map(str, fleet))}, {bits} bits",
+        AUTO,
+        1.1 * bits * sum(fleet) / max(fleet),  # The margin is for the scales and the latency.
         tuple(each / max(fleet) for each in fleet),
         True,
     )
-    for fleet, widths in {(1, 1): (4, 2), (3, 1): (4,), (1, 1, 1, 1): (32, 4, 1)}.items()
-    for bits in widths
+    for bits, fleets in {
+        4: [(1, 1), (3, 1), (1, 1, 1, 1)],
+        2: [(1, 1, 1, 1)],
+        1: [(1, 1), (1, 1, 1, 1)],
+        0.25: [(1, 1, 1, 1)],
+    }.items()
+    for fleet in fleets
 }
-ALL_RULES = RULES | DIVIDED_RULES | FORECAST_RULES
+"""Their links carry that many bits per weight during a divided step."""
+ALL_RULES = RULES | DIVIDED_RULES | SAME_MODEL_RULES
 
 
 class Run(NamedTuple):

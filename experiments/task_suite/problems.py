@@ -145,17 +145,103 @@ def classifier() -> Problem:
     encode = partial(AutoTokenizer.from_pretrained(_ENCODER), truncation=True, padding="max_length")
     tokens, targets = torch.tensor(encode(list(lines), max_length=16)["input_ids"]), torch.tensor(labels)
 
+    def loss(model: nn.Module, batch: Batch) -> Tensor:
+        return functional.cross_entropy(model(batch.inputs), batch.targets)
+
+    return replace(_of_tensors(_TextClassifier, loss, tokens, targets, _NUM_HELD_OUT), has_classes=True)
+
+
+def _of_tensors(
+    build_model: Callable[[], nn.Module],
+    loss: Callable[[nn.Module, Batch], Tensor],
+    inputs: Tensor,
+    targets: Tensor,
+    num_held_out: int,
+) -> Problem:
     def batches(rank: int, num_workers: int, batch_size: int, seed: int) -> Iterator[Batch]:
         generator = torch.Generator().manual_seed(seed)
         while True:
-            order = _NUM_HELD_OUT + torch.randperm(len(tokens) - _NUM_HELD_OUT, generator=generator)
+            order = num_held_out + torch.randperm(len(inputs) - num_held_out, generator=generator)
             for rows in order[rank::num_workers].split(batch_size)[:-1]:
-                yield Batch(tokens[rows], targets[rows])
+                yield Batch(inputs[rows], targets[rows])
 
     return Problem(
-        _TextClassifier,
-        lambda model, batch: functional.cross_entropy(model(batch.inputs), batch.targets),
+        build_model,
+        loss,
         lambda num_workers, *rest: [batches(rank, num_workers, *rest) for rank in range(num_workers)],
-        [Batch(tokens[rows], targets[rows]) for rows in torch.arange(_NUM_HELD_OUT).split(100)],
-        has_classes=True,
+        [Batch(inputs[rows], targets[rows]) for rows in torch.arange(num_held_out).split(100)],
     )
+
+
+@cache
+def little_data() -> Problem:
+    """A perceptron sees 500 images again and again, so that larger steps would make it overfit."""
+    whole = fashion("mlp")
+    inputs = torch.cat([each.inputs for each in whole.validation])
+    targets = torch.cat([each.targets for each in whole.validation])
+    return _of_tensors(whole.build_model, whole.loss, inputs, targets, len(inputs) - 500)
+
+
+_DECODER = "distilbert/distilgpt2"
+_LINE_TOKENS = 12
+_NUM_LINES = 320
+_NUM_HELD_OUT_LINES = 64
+_DPO_BETA = 0.1
+
+
+@cache
+def _short_lines() -> tuple[Tensor, Tensor]:
+    """Returns the tokens that some lines of code use, and those lines as indices into them."""
+    from transformers import AutoTokenizer
+
+    lines = AutoTokenizer.from_pretrained(_DECODER)(_lines_of("asyncio"))["input_ids"]
+    long = [each[:_LINE_TOKENS] for each in lines if len(each) >= _LINE_TOKENS]
+    return torch.tensor(long[:_NUM_LINES]).unique(return_inverse=True)
+
+
+class _AdaptedDecoder(nn.Module):
+    """Two layers of distilgpt2 with LoRA. Its vocabulary is cut to that of the data, to save time."""
+
+    def __init__(self) -> None:
+        import peft
+        from transformers import AutoModel
+
+        super().__init__()
+        body = AutoModel.from_pretrained(_DECODER, n_layer=2, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0)
+        body.wte = nn.Embedding.from_pretrained(body.wte.weight.detach()[_short_lines()[0]])
+        layers = ["c_attn", "c_proj", "c_fc"]
+        lora = peft.LoraConfig(r=16, lora_alpha=32, target_modules=layers, fan_in_fan_out=True)
+        self.body = peft.inject_adapter_in_model(lora, body)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        """Returns the log-probability of each line."""
+        scores = self.body(tokens[:, :-1], use_cache=False).last_hidden_state @ self.body.wte.weight.T
+        return scores.log_softmax(-1).gather(-1, tokens[:, 1:, None]).sum((1, 2))
+
+
+def adapters() -> Problem:
+    def loss(model: nn.Module, batch: Batch) -> Tensor:
+        return -model(batch.inputs).mean() / (_LINE_TOKENS - 1)
+
+    _, lines = _short_lines()
+    return _of_tensors(_AdaptedDecoder, loss, lines, lines[:, 0], _NUM_HELD_OUT_LINES)
+
+
+@cache
+def preferences() -> Problem:
+    """DPO prefers a line to the same line with its second half reversed. A target is the base model's margin."""
+    _, lines = _short_lines()
+    prompts, answers = lines.chunk(2, dim=1)
+    pairs = torch.stack([lines, torch.cat([prompts, answers.flip(1)], dim=1)], dim=1)
+
+    def margins(model: nn.Module, pairs: Tensor) -> Tensor:
+        chosen, rejected = model(pairs.flatten(0, 1)).view(-1, 2).T
+        return chosen - rejected
+
+    def loss(model: nn.Module, batch: Batch) -> Tensor:
+        return -functional.logsigmoid(_DPO_BETA * (margins(model, batch.inputs) - batch.targets)).mean()
+
+    with torch.no_grad():
+        return _of_tensors(
+            _AdaptedDecoder, loss, pairs, margins(_AdaptedDecoder(), pairs), _NUM_HELD_OUT_LINES
+        )

@@ -13,19 +13,19 @@ from matplotlib.figure import Figure
 from experiments.harness.table_files import markdown_table, write_table
 from experiments.task_suite.plan import (
     ALONE,
-    AUTO,
     DDP,
     FLEET,
     RULES,
     SEEDS,
     TASKS,
+    WHITENED,
     Task,
 )
 from experiments.task_suite.results import MIN_SPEED_UP, Comparison, Row, mean_of, read_results
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 
 FILES = ("results.csv", "speed_ups.md", "losses.md", "peers.md", "fleet.md", "summary.md", "figure.png")
-AUTOMATIC = [name for name, rule in RULES.items() if rule.options == AUTO and not rule.speeds]
+AUTOMATIC = [name for name, rule in RULES.items() if rule.options == WHITENED and not rule.speeds]
 _TITLES = {ALONE: "One machine", DDP: "DDP"} | {name: rule.title for name, rule in RULES.items()}
 GROUPS: dict[str, Callable[[Task], bool]] = {
     "Tasks used for tuning": lambda task: task.is_for_tuning,

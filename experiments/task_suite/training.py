@@ -23,7 +23,7 @@ from experiments.task_suite.plan import (
 )
 from experiments.task_suite.problems import Problem
 from pushreduce.algorithms.auto.choice import Chooser
-from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser, Job
+from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.shares import Shares, has_batch_statistics
 from pushreduce.communication.interface.communicator import Communicator
@@ -84,8 +84,11 @@ def _train_on_cluster(run: Run, problem: Problem, initial: nn.Module) -> dict[st
     def on_rank(communicator: Communicator) -> dict[str, Any]:
         model, options, clock = copy.deepcopy(initial), rule.options, communicator.clock
         optimizer, step_seconds = task.optimizer(model), seconds_by_rank[communicator.rank]
-        if options == AUTO:
-            chooser = Chooser(communicator, model, optimizer, pace="any" if rule.speeds else "equal")
+        if options.startswith(AUTO):
+            outer = parse(options.split()).outer_of_auto
+            chooser = Chooser(
+                communicator, model, optimizer, pace="any" if rule.speeds else "equal", outer=outer
+            )
             options = chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank).candidate.options
         algorithm, start = _algorithm_for(options, model, optimizer, communicator), clock.now()
 
@@ -123,8 +126,8 @@ def _train_divided(run: Run, problem: Problem, initial: nn.Module) -> dict[str, 
         model, clock, rank = copy.deepcopy(initial), communicator.clock, communicator.rank
         optimizer = task.optimizer(model)
         options = ALL_RULES[run.rule].options
-        if options == AUTO:
-            chooser = GlobalBatchChooser(communicator, model, optimizer)
+        if options.startswith(AUTO):
+            chooser = Chooser(communicator, model, optimizer, outer=parse(options.split()).outer_of_auto)
             chooser.is_timed, chooser.job = True, Job(typical_rows, run.steps)
             options = chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank).candidate.options
         algorithm, start = _algorithm_for(options, model, optimizer, communicator), clock.now()

@@ -115,7 +115,7 @@ class Training:
             ours.finish()
         elif system == plan.OURS:
             pushreduce.init(process_group=False)
-            ours = pushreduce.DistributedOptimizer(optimizer, model, "auto")
+            ours = pushreduce.DistributedOptimizer(optimizer, model, "auto", outer="whitened")
             yield model, ours
             ours.finish()
         elif system == plan.TORCHFT:

@@ -99,11 +99,11 @@ def test_a_run_resumes(name: str, stored: Stored) -> None:
 
 @pytest.mark.parametrize("name", slow_except(SIMULATED_STATES, *SHORT_STATES.split()))
 def test_a_script_resumes(name: str, stored: Stored, monkeypatch) -> None:
-    # Without a ledger, these continue with today's outer step.
+    # Without a ledger, these continue with the floor that whitening has today.
     if stored.is_first and name in ("join/consensus", "join/distributed"):
 
-        def earlier(optimizer):
-            choice = first_choice(optimizer)
+        def earlier(optimizer, outer):
+            choice = first_choice(optimizer, outer)
             return replace(choice, candidate=choice.candidate.with_settings(outer_floor=0.0))
 
         monkeypatch.setattr("pushreduce.engine.automatic_choice.first_choice", earlier)

@@ -22,7 +22,7 @@ SETTINGS = {
 }
 
 
-def with_settings(names=SETTINGS, short=("allreduce", "whitened-0", "sgd-0")):
+def with_settings(names=SETTINGS, short=("allreduce", "scaled-0", "sgd-0")):
     marks = {name: [] if name in short else [pytest.mark.further_settings] for name in names}
     return pytest.mark.parametrize(
         "settings", [pytest.param(SETTINGS[name], id=name, marks=marks[name]) for name in names]

@@ -45,6 +45,10 @@ CASES = [
     ("localsgd", {**DILOCO, "outer": "whitened", "num_fragments": 2}),
     (
         "localsgd",
+        {"compression": "2bit", "local_steps": 4, "outer": "scaled", "staleness": 1, "num_fragments": 2},
+    ),
+    (
+        "localsgd",
         {"compression": "2bit", "local_steps": 5, "outer": "whitened", "staleness": 2, "num_fragments": 5},
     ),
     ("localsgd", {"compression": "4bit", **DILOCO, "low_memory": True, "staleness": 1, "num_fragments": 2}),

@@ -171,17 +171,25 @@ def test_a_checkpoint_resumes_on_any_number_of_ranks(size):
         torch.testing.assert_close(weights, body(None, batches)[0], rtol=0, atol=1e-12)
 
 
-def test_a_clamp_is_refused_and_leaves_the_shared_weights():
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda weight, _: weight.clamp_(max=0.2),
+        lambda weight, number: weight[0, 0].add_(0.01 * (number == 2)),
+    ],
+    ids=["in every step", "once"],
+)
+def test_small_writes_between_steps_count_as_in_one_process(write):
     def body(ranks):
         model = new_model()
         optimizer = wrap(torch.optim.Adam(model.parameters(), 0.05), model, ranks)
-        step(model, optimizer, [ranks.rank])
-        model.weight.data.clamp_(max=0.2)
-        with pytest.raises(ValueError, match="only this rank's forecast"):
-            step(model, optimizer, [2])
+        for number, rows in enumerate(torch.arange(48).split(8)):
+            write(model.weight.data, number)
+            step(model, optimizer, rows)
         return final_weights(model, optimizer)
 
-    assert torch.equal(*SimulatedCluster(2).run(body))
+    for weights in SimulatedCluster(2).run(body):
+        torch.testing.assert_close(weights, body(None), rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize("action", ["load", "reset", "wrap"])

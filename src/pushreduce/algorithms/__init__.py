@@ -35,7 +35,9 @@ _FILES: dict[str, str] = {}
 DEFAULT = lasgd.SPEC.name
 """The name of the default algorithm."""
 AUTO = "auto"
-"""The name that asks for a choice among the algorithms (`auto/choice.py`). It has no spec."""
+"""The name that asks for a choice among the algorithms (`auto/options.py`). It has no spec."""
+SETTINGS_OF_AUTO = frozenset({"pace", "outer"})
+"""The settings of an algorithm that a user may give with it."""
 PLUGIN_ADVICE = "if that is a plug-in, give its file as --algorithm FILE.py, or install its package"
 
 

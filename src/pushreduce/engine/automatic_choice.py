@@ -3,6 +3,8 @@
 Training starts with the choice for steps of one second. After a few steps, the ranks choose again with the measured
 time, and replace the algorithm if the result differs. A caller that can run its model on demand, as `pushreduce train`
 can, times trial steps before training instead.
+
+A script whose ranks divide their batches chooses again whenever `Reviews` says so.
 """
 
 from __future__ import annotations
@@ -11,15 +13,17 @@ import warnings
 from collections.abc import Callable, Collection
 from functools import partial
 from statistics import median_low
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, SCALED, WHITENED
 from pushreduce.algorithms.auto.choice import Choice, Chooser
-from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser, Job
+from pushreduce.algorithms.auto.facts import Job, Pace
 from pushreduce.algorithms.auto.joining_choice import first_choice
-from pushreduce.algorithms.auto.sharded_choice import ShardedChooser
+from pushreduce.algorithms.auto.review import Reviews, Tally
+from pushreduce.algorithms.base.shares import Shares, StepTime
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.accounting import account_of
@@ -28,11 +32,14 @@ from pushreduce.engine.collectives.coordinator import RESTART, without_autograd
 from pushreduce.engine.guards.rank_local import without_local
 from pushreduce.engine.guards.restart import broadcast_optimizer_state
 from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.step_clock import NUM_TIMED_STEPS, StepClock
 from pushreduce.engine.trial_steps import LONG_PASS_SECONDS, TrialSteps
 
 _ASSUMED_STEP_SECONDS = 1.0
+_NOISE = 1.15
+"""A review keeps a choice that it would make for steps that are longer or shorter by this factor."""
 
 
 class Chosen(NamedTuple):
@@ -47,7 +54,7 @@ class AutomaticChoice:
     """Holds the current choice, by which the worker builds its algorithm. The constructor is collective.
 
     Args:
-        pace: See `Chooser`.
+        pace, outer: See `Chooser`.
         joins: Whether the hosts come and go. Their rounds then measure the link, so the first choice is final.
         divides_batches: Whether the job has the batches of one machine. The caller then calls `describe`.
     """
@@ -57,18 +64,21 @@ class AutomaticChoice:
         communicator: Communicator,
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
-        pace: Literal["equal", "own", "any"] = "equal",
+        pace: Pace = "equal",
         *,
+        outer: str = SCALED,
         joins: bool = False,
         divides_batches: bool = False,
     ) -> None:
         self._pace, self._divides_batches = pace, divides_batches
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
-        self._for_joining = first_choice(optimizer) if joins else None
+        self._for_joining = first_choice(optimizer, outer) if joins else None
         if not joins:
-            kind = GlobalBatchChooser if divides_batches else ShardedChooser if is_sharded(model) else Chooser
             with account_of(communicator).during("measurement"):
-                self._chooser = kind(communicator, model, optimizer, pace=pace)
+                self._chooser = Chooser(
+                    communicator, model, optimizer, pace=pace, outer=outer, is_sharded=is_sharded(model)
+                )
+            self._chooser.job = Job() if divides_batches else None
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
         self._count_pass: Callable[[], None] | None = None
@@ -78,8 +88,9 @@ class AutomaticChoice:
         self.is_final, self._has_begun = joins, False
         self._num_timed = 0
         self._own_clock: StepClock | None = None
-        self.seconds_of_batch: Callable[[], float] = lambda: 0.0
-        """Returns the time in which this rank would compute a whole global batch, if that is not a step's."""
+        self.shares: Shares | None = None
+        """The division of a script's batches."""
+        self._reviews = Reviews()
         self._own_seconds: float | None = None
         self._seconds_by_rank: list[float | None] = []
 
@@ -100,15 +111,15 @@ class AutomaticChoice:
         if self._divides_batches or worker.sharded:
             return
         self._divides_batches = True
-        self._chooser = GlobalBatchChooser.with_measurements_of(self._chooser)
+        self._chooser.job = Job()
         if not self.is_final and (chosen := _as_data(self._choose()))[:2] != self.chosen[:2]:
             worker.finish()
             self._switch_to(worker, chosen)
 
-    def describe(self, job: Job) -> None:
-        """Tells the chooser about a job that has the batches of one machine."""
-        if self._for_joining is None and isinstance(self._chooser, GlobalBatchChooser):
-            self._chooser.job = job
+    def describe(self, **entries: Any) -> None:
+        """Sets entries of the `Job`, if it has the batches of one machine."""
+        if self._for_joining is None and self._chooser.job is not None:
+            self._chooser.job = self._chooser.job._replace(**entries)
 
     def by_trial(self, trial: TrialSteps, whole: TrialSteps | None = None) -> Choice:
         """Makes the final choice before training. It is collective, and the optimizer cannot be used afterwards.
@@ -122,16 +133,19 @@ class AutomaticChoice:
             return self._choose()
         chooser, job = self._chooser, (self._communicator, self._model, self._optimizer)
         chooser.is_timed = True
+        start = self._communicator.clock.now()
         seconds = trial.seconds_by_rank(*job, chooser.is_robust)
         is_long = max(seconds) > LONG_PASS_SECONDS * trial.passes_per_step
         if whole is not None and not (is_long and chooser.is_robust(seconds)):
-            assert isinstance(chooser, GlobalBatchChooser)
-            self.describe(chooser.job._replace(whole_seconds=whole.seconds_by_rank(*job, lambda _: True)))
+            self.describe(whole_seconds=whole.seconds_by_rank(*job, lambda _: True))
+        chooser.start_up_seconds += max(self._communicator.allgather(self._communicator.clock.now() - start))
         return self._choose_finally(seconds)
 
     def after_step(self, worker: GuardedWorker, clock: StepClock | None = None) -> None:
         """Makes the final choice when enough steps have been timed. Programs of release a5a8bcc pass no clock."""
         if self.is_final:
+            if clock is not None and self.shares is not None:
+                self._review_if_due(worker, clock, self.shares)
             return
         if clock is None:
             clock = self._own_clock = self._own_clock or StepClock(worker)
@@ -142,18 +156,54 @@ class AutomaticChoice:
             self._count_pass = partial(self._add_pass, worker)
             worker.passes.listen(self._count_pass)
         self._passes_by_step.append(0)
-        if self._num_timed < NUM_TIMED_STEPS:
+        if self._num_timed < NUM_TIMED_STEPS or not (seconds := self._drain_and_gather(worker, clock)):
             return
-        self._own_seconds = self.seconds_of_batch() or clock.typical_seconds()
+        with worker.coordinator.lock:
+            waits = self._communicator.allgather(worker.algorithm.stats.blocked_seconds)
+            self._chooser.start_up_seconds += min(waits)
+            choice = self._choose_finally(seconds)
+        self._announce(worker, choice)
+        clock.begin_step()
+
+    def _drain_and_gather(self, worker: GuardedWorker, clock: StepClock) -> list[float]:
+        """Returns each rank's time for a step or a whole global batch, or nothing if some rank is not ready."""
+        job = self._chooser.job
+        of_batch = self.shares.own_speed.seconds_for(job.batch_size) if self.shares and job else 0.0
+        self._own_seconds = of_batch or clock.typical_seconds() or clock.last_seconds
         # Unlike other calls, this one does not fail if some rank has run out of data and waits in `finish()`.
         worker.coordinator.meet(RESTART, drains=[worker.algorithm.number])
         self._own_seconds = None
-        if None not in self._seconds_by_rank:
-            with worker.coordinator.lock:
-                choice = self._choose_finally([each or 0.0 for each in self._seconds_by_rank])
-            self._adopt(worker, _as_data(choice))
-            if choice.warning and self._communicator.rank == 0:
-                say(f"pushreduce: {choice.warning}")
+        return [] if None in self._seconds_by_rank else [each or 0.0 for each in self._seconds_by_rank]
+
+    def _announce(self, worker: GuardedWorker, choice: Choice, when: str = "") -> None:
+        self._adopt(worker, _as_data(choice), when)
+        if choice.warning and self._communicator.rank == 0:
+            say(f"pushreduce: {choice.warning}")
+        self._watch(choice, choice.step)
+
+    def _watch(self, choice: Choice, step: StepTime | None) -> None:
+        if step is not None:  # A drain sends about what the link carries in one period and one step.
+            self._reviews.expect(step, self._chooser.measuring_seconds, choice.candidate.period + 1)
+
+    def _review_if_due(self, worker: GuardedWorker, clock: StepClock, shares: Shares) -> None:
+        reviews = self._reviews
+        step = shares.recent_step if shares.follow_speeds else None
+        reviews.add(step)
+        is_best = self.chosen[:2] == (ALL_REDUCE.algorithm, ALL_REDUCE.settings)
+        is_early = 2 * clock.num_steps < (self._chooser.job or Job()).num_steps
+        is_due = reviews.has_changed or (reviews.may_probe and is_early and not is_best)
+        if not is_due or worker.is_in_consensus or not (seconds := self._drain_and_gather(worker, clock)):
+            return
+        self._chosen_for_seconds = seconds
+        with worker.coordinator.lock, account_of(self._communicator).during("measurement"):
+            self._chooser.time_link(keeps_faster=not reviews.has_changed)
+        choices = [self._choose(each) for each in (1.0, _NOISE, 1 / _NOISE)]
+        kept = next((each for each in choices if _as_data(each)[:2] == self.chosen[:2]), None)
+        if kept is None:
+            self._announce(worker, choices[0], f"from step {clock.num_steps + 1} on, ")
+        else:
+            self._watch(kept, step or kept.step)
+        clock.begin_step()
 
     def _add_pass(self, worker: GuardedWorker) -> None:
         """Counts a backward pass outside `no_sync()`. Under all-reduce SGD, each would send all gradients."""
@@ -161,11 +211,13 @@ class AutomaticChoice:
 
     def at_drain(self) -> None:
         """Finds out whether all ranks are ready to choose. All ranks call it."""
-        if self.is_final:
+        if self.is_final and self.shares is None:
             return
         num_passes = median_low(self._passes_by_step[:-1] or [1])
-        own = self._own_seconds, self._num_timed, num_passes
-        seconds, counts, passes = zip(*self._communicator.allgather(own), strict=True)
+        own = self._own_seconds, self._num_timed, num_passes, tuple(self._reviews.tally)
+        seconds, counts, passes, tallies = zip(*self._communicator.allgather(own), strict=True)
+        # A rank that has served steps from inside a collective call has not counted them.
+        self._reviews.tally = Tally(*max(tallies))
         self._num_passes = max(passes)
         self._seconds_by_rank = list(seconds)
         if len(set(counts)) > 1:  # All count again, so that they are ready in the same step.
@@ -196,9 +248,16 @@ class AutomaticChoice:
             raise UsageError(
                 "the ranks have loaded states for which auto chose differently: load those of one run"
             )
-        self._adopt(worker, saved, "when the loaded state was trained, ", trained)
+        self._reviews = Reviews()
+        self._adopt(worker, saved, "the loaded state keeps its choice: ", trained)
         if self._communicator.rank == 0 and (warning := self._chooser.warning_about(*saved[:2])):
             warnings.warn(warning, stacklevel=1)
+
+    def resume_whitened(self, worker: GuardedWorker) -> None:
+        """Gives a host that has yet to join the outer step of a state that is being loaded."""
+        if (leader := worker.live_leader) is not None and not leader.has_joined:
+            self.chosen = _as_data(first_choice(self._optimizer, WHITENED))
+            leader.change_outer_step(settings_of(*self.chosen[:2]))
 
     def _adopt(
         self, worker: GuardedWorker, chosen: Chosen, when: str = "", trained: Collection[str] = ()
@@ -239,10 +298,10 @@ class AutomaticChoice:
         self._chosen_for_seconds, self._chooser.is_timed = seconds_by_rank, True
         with account_of(self._communicator).during("measurement"):
             self._chooser.measure(has_trained=True)
-        return self._chooser.with_warning(self._choose(), seconds_by_rank)
+        return self._choose()
 
-    def _choose(self) -> Choice:
-        seconds = self._chosen_for_seconds
+    def _choose(self, time_factor: float = 1.0) -> Choice:
+        seconds = [time_factor * each for each in self._chosen_for_seconds]
         return self._for_joining or self._chooser.choose(
             max(seconds), self._parameters, self._num_passes, seconds_by_rank=seconds
         )

@@ -13,6 +13,7 @@ from typing import Any, NoReturn, ParamSpec, get_args
 import torch
 
 from pushreduce import algorithms
+from pushreduce.algorithms.auto.candidates import SCALED, WHITENED
 from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.compression.setting import compression_named
 from pushreduce.settings import file, section
@@ -53,12 +54,16 @@ def settings_of(algorithm: str, given: dict[str, Any]) -> Any:
 
 def check_automatic(given: dict[str, Any], worker: str) -> None:
     """Raises SettingsError if `algorithm="auto"` comes with arguments that only a named algorithm can have."""
-    if others := sorted(given.keys() - {"pace"}):
+    if others := sorted(given.keys() - algorithms.SETTINGS_OF_AUTO):
         raise SettingsError(
             f'algorithm="auto" chooses its own settings: remove {listed(others, "and")}, or name an algorithm'
         )
     if given.get("pace", "equal") not in ("equal", "own"):
         raise SettingsError(f'pace is {given["pace"]!r}: pass "equal" or "own"')
+    if given.get("outer", SCALED) not in (SCALED, WHITENED):
+        raise SettingsError(
+            f'outer is {given["outer"]!r}: pass "{SCALED}" or "{WHITENED}", or algorithm="localsgd"'
+        )
     if worker not in ("process", "host"):
         raise SettingsError(f'worker is {worker!r}: remove it, because algorithm="auto" chooses the workers')
 

@@ -102,6 +102,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             "feedback") says whether the part of a gradient that compression leaves out is applied one step late or is
             added to the next gradient. A setting that the chosen algorithm does not have is an error.
             With `pace="own"`, which "auto" and "localsgd" accept, a fast rank takes more steps instead of waiting.
+            "auto" also accepts `outer="whitened"`, whose local steps move farther and suit pre-training.
 
     Raises:
         ValueError: On all ranks, if a setting is invalid, if the arguments or models differ between ranks, if the
@@ -156,7 +157,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
             return (
                 (layout, any(each.device.type != "cpu" for each in parameters_of(wrapped))),
-                pace if is_automatic else settings_of(algorithm, settings),
+                {**settings, "pace": pace} if is_automatic else settings_of(algorithm, settings),
                 algorithm,
                 worker,
                 seed,
@@ -195,7 +196,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 ranks,
                 model,
                 wrapped,
-                chosen[0][1],
+                **chosen[0][1],
                 joins=join is not None,
                 divides_batches=divide_batches,
             )
@@ -233,8 +234,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         with keeping_own(model, wrapped, all(are_own)):
             self._worker = GuardedWorker(coordinator, model, wrapped, build)
-            # With join, no state may bring back a choice that the other hosts do not have.
-            self.part_keeper = PartKeeper(self._worker, self.name, automatic if join is None else None)
+            self.part_keeper = PartKeeper(self._worker, self.name, automatic)
             has_own_pace = join is not None or (settings.get("pace") == "own" and not divide_batches)
             self.batches = ScriptBatches(
                 self, self.part_keeper, automatic, is_announced=divide_batches, has_own_pace=has_own_pace

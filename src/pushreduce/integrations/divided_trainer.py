@@ -275,6 +275,7 @@ class DividedTrainer:
 
     def _micro_batches_of_step(self) -> list[_MicroBatch]:
         source = self._source
+        source.expect_steps(self._trainer.state.max_steps)
         if self._reason_for_equal_parts and not source.communicates:
             source.communicates = True
             if self._trainer.accelerator.is_main_process:

@@ -10,7 +10,7 @@ from pathlib import Path
 from tqdm import tqdm
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate, all_streaming, evidence_for
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate, all_streaming
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Variant
 from pushreduce.settings.atomic_file import write_atomically
@@ -129,12 +129,13 @@ def paragraph_about(candidate: Candidate, first: int, chosen: Prediction, refere
             f"{ranks}: use PyTorch DDP or {reference.variant.options}, because no validated setting saves enough "
             f"time on this link. With {last} ranks, {name} waits {waiting(reference)} per iteration."
         )
-    clause = evidence_for(candidate, last)
-    evidence = f" {clause[0].upper()}{clause[1:]}." * (candidate in _SLOW_LINK_CANDIDATES)
+    caution = ""
+    if candidate in _SLOW_LINK_CANDIDATES:
+        caution = " Local steps give a different model from DDP's, so compare the loss of a short run."
     return (
         f"{ranks}: use --algorithm {algorithms.AUTO}, or {chosen.variant.options}. With {last} ranks, that setting is "
         f"predicted to be {chosen.speed_up:.2f} times as fast, because it waits {waiting(chosen)} per iteration where "
-        f"{name} waits {waiting(reference)}.{evidence}"
+        f"{name} waits {waiting(reference)}.{caution}"
     )
 
 

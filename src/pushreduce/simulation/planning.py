@@ -32,7 +32,7 @@ BYTES_PER_ELEMENT = 4
 NUM_WARM_UP, NUM_ITERATIONS = 20, 120
 _MAX_DRAWS, _MIN_DRAWS = 20, 5
 _RANKS_TIMES_DRAWS = 1280  # This limit keeps predictions for large clusters from taking hours.
-_TITLES = {"isoloco": "IsoLoCo", "nesterov": "DiLoCo", "whitened": "whitened"}
+_TITLES = {"isoloco": "IsoLoCo", "nesterov": "DiLoCo", "whitened": "whitened", "scaled": "scaled"}
 
 
 def variants() -> list[Variant]:
@@ -103,8 +103,8 @@ def variant_of(candidate: Candidate) -> Variant:
 
 def choice_of_auto(model: ClusterModel, parameter_bytes: Sequence[int], num_ranks: int) -> Candidate:
     """Returns what auto chooses if it measures the times of this cluster model."""
-    from pushreduce.algorithms.auto.choice import decide  # Importing torch takes seconds.
     from pushreduce.algorithms.auto.measurement import Link
+    from pushreduce.algorithms.auto.options import decide  # Importing torch takes seconds.
 
     candidates, num_bytes = all_streaming(), sum(parameter_bytes)
     num_elements, latency_seconds = (

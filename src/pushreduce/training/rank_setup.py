@@ -22,7 +22,6 @@ from torch import nn
 
 from pushreduce import algorithms, workloads
 from pushreduce.algorithms.auto.choice import Choice
-from pushreduce.algorithms.auto.global_batch_choice import Job
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.accounting import account_of
@@ -324,6 +323,7 @@ def choose_algorithm(
         model,
         optimizer,
         "own" if settings.wants_own_pace else "any" if may_share else "equal",
+        outer=settings.outer_of_auto,
         joins=settings.join is not None,
         divides_batches=batch_size is not None,
     )
@@ -343,13 +343,11 @@ def choose_algorithm(
     )
     num_steps = settings.training.epochs * workload.num_train_samples / batch_size
     automatic.describe(
-        Job(
-            batch_size,
-            max(num_steps, 1.0),
-            may_take_own_pace=True,
-            sending_rows=micro_batch_size,
-            timed_rows=part,
-        )
+        batch_size=batch_size,
+        num_steps=max(num_steps, 1.0),
+        may_take_own_pace=True,
+        sending_rows=micro_batch_size,
+        timed_rows=part,
     )
     return automatic.by_trial(trial_on(part), trial_on(batch_size) if part < batch_size else None)
 

@@ -30,7 +30,10 @@ from pushreduce.communication.runtime import backend
 from pushreduce.communication.runtime.launch import this_launch
 
 RANK, SIZE = this_launch().rank, this_launch().num_ranks
-_CHOICES = {"whitened": [streaming(4, 1, 4, False)], "low-rate": [streaming(4, 1, 4, False, whitens=False)]}
+_CHOICES = {
+    "whitened": [streaming(4, 1, 4, False, outer="whitened")],
+    "low-rate": [streaming(4, 1, 4, False, outer="nesterov")],
+}
 SETTINGS_OF_AUTO = {
     f"{family}-{index}": {"algorithm": each.algorithm, **each.settings}
     for family, candidates in (CANDIDATES | _CHOICES).items()

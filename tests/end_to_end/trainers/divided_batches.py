@@ -20,7 +20,7 @@ from transformers.trainer_pt_utils import LengthGroupedSampler
 
 import pushreduce
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
-from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser
+from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.integrations.accelerate import distributed_optimizer_in
 from pushreduce.integrations.transformers import _dividing_optimizer, distribute
 
@@ -74,10 +74,8 @@ def train(model, kind=Trainer, checkpoint=None, callbacks=(), **options):
 
 
 def choosing(candidate):
-    choose = GlobalBatchChooser.choose
-    return mock.patch.object(
-        GlobalBatchChooser, "choose", lambda *a, **k: replace(choose(*a, **k), candidate=candidate)
-    )
+    choose = Chooser.choose
+    return mock.patch.object(Chooser, "choose", lambda *a, **k: replace(choose(*a, **k), candidate=candidate))
 
 
 def loss_of(model):

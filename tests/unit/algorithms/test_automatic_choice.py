@@ -11,8 +11,9 @@ from torch import nn
 
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, CANDIDATES, all_streaming, streaming
-from pushreduce.algorithms.auto.choice import Choice, Chooser, decide
+from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.algorithms.auto.measurement import Link, measure_link
+from pushreduce.algorithms.auto.options import decide
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
@@ -91,21 +92,21 @@ def test_the_measured_link_predicts_an_average_of_the_whole_model(latency_second
 def test_slower_links_get_lossier_candidates(family):
     fast, slow, slower, hopeless = (choice_of(OPTIMIZERS[family], bits) for bits in (1000, 2.5, 0.25, 0.03))
     assert fast.candidate is ALL_REDUCE
-    assert slow.candidate.options == FIRST.with_settings(outer_floor=0.25 if family == "sgd" else 2.0).options
+    assert slow.candidate is FIRST
     assert slower.candidate.compression == hopeless.candidate.compression == "2bit:hadamard"
     assert slower.candidate.period in (9, 10)
     assert hopeless.candidate.period == 24
     assert re.fullmatch(
-        r"auto chose `.*`, because an all-reduce takes 12\.\d s and a step 1\.00 s, .*", slow.reason
+        r"you get a different model .* auto chose `.*`, because an all-reduce takes 12\.\d s and a step 1\.00 s, .*",
+        slow.reason,
     )
     assert re.search(r"waits [67]\d % of the time", hopeless.reason)
 
 
 @pytest.mark.slow_except("4-True")
 @pytest.mark.parametrize(("num_hosts", "is_validated"), [(4, True), (9, False)])
-def test_the_reason_gives_the_measured_speed_up_and_its_limit(num_hosts, is_validated):
+def test_the_reason_names_the_limit_of_what_was_tried(num_hosts, is_validated):
     reason = choice_of(OPTIMIZERS["adam"], 2.5, num_hosts=num_hosts).reason
-    assert "times DDP's speed-up in steps over one machine" in reason
     assert ("at most 8 workers" not in reason) == is_validated
 
 
@@ -210,7 +211,7 @@ def test_a_muon_that_may_share_its_matrices_among_the_ranks_gets_all_reduce(name
     assert (f"{name} may need averaged gradients" in choice.reason) == (algorithm == "allreduce")
 
 
-@pytest.mark.parametrize("candidate", [FIRST, all_streaming(offload=True, whitens=False)[-1]])
+@pytest.mark.parametrize("candidate", [FIRST, all_streaming(offload=True, outer="nesterov")[-1]])
 def test_the_options_and_the_keywords_of_a_candidate_are_the_same_settings(candidate):
     assert parse(candidate.options.split()).of_algorithm == settings_of(
         candidate.algorithm, candidate.settings
@@ -258,7 +259,8 @@ def test_a_loop_switches_to_the_choice_for_its_own_step_time(family, bits, step_
     assert samples == 2 * (NUM_TIMED_STEPS + 12)
     torch.testing.assert_close(first, second, rtol=0, atol=1e-6)
     line, *warnings = capsys.readouterr().err.splitlines()
-    assert line.startswith(f"pushreduce: auto chose `{expected.options}`, because")
+    assert line.startswith("pushreduce: you get ")
+    assert f"auto chose `{expected.options}`, because" in line
     assert all("throughput of its fastest host alone" in each for each in warnings)
 
 

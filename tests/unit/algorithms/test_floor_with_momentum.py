@@ -1,4 +1,4 @@
-"""Trains small models by SGD with momentum, under the settings that `auto` takes on a slow link."""
+"""Trains small models by SGD with momentum, under the settings that `auto` has for the whitened outer step."""
 
 from functools import partial
 from statistics import median
@@ -29,7 +29,7 @@ def final_loss(task, seed, communicator=None, **sgd):
         nn.init.uniform_(parameter, -0.2, 0.2, generator=generator)
     optimizer = torch.optim.SGD(model.parameters(), momentum=0.9, **sgd)
     if communicator:
-        chosen = Chooser(communicator, model, optimizer).choose(0.5).candidate
+        chosen = Chooser(communicator, model, optimizer, outer="whitened").choose(0.5).candidate
         assert chosen.period == 4
         optimizer = pushreduce.DistributedOptimizer(
             optimizer, model, algorithm=chosen.algorithm, communicator=communicator, **chosen.settings
@@ -78,4 +78,4 @@ def test_the_loss_is_close_to_that_of_ddp(task, lr, nesterov):
 )
 def test_hosts_that_join_get_the_floor_for_their_optimizer(kind, settings, floor):
     optimizer = kind(nn.Linear(2, 2, bias=False).parameters(), **settings)
-    assert first_choice(optimizer).candidate.settings["outer_floor"] == floor
+    assert first_choice(optimizer, "whitened").candidate.settings["outer_floor"] == floor

@@ -9,6 +9,7 @@ from gpu_training import new_model, train, weights_of
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import Chooser
+from pushreduce.algorithms.auto.explanation import duration
 from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedDevices
 from pushreduce.engine.worker import build_algorithm
 
@@ -61,5 +62,4 @@ def test_auto_counts_the_exchange_against_hosts_as_workers(monkeypatch, exchange
     cluster = SimulatedCluster(4, ranks_per_host=2, average_seconds=lambda num_bytes, _: num_bytes / 2000)
     choice = run_on_fake_gpus(cluster, body, copy_seconds=0.0)[0]
     assert (choice.candidate is ALL_REDUCE) == all_reduces, choice.reason
-    assert "if a host's GPUs are one worker" in choice.reason
-    assert choice.lost_seconds >= exchange_seconds or all_reduces
+    assert f"plus {duration(exchange_seconds)} if a host's GPUs are one worker" in choice.reason

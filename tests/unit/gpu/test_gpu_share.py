@@ -98,7 +98,9 @@ def count_work(model_name, mode, monkeypatch, mesh):
         generator = torch.Generator().manual_seed(0)
         values = [torch.randn(each, generator=generator) for each in shapes]
         model = sharded(values, mesh, gpu) if mode == "FSDP2" else Weights(values).to(CUDA)
-        settings = settings_of("localsgd", streaming(PERIOD, 1, 4, mode == "offloading").settings)
+        settings = settings_of(
+            "localsgd", streaming(PERIOD, 1, 4, mode == "offloading", outer="whitened").settings
+        )
         algorithm = build_algorithm(
             "localsgd",
             model,

@@ -39,6 +39,10 @@ VARIANTS = [
         "localsgd",
         {"local_steps": 3, "num_fragments": 3, "staleness": 1, "outer": "whitened", "compression": "8bit"},
     ),
+    (
+        "localsgd",
+        {"local_steps": 3, "num_fragments": 3, "staleness": 1, "outer": "scaled", "compression": "8bit"},
+    ),
     ("localsgd", {"local_steps": 2, "outer": "sparseloco", "compression": "topk:0.01", "staleness": 2}),
     ("pipesgd", {"compression": "2bit:hadamard", "look_ahead": 1.0}),
     ("pipesgd", {"compression": "8bit", "forecast": True}),

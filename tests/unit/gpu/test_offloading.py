@@ -80,7 +80,7 @@ def run(algorithm, settings, capacities=(1e3, 1e3)):
 def test_auto_offloads_if_one_gpu_has_no_room(capacities, offloads, max_copies):
     for copies, _, settings in run("auto", {}, capacities):
         print(f"{copies:.2f} extra copies with {settings}")
-        assert (settings.offload, settings.outer) == (offloads, "whitened")
+        assert (settings.offload, settings.outer) == (offloads, "scaled")
         assert copies <= max_copies
 
 
@@ -110,11 +110,11 @@ def test_the_peak_of_train_includes_evaluations_and_checkpoints(tmp_path, monkey
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("whitens", "tolerance"), [(False, 0), (True, 1e-5)])
-def test_offloading_does_not_change_the_result(whitens, tolerance):
+@pytest.mark.parametrize(("outer", "tolerance"), [("nesterov", 0), ("whitened", 1e-5), ("scaled", 1e-5)])
+def test_offloading_does_not_change_the_result(outer, tolerance):
     """The copy of a block on the GPU has other strides, so whitening sums its elements in another order."""
     on_gpu, offloaded = (
-        run("localsgd", streaming(6, 2, 4, each, whitens=whitens).settings)[0][1] for each in (False, True)
+        run("localsgd", streaming(6, 2, 4, each, outer=outer).settings)[0][1] for each in (False, True)
     )
     assert torch.dist(offloaded, on_gpu) <= tolerance * on_gpu.norm()
 

@@ -298,13 +298,14 @@ def test_a_setting_that_would_be_ignored_is_refused(
     subject = option(name) if is_documented else f"the setting {name}"
     conditions = {each: values[0] for setting, each, values in USES if setting == name and each != condition}
     for value in get_args(HINTS[condition]):
-        if value in ("sparseloco", "whitened"):
+        if value in ("sparseloco", "whitened", "scaled"):
             conditions["compression"] = "topk:0.03" if value == "sparseloco" else "4bit"
         if value in allowed:
             if "own" not in (value, conditions.get("pace")):  # That pace is valid only with further settings.
                 check(with_values(**{**conditions, condition: value}))
             needed = {} if (condition, value) == ("algorithm", "auto") else NEEDED.get(name, {})
-            check(with_values(**{**needed, **conditions, condition: value, name: other}))
+            given = "whitened" if (name, value) == ("outer", "auto") else other
+            check(with_values(**{**needed, **conditions, condition: value, name: given}))
         else:
             independent = {
                 each: needed for each, needed in conditions.items() if (each, condition) not in PAIRS

@@ -35,18 +35,18 @@ def test_slower_links_get_lossier_settings(monkeypatch):
     assert fast.startswith("2 ranks: use PyTorch DDP or --algorithm allreduce")
     assert slow.startswith(f"2 ranks: use --algorithm auto, or {FIRST.options}.")
     assert slower.startswith(f"2 ranks: use --algorithm auto, or {streaming(9, 1, 2, False).options}.")
-    assert "check your loss" not in slow
+    assert "compare the loss" not in fast
 
 
-def test_more_workers_than_were_validated_come_with_a_warning(monkeypatch):
+def test_local_steps_come_with_a_warning(monkeypatch):
     (paragraph,) = advice(monkeypatch, 2.5, counts=(8, 16))
     assert paragraph.startswith("8 to 16 ranks: use --algorithm auto")
-    assert "at most 8 workers, so check your loss." in paragraph
+    assert "so compare the loss of a short run." in paragraph
 
 
 def test_the_outer_step_is_not_worth_a_small_gain_on_a_cpu(monkeypatch):
-    assert "auto" in advice(monkeypatch, 70.0)[0]
-    assert "allreduce" in advice(monkeypatch, 70.0, device="cpu")[0]
+    assert "auto" in advice(monkeypatch, 90.0)[0]
+    assert "allreduce" in advice(monkeypatch, 90.0, device="cpu")[0]
 
 
 def test_the_slowest_rank_sets_the_step_time_as_it_does_for_auto():
@@ -58,7 +58,7 @@ def test_the_slowest_rank_sets_the_step_time_as_it_does_for_auto():
 
 def test_a_choice_without_a_predicted_gain_comes_with_a_warning(monkeypatch):
     monkeypatch.setitem(TYPICAL_MACHINES, "slow", replace(TYPICAL_MACHINES["gpu"], flop_seconds=1e-9))
-    monkeypatch.setattr(planning, "choice_of_auto", lambda *_: FIRST)
+    monkeypatch.setattr(planning, "choice_of_auto", lambda *_: streaming(4, 1, 4, False, outer="whitened"))
     assert "predicts no gain" in advice(monkeypatch, 50.0, device="slow")[0]
     assert "predicts no gain" not in advice(monkeypatch, 50.0)[0]
 

@@ -25,8 +25,6 @@ from torch import nn
 
 from pushreduce import algorithms
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
-from pushreduce.algorithms.auto.global_batch_choice import GlobalBatchChooser, Job
-from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.algorithms.base.shares import Shares, Speed, divide, seconds_of_step
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.simulated.cluster.model import ClusterModel
@@ -231,7 +229,8 @@ def test_a_rank_that_never_gets_a_part_takes_the_scaled_steps_too(tmp_path):
         (4e6, "--algorithm allreduce --compression bfloat16`"),
         (2e6, "--algorithm allreduce --compression 8bit`"),
         (1e6, "--algorithm allreduce --compression 4bit:hadamard`"),
-        (1e5, "--algorithm localsgd"),
+        (1e5, "--algorithm pipesgd --forecast --compression 4bit:hadamard`"),
+        (1.5e4, "--algorithm localsgd"),
     ],
 )
 def test_auto_sends_as_many_bits_as_the_link_allows_and_predicts_the_speed_up(
@@ -242,8 +241,11 @@ def test_auto_sends_as_many_bits_as_the_link_allows_and_predicts_the_speed_up(
     assert train_simulated(settings_of(options, tmp_path, "1 3"), cluster) == 0
     log, summary = ((tmp_path / "run" / name).read_text() for name in ("log.txt", "summary.json"))
     assert f"auto chose `{choice}" in log
-    predicted = float(log.partition("It expects to get through the samples ")[2].split()[0])
-    assert 60 / json.loads(summary)["wall_seconds"] == pytest.approx(predicted, rel=0.06)
+    predicted = float(log.partition("and the job trains ")[2].split()[0])
+    times = json.loads(summary)
+    assert 60 / (times["wall_seconds"] + times["whole_job"]["measurement"]["seconds"]) == pytest.approx(
+        predicted, rel=0.06
+    )
     first = next(
         each for each in read_records(tmp_path / "run" / "metrics.rank0.jsonl") if each["kind"] == "step"
     )
@@ -518,8 +520,8 @@ def test_a_job_that_gains_and_loses_ranks_keeps_the_weights_of_one_machine(tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("latency_seconds", "algorithm"), [(0.02, "allreduce"), (0.1, "localsgd")])
-def test_auto_weighs_local_steps_against_the_whole_wait_for_the_gradients(
+@pytest.mark.parametrize(("latency_seconds", "algorithm"), [(0.02, "allreduce"), (0.1, "pipesgd")])
+def test_auto_weighs_a_forecast_against_the_whole_wait_for_the_gradients(
     latency_seconds, algorithm, tmp_path
 ):
     log, _ = log_of_auto("--global-batch-size 16 --max-steps 60", tmp_path, 1e9, "1 3", latency_seconds)
@@ -549,17 +551,3 @@ def test_the_fixed_costs_of_a_step_do_not_divide_an_evaluation():
         return shares.by_latest_speeds(64)
 
     assert SimulatedCluster(2).run(body) == [(32, 32)] * 2
-
-
-@pytest.mark.parametrize(
-    ("sending_rows", "compression"), [(0, "4bit:hadamard"), (2, "8bit"), (8, "bfloat16")]
-)
-def test_auto_sends_more_bits_if_the_backward_pass_hides_them(sending_rows, compression):
-    def body(communicator):
-        model = nn.Linear(100, 100, bias=False)
-        chooser = GlobalBatchChooser(communicator, model, torch.optim.SGD(model.parameters()))
-        seconds_per_element = {"none": 3e-5, "4bit:hadamard": 3e-5 / 8, "2bit:hadamard": 3e-5 / 16}
-        chooser._link, chooser.job = Link(0.0, seconds_per_element), Job(16, sending_rows=sending_rows)
-        return chooser.choose(2.0, seconds_by_rank=[2.0, 2.0]).candidate.compression
-
-    assert SimulatedCluster(2).run(body) == [compression] * 2

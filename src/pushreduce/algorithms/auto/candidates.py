@@ -1,6 +1,6 @@
 """The settings among which `auto` chooses. It imports no torch.
 
-On a slow link they are one rule, streaming Local SGD with an outer optimizer, which experiments/task_suite validates.
+experiments/task_suite validates them.
 """
 
 from __future__ import annotations
@@ -20,18 +20,26 @@ _SHORT_PERIODS = (2, 3)
 """These are for workers at their own pace, of which the fastest takes several steps for each of the slowest's."""
 _MIN_FRAGMENTS = 3
 """The fragment in flight takes three times its size in memory."""
-_WHITENED = {4: ("4bit:hadamard", 0.8, 0.5), 2: ("2bit:hadamard", 0.9, 0.6)}
-"""The format, the outer rate and the outer momentum for each number of bits. Rounding to 2 bits shortens an update."""
-_NOT_WHITENED = {4: ("4bit", 1.0, 0.5), 2: ("2bit:hadamard", 1.1, 0.6)}
-"""A stored run with --join may have these, and still changes between them."""
-_FLOOR = 2.0
+SCALED = "scaled"
+WHITENED = "whitened"
+NESTEROV = "nesterov"
+"""A stored run with --join may have this outer step, and still changes between its formats."""
+FORMATS = {32: "none", 16: "bfloat16", 8: "8bit", 4: "4bit:hadamard", 2: "2bit:hadamard"}
+_OUTER_STEPS: dict[str, dict[int, dict[str, Any]]] = {
+    SCALED: {4: {}, 2: {}},
+    WHITENED: {
+        4: {"outer_lr": 0.8, "outer_momentum": 0.5, "outer_floor": 2.0},
+        2: {"outer_lr": 0.9, "outer_momentum": 0.6, "outer_floor": 2.0},
+    },
+    NESTEROV: {
+        4: {"compression": "4bit", "outer_lr": 1.0, "outer_momentum": 0.5, "low_memory": True},
+        2: {"outer_lr": 1.1, "outer_momentum": 0.6, "low_memory": True},
+    },
+}
+"""The settings of each outer step, by the number of bits. Rounding to 2 bits shortens an update."""
 _LOW_FLOOR = 0.25
 """With high momentum, changes keep their direction past a minimum, and a higher floor would feed that oscillation."""
 _FRAGMENTS_OF_ONLY_WORKER = 8
-SUITE_WORKERS = 8
-"""The largest number of workers in the suite."""
-SUITE_SHARES = {4: (1.20, 0.40), 9: (0.92, 0.46)}
-"""Our speed-up in steps over DDP's, by period: its geometric mean on the tasks, and its minimum with the variants."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -58,6 +66,10 @@ class Candidate:
         return str(self.settings.get("compression", "none"))
 
     @property
+    def bits(self) -> int:
+        return next(bits for bits, name in FORMATS.items() if name.startswith(self.compression))
+
+    @property
     def period(self) -> int:
         """The number of steps after which the whole model has been averaged once."""
         return int(self.settings.get("local_steps", 1))
@@ -72,26 +84,24 @@ class Candidate:
 
 
 ALL_REDUCE = Candidate("allreduce", {})
+FORECAST = Candidate("pipesgd", {"forecast": True})
 
 
-def streaming(period: int, staleness: int, bits: int, offload: bool, /, *, whitens: bool = True) -> Candidate:
+def streaming(period: int, staleness: int, bits: int, offload: bool, /, *, outer: str = SCALED) -> Candidate:
     """Returns Local SGD that always has one fragment in flight, for `staleness` steps."""
-    return _streaming(period, staleness, bits, offload, whitens)
+    return _streaming(period, staleness, bits, offload, outer)
 
 
 @cache  # Candidates are compared by identity.
-def _streaming(period: int, staleness: int, bits: int, offload: bool, whitens: bool, /) -> Candidate:
-    compression, rate, momentum = (_WHITENED if whitens else _NOT_WHITENED)[bits]
+def _streaming(period: int, staleness: int, bits: int, offload: bool, outer: str, /) -> Candidate:
     settings: dict[str, Any] = {
         "local_steps": period,
         "num_fragments": period // staleness,
         "staleness": staleness,
-        "compression": compression,
-        "outer": "whitened" if whitens else "nesterov",
-        "outer_lr": rate,
-        "outer_momentum": momentum,
+        "compression": FORMATS[bits],
+        "outer": outer,
+        **_OUTER_STEPS[outer][bits],
     }
-    settings |= {"outer_floor": _FLOOR} if whitens else {"low_memory": True}
     return Candidate("localsgd", settings | ({"offload": True} if offload else {}))
 
 
@@ -102,29 +112,25 @@ def with_low_floor(candidate: Candidate) -> Candidate:
 
 def only_worker(worker: int, staleness: int, *, offload: bool) -> Candidate:
     """Returns Local SGD in which one worker takes the steps of one machine, and streams its weights to the others."""
-    usual = streaming(_FRAGMENTS_OF_ONLY_WORKER * staleness, staleness, 4, offload, whitens=False)
-    return usual.with_settings(
-        compression=_WHITENED[4][0], outer_lr=1.0, outer_momentum=0.0, only_worker=worker
-    )
+    usual = streaming(_FRAGMENTS_OF_ONLY_WORKER * staleness, staleness, 4, offload, outer=NESTEROV)
+    return usual.with_settings(compression=FORMATS[4], outer_lr=1.0, outer_momentum=0.0, only_worker=worker)
 
 
-def all_streaming(
-    *, offload: bool = False, whitens: bool = True, speed_ratio: float = 1.0
-) -> list[Candidate]:
+def all_streaming(*, offload: bool = False, outer: str = SCALED, speed_ratio: float = 1.0) -> list[Candidate]:
     """Returns the candidates for slow links. The first is the least lossy. See `relative_steps` for `speed_ratio`."""
     return [
-        streaming(period, staleness, bits, offload, whitens=whitens)
+        streaming(period, staleness, bits, offload, outer=outer)
         for period in (*_SHORT_PERIODS, *_PERIODS)
         if period * speed_ratio >= _PERIODS[0]
         for staleness in range(1, max(period // _MIN_FRAGMENTS, 1) + 1)
         if period % staleness == 0
-        for bits in _WHITENED
+        for bits in _OUTER_STEPS[outer]
     ]
 
 
 def is_lean(settings: Mapping[str, Any]) -> bool:
     """Returns whether a choice's settings are those of `streaming`. The choices of earlier releases are not."""
-    return settings.get("outer") == "whitened" or bool(settings.get("low_memory"))
+    return settings.get("outer") in (SCALED, WHITENED) or bool(settings.get("low_memory"))
 
 
 def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 1.0) -> float:
@@ -141,21 +147,6 @@ def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 
     age = (speed_ratio * (candidate.period + 2 * candidate.staleness) - 2) / _PERIODS[0]
     rounding = 1.05 if candidate.compression.startswith("2bit") else 1.0
     return rounding * math.pow(age, 0.1 * min(math.log2(num_workers), 3)) / (1 - MAX_BLOCKED_SHARE)
-
-
-def evidence_for(candidate: Candidate, num_workers: int) -> str:
-    """Returns a clause that says what the suite has measured for a setting like this one."""
-    period = next((each for each in SUITE_SHARES if each >= candidate.period), max(SUITE_SHARES))
-    mean, worst = SUITE_SHARES[period]
-    clause = (
-        f"with {period} local steps, our tasks averaged {mean:.2f} times DDP's speed-up in steps over one "
-        f"machine, and their worst variant got {worst:.2f}"
-    )
-    if candidate.period > period and num_workers <= SUITE_WORKERS:
-        clause += ", and more local steps get less"
-    if num_workers > SUITE_WORKERS:
-        clause += f", but they had at most {SUITE_WORKERS} workers, so check your loss"
-    return clause
 
 
 _MUON_ON_FEW, _FEW = Candidate("lasgd", {"staleness": 1, "compression": "2bit:hadamard"}), 4

@@ -1,31 +1,27 @@
-"""Chooses the candidate that is expected to reach a given loss soonest, and says why.
-
-`decide` is the rule. `Chooser` gives it the measured times of a job, and `pushreduce plan` those of a cluster file.
-"""
+"""Measures a job's `Facts`, from which `options.py` chooses."""
 
 from __future__ import annotations
 
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
-from operator import truediv
-from typing import Any, Literal
+from dataclasses import dataclass, field
+from typing import Any
 
+import psutil
 import torch
 from torch import nn
 
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
-    MAX_BLOCKED_SHARE,
+    SCALED,
     Candidate,
     all_streaming,
-    evidence_for,
     is_lean,
-    relative_steps,
     too_many_workers,
-    with_low_floor,
 )
+from pushreduce.algorithms.auto.explanation import reason_for, warning_about
+from pushreduce.algorithms.auto.facts import Facts, Job, Pace
 from pushreduce.algorithms.auto.measurement import (
     Link,
     measure_arithmetic,
@@ -35,22 +31,21 @@ from pushreduce.algorithms.auto.measurement import (
     obstacle_within_hosts,
     spare_bytes,
 )
-from pushreduce.algorithms.auto.speeds import EQUAL, Speeds, speeds_of
+from pushreduce.algorithms.auto.options import Kind, Option, best_option
+from pushreduce.algorithms.auto.speeds import EQUAL
 from pushreduce.algorithms.base.group import group_of
+from pushreduce.algorithms.base.shares import StepTime
 from pushreduce.algorithms.components.combined_optimizer import parts_of
+from pushreduce.algorithms.pipesgd.forecast import irreversible_part
 from pushreduce.communication.interface.communicator import Communicator, HostSplit
 from pushreduce.communication.interface.errors import UsageError
 
-OVERLAPPED_SHARE = 0.2
-"""The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
-NEGLIGIBLE_SECONDS = 0.02
-"""An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
-_NOISE_IN_SPEEDS = 1.25
-"""Step times that differ by less than this factor, or by less than `NEGLIGIBLE_SECONDS`, are taken to be equal."""
 _MAX_FAST_RATIO = 1.5
 """A worker keeps up with the fastest if its steps take at most this many times as long."""
 _MAX_EXTRA_COPIES = 4
-"""No candidate needs more copies of the float32 weights than this, with its intermediate results."""
+"""Local steps need no more copies of the float32 weights than this, with their intermediate results."""
+_COPIES_OF_FORECAST = 14
+_FOR_ONE_SHARDED_HOST = Candidate("lasgd", {"worker": "host"})  # Alone, it only runs the optimizer.
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
 _MAX_PLAIN_MOMENTUM, _MAX_NESTEROV_MOMENTUM = 0.5, 0.9
 _LOCAL_OPTIMIZER = re.compile(
@@ -63,91 +58,29 @@ among the ranks, as many called Muon do, or overwrite the weights from a hidden 
 
 
 @dataclass(frozen=True)
-class Decision:
-    candidate: Candidate
-    blocked_share: float
-    """The share of their time for which workers are predicted to wait."""
-    lost_seconds: float
-    """The time that waiting and the candidate's arithmetic are predicted to add to a step."""
-
-
-def decide(
-    link: Link,
-    candidates: Sequence[Candidate],
-    num_elements: int,
-    num_workers: int,
-    step_seconds: float,
-    arithmetic_seconds: float,
-    num_passes: int = 1,
-    *,
-    speeds: Speeds = EQUAL,
-    may_all_reduce: bool = True,
-    host_seconds: float = 0.0,
-) -> Decision:
-    """Takes that of all-reduce SGD and `candidates` whose step time times its `relative_steps` is the smallest.
-
-    Args:
-        arithmetic_seconds: the time of a candidate's compression and outer step for the whole model.
-        step_seconds, num_passes: see `Chooser.choose`.
-        speeds: those of the workers, if `candidates` let each take its own pace.
-        host_seconds: the time that the exchange within a host adds to each step of the `candidates`.
-    """
-    seconds = link.average_seconds(num_elements) * max(num_passes, 1)
-    blocked = max(seconds - OVERLAPPED_SHARE * step_seconds, 0.0)
-    decisions = [Decision(ALL_REDUCE, _share(blocked, step_seconds), blocked)]
-    is_needless = seconds < NEGLIGIBLE_SECONDS and speeds == EQUAL and may_all_reduce
-    for each in () if is_needless else candidates:
-        transfer = link.average_seconds(num_elements / each.num_fragments, each.compression)
-        blocked = max(transfer / each.staleness - step_seconds - host_seconds, 0.0)
-        lost = blocked + arithmetic_seconds / each.period + host_seconds
-        decisions.append(Decision(each, _share(blocked, step_seconds + host_seconds), lost))
-
-    def price(decision: Decision) -> float:
-        gain = 1.0 if decision.candidate is ALL_REDUCE else speeds.gain
-        return relative_steps(decision.candidate, num_workers, speeds.ratio) / gain
-
-    # Only the link may lengthen the period. Doing so to save arithmetic costs a short run more than it saves.
-    by_link = sorted(
-        decisions[1:],
-        key=lambda each: price(each) / max(1 - each.blocked_share, 1e-12),
-    )
-    return min(
-        [*decisions[:may_all_reduce], *by_link[:1]],
-        key=lambda each: (step_seconds + each.lost_seconds) * price(each),
-    )
-
-
-def _share(blocked_seconds: float, compute_seconds: float) -> float:
-    return blocked_seconds / (blocked_seconds + compute_seconds) if blocked_seconds > 0 else 0.0
-
-
-@dataclass(frozen=True)
 class Choice:
     candidate: Candidate
     reason: str
-    """One line that names the candidate and the measurements that led to it."""
-    lost_seconds: float = 0.0
-    """See `Decision`."""
+    """One line that says what the user gets, and names the candidate and the measurements that led to it."""
     warning: str = ""
-    """See `Chooser.with_warning`."""
+    """It is empty unless the fastest host alone would probably be sooner."""
     link: Link | None = field(default=None, compare=False)
     """The measured link, if there are several workers."""
     num_fast_ranks: int | None = None
     """The ranks that keep up with the fastest, if some at their own pace do not."""
     seconds_by_rank: Sequence[float] = field(default=(), compare=False)
     """The time in which each rank would compute a whole global batch, if the ranks divide those."""
+    step: StepTime | None = field(default=None, compare=False)
+    """The predicted time of such a batch."""
 
 
 class Chooser:
     """Looks at the model, the optimizer and the hosts, and measures the link. The constructor is collective.
 
     Args:
-        pace: "own" if every worker must take its own pace, "equal" if none may, and "any" if the caller can do both.
+        outer: The outer step, in case it chooses local steps.
+        is_sharded: Whether the ranks of each host shard the model. The hosts are then the workers in any case.
     """
-
-    _can_all_reduce, _for_one_worker = True, ALL_REDUCE
-    is_timed = False
-    """Whether the step times that it gets are measured, and not assumed."""
 
     def __init__(
         self,
@@ -155,10 +88,20 @@ class Chooser:
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
         *,
-        pace: Literal["equal", "own", "any"] = "equal",
+        pace: Pace = "equal",
+        outer: str = SCALED,
+        is_sharded: bool = False,
     ) -> None:
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
         self._pace = pace
+        self._outer = outer
+        self._is_sharded = is_sharded
+        # The caller sets the next ones as it learns them. See `Facts`.
+        self.job: Job | None = None
+        self.is_timed = False
+        self.start_up_seconds = 0.0
+        self.measuring_seconds = 0.0
+        """The time that the last measurement of the link has taken."""
         self._ranks_on_host = communicator.allgather(communicator.local_size)
         self._has_large_hosts = 1 < max(self._ranks_on_host) < communicator.size
         self._split = self._split_by_host()
@@ -172,33 +115,30 @@ class Chooser:
 
     def _split_by_host(self) -> HostSplit | None:
         communicator = self._communicator
+        if self._is_sharded:
+            return group_of(communicator).split_by_host(communicator)
         if not (self._has_large_hosts and communicator.can_split_by_host):
             return None
         hosts = group_of(communicator).split_by_host(communicator)
         return hosts if 0 < max(hosts.host_of_rank) < communicator.size - 1 else None
 
     @property
-    def _num_workers(self) -> int:
-        return max(self._hosts.host_of_rank) + 1 if self._hosts else self._communicator.size
-
-    @property
     def _device(self) -> torch.device:
         """The device of the weights that the algorithm works on."""
         return self._parameters[0].device
 
-    @property
-    def _unknown_optimizers(self) -> list[str]:
-        """The names of those that may need averaged gradients."""
-        return [type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each))]
-
     def _measure_within(self, hosts: HostSplit) -> tuple[str, float]:
         """Returns why a host's ranks cannot be one worker, or else their time per element for the exchange."""
+        if self._is_sharded:  # FSDP's own exchange is part of the measured step.
+            return "", 0.0
         job = self._communicator, hosts, self._parameters
         obstacle = obstacle_within_hosts(*job)
         return obstacle, 0.0 if obstacle else measure_within_hosts(*job)
 
     def _spare_copies(self, *, has_trained: bool) -> float:
         """Returns how many copies of the float32 weights every GPU has room for."""
+        if self._is_sharded:  # A GPU that holds only shards has no room for the whole outer state.
+            return 1.0 if self._device.type == "cuda" else math.inf
         room = spare_bytes(self._device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
         num_bytes = 4 * sum(each.numel() for each in self._parameters)
         return float(min(self._communicator.allgather(room))) / num_bytes
@@ -219,11 +159,17 @@ class Chooser:
         Args:
             has_trained: whether the peak memory so far includes a step. Otherwise only a small model is sure to fit.
         """
-        if self._communicator.size == 1 or not self._parameters:
+        communicator = self._communicator
+        is_one_sharded_host = self._split is not None and not any(self._split.host_of_rank)
+        if communicator.size == 1 or is_one_sharded_host or not self._parameters:
             return
-        communicator, device = self._communicator, self._device
         num_elements = sum(each.numel() for each in self._parameters)
         spare_copies = self._spare_copies(has_trained=has_trained)
+        has_room = spare_copies >= _COPIES_OF_FORECAST
+        if self._device.type == "cpu":
+            needed = _COPIES_OF_FORECAST * 4 * num_elements * communicator.local_size
+            has_room = all(communicator.allgather(psutil.virtual_memory().available >= needed))
+        self._has_room_for_forecast = has_room
         # Ranks at their own pace may be at different points of a schedule for the momentum.
         self._may_oscillate = any(communicator.allgather(may_oscillate(self._optimizer)))
         self._obstacle = self._lasting_obstacle
@@ -234,17 +180,32 @@ class Chooser:
         if self._link is not None and (hosts, offloads) == (self._hosts, self._offloads):
             return
         self._hosts, self._offloads = hosts, offloads
-        candidates = all_streaming(offload=offloads)
-        place = torch.device("cpu") if offloads else device
-        job = num_elements, device, [each.compression for each in candidates], place
-        self._link = (
-            measure_links_of_hosts(communicator, self._hosts, *job)
-            if self._hosts
-            else measure_link(communicator, *job)
-        )
+        self.time_link()
+
+    def time_link(self, *, keeps_faster: bool = False) -> None:
+        """Measures the link and the arithmetic. It is collective, and needs a link without other messages.
+
+        Args:
+            keeps_faster: Whether to take a slower result than the last for a busy moment, and ignore it.
+        """
+        communicator = self._communicator
+        start = communicator.clock.now()
+        num_elements = sum(each.numel() for each in self._parameters)
+        candidates = all_streaming(offload=self._offloads, outer=self._outer)
+        place = torch.device("cpu") if self._offloads else self._device
+        job = num_elements, self._device, [each.compression for each in candidates], place
+        if self._hosts:
+            link = measure_links_of_hosts(communicator, self._hosts, *job)
+        else:
+            link = measure_link(communicator, *job)
+        if keeps_faster and self._link is not None:
+            link = min(self._link, link, key=lambda each: each.average_seconds(num_elements))
+        self._link = link
         self._seconds_per_element = measure_arithmetic(
-            communicator, num_elements, candidates[0], device, place
+            communicator, num_elements, candidates[0], self._device, place
         )
+        self.measuring_seconds = max(communicator.allgather(communicator.clock.now() - start))
+        self.start_up_seconds += self.measuring_seconds
 
     def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
         """Returns the settings of an earlier choice, adapted to the memory that the last measurement has found."""
@@ -276,48 +237,46 @@ class Chooser:
             ValueError: if the workers must take their own pace, but the optimizer may not work that way.
         """
         if self._link is None:
-            return _choice(self._for_one_worker, "there is only one worker")
-        parameters = self._parameters if parameters is None else parameters
-        num_elements = sum(each.numel() for each in parameters)
-        arithmetic_seconds = self._seconds_per_element * num_elements
-        seconds, speeds = self._link.average_seconds(num_elements), self._speeds(seconds_by_rank)
-        repeats = f" (for each of {num_passes} backward passes, unless you use no_sync())" * (num_passes > 1)
-        steps = f"{duration(step_seconds / speeds.ratio)} to " * (speeds != EQUAL) + duration(step_seconds)
-        facts = f"an all-reduce takes {duration(seconds)}{repeats} and a step {steps}"
-        if host_seconds := self._host_seconds_per_element * num_elements if self._hosts else 0.0:
-            facts += f", plus {duration(host_seconds)} if a host's GPUs are one worker"
-        job = num_elements, self._num_workers, step_seconds, arithmetic_seconds, num_passes
-        candidates = all_streaming(offload=self._offloads, speed_ratio=speeds.ratio)
-        may_all_reduce = self._can_all_reduce and self._pace != "own"
-        decision = decide(
+            only = _FOR_ONE_SHARDED_HOST if self._is_sharded else ALL_REDUCE
+            return Choice(only, f"auto chose `{only.options}`, because there is only one worker")
+        num_elements = sum(each.numel() for each in (self._parameters if parameters is None else parameters))
+        unknown = (type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each)))
+        facts = Facts(
             self._link,
-            candidates,
-            *job,
-            speeds=speeds,
-            may_all_reduce=may_all_reduce,
-            host_seconds=host_seconds,
+            num_elements,
+            seconds_by_rank or [step_seconds] * self._communicator.size,
+            self._ranks_on_host,
+            self.job,
+            is_timed=self.is_timed,
+            arithmetic_seconds=self._seconds_per_element * num_elements,
+            num_passes=num_passes,
+            start_up_seconds=self.start_up_seconds,
+            pace=self._pace,
+            outer=self._outer,
+            is_sharded=self._is_sharded,
+            offloads=self._offloads,
+            host_of_rank=self._hosts.host_of_rank if self._hosts else None,
+            host_seconds=self._host_seconds_per_element * num_elements if self._hosts else 0.0,
+            obstacle_to_hosts=self._obstacle,
+            obstacle_to_forecast=self._obstacle_to_forecast(),
+            unknown_optimizer=next(unknown, ""),
+            may_oscillate=self._may_oscillate,
         )
-        candidate = self._for_this_job(decision.candidate)
-        unknown = self._unknown_optimizers
-        if unknown and self._pace == "own":
+        option = best_option(facts)
+        if facts.unknown_optimizer and self._pace == "own":
             raise UsageError(
-                f'{unknown[0]} may need averaged gradients, which pace="own" rules out: remove pace, or if it does not '
-                f"communicate, pass the settings of `{candidate.options}` as keywords and compare the loss"
+                f'{facts.unknown_optimizer} may need averaged gradients, which pace="own" rules out: remove pace, or '
+                f"if it does not communicate, pass the settings of `{option.candidate.options}` as keywords and "
+                "compare the loss"
             )
-        if unknown and candidate is not ALL_REDUCE and self._can_all_reduce:
-            because = (
-                f"{unknown[0]} may need averaged gradients, although {facts}: if it does not communicate, try "
-                f"`{candidate.options}` and compare the loss"
-            )
-            decision, candidate = decide(self._link, [], *job), ALL_REDUCE
-        else:
-            because = f"{facts}, {self._explain(decision, seconds, speeds)}"
-        choice = replace(_choice(candidate, because), lost_seconds=decision.lost_seconds, link=self._link)
-        if candidate is ALL_REDUCE or speeds == EQUAL:
-            return choice
-        seconds_of_workers = self._seconds_of_workers(seconds_by_rank)
-        num_fast = sum(each <= _MAX_FAST_RATIO * min(seconds_of_workers) for each in seconds_of_workers)
-        return replace(choice, num_fast_ranks=num_fast if num_fast < len(seconds_of_workers) else None)
+        return _choice_of(option, facts)
+
+    def _obstacle_to_forecast(self) -> str:
+        if name := irreversible_part(self._optimizer):
+            return f"the steps of {name} may not be reversible"
+        if not self._has_room_for_forecast:
+            return f"a rank has no memory for {_COPIES_OF_FORECAST} more copies of the trained weights"
+        return ""
 
     def is_robust(self, first_seconds: list[float]) -> bool:
         """Returns whether these step times will do. They include a warm-up, which differs between the ranks."""
@@ -326,84 +285,33 @@ class Chooser:
             [each / 2 for each in first_seconds],
             [max(first_seconds)] * len(first_seconds),
         )
-        return self._are_alike([self.choose(max(each), seconds_by_rank=each) for each in variants])
-
-    def _are_alike(self, choices: list[Choice]) -> bool:
+        choices = [self.choose(max(each), seconds_by_rank=each) for each in variants]
+        if self.job is not None:  # Another number of bits changes the time of a step by little.
+            return {each.candidate.algorithm for each in choices} == {ALL_REDUCE.algorithm}
         first, options = choices[0], {each.candidate.options for each in choices}
         # A wrong choice of all-reduce SGD would cost too much to take that risk.
         return len(options) == 1 and not first.num_fast_ranks and first.candidate is not ALL_REDUCE
 
-    def _for_this_job(self, candidate: Candidate) -> Candidate:
-        if candidate is ALL_REDUCE:
-            return candidate
-        pace = {} if self._pace == "equal" else {"pace": "own"}
-        worker = {"worker": "host"} if self._hosts else {}
-        return (with_low_floor(candidate) if self._may_oscillate else candidate).with_settings(
-            **pace, **worker
+
+def _choice_of(option: Option, facts: Facts) -> Choice:
+    told = option.candidate, reason_for(option, facts), warning_about(option, facts), facts.link
+    if (job := facts.job) is not None:
+        scale = job.batch_size / (job.timed_rows or job.batch_size)
+        computing = facts.batch.divided
+        return Choice(
+            *told,
+            seconds_by_rank=[scale * each for each in facts.seconds_by_rank],
+            step=StepTime(computing, option.seconds - computing),
         )
-
-    def _seconds_of_workers(self, seconds_by_rank: Sequence[float]) -> list[float]:
-        """Returns the step time of each rank's worker, which is that of its slowest rank."""
-        workers = self._hosts.host_of_rank if self._hosts else range(len(seconds_by_rank))
-        slowest = dict(sorted(zip(workers, seconds_by_rank, strict=True)))
-        return [slowest[each] for each in workers]
-
-    def _speeds(self, seconds_by_rank: Sequence[float]) -> Speeds:
-        # On one host, times that differ are more often due to shared cores than to unequal devices.
-        is_one_host = self._ranks_on_host[0] == self._communicator.size
-        if not seconds_by_rank or self._pace == "equal" or (self._pace == "any" and is_one_host):
-            return EQUAL
-        seconds = self._seconds_of_workers(seconds_by_rank)
-        is_noise = max(seconds) < max(_NOISE_IN_SPEEDS * min(seconds), min(seconds) + NEGLIGIBLE_SECONDS)
-        return EQUAL if is_noise else speeds_of(seconds)
-
-    def with_warning(self, choice: Choice, seconds_by_rank: Sequence[float]) -> Choice:
-        """Adds a warning if the fastest host alone is predicted to train on more samples per second than the job.
-
-        Args:
-            seconds_by_rank: the time of each rank's step without communication.
-        """
-        num_ranks = self._communicator.size
-        if self._ranks_on_host[0] == num_ranks or min(seconds_by_rank) <= 0:
-            return choice
-        alone = max(map(truediv, self._ranks_on_host, seconds_by_rank))
-        has_own_pace = choice.candidate.settings.get("pace") == "own"
-        gain = speeds_of(self._seconds_of_workers(seconds_by_rank)).gain if has_own_pace else 1.0
-        speed_up = gain * num_ranks / (max(seconds_by_rank) + choice.lost_seconds) / alone
-        if speed_up >= 1:
-            return choice
-        is_uneven = gain * num_ranks / max(seconds_by_rank) < alone
-        remedy = "leave out the slowest host" if is_uneven else "accumulate gradients over more batches"
-        return replace(
-            choice,
-            warning=f"warning: this job is predicted to reach only {math.floor(100 * speed_up)} % of the throughput of "
-            f"its fastest host alone: {remedy}, or train on the fastest host",
-        )
-
-    def _explain(self, decision: Decision, all_reduce_seconds: float, speeds: Speeds) -> str:
-        best, share = decision.candidate, decision.blocked_share
-        waits = f"and no setting is expected to finish sooner, although this one waits {100 * share:.0f} % of the time"
-        if best is ALL_REDUCE:
-            if share <= MAX_BLOCKED_SHARE:
-                return "so the link is fast enough"
-            is_short = all_reduce_seconds < NEGLIGIBLE_SECONDS
-            return "and hiding such a short wait would cost about as much as it saves" if is_short else waits
-        why = waits if share > MAX_BLOCKED_SHARE else "and this setting hides the communication"
-        memory = ", with its state in host memory because a GPU has no room for it" * self._offloads
-        if speeds == EQUAL:
-            text = f"{why}{memory} ({evidence_for(best, self._num_workers)})"
-        else:
-            text = (
-                f"{why}{memory} (at their own pace, the workers train on {speeds.gain:.1f} times as many samples "
-                "as with equal steps)"
-            )
-        if self._obstacle:
-            text += f". Every rank sends its own messages instead of one per host, because {self._obstacle}"
-        return text
+    if option.kind is Kind.WAITING or facts.speeds == EQUAL:
+        return Choice(*told)
+    seconds = facts.seconds_of_workers
+    num_fast = sum(each <= _MAX_FAST_RATIO * min(seconds) for each in seconds)
+    return Choice(*told, num_fast_ranks=num_fast if num_fast < len(seconds) else None)
 
 
 def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
-    """Returns whether it is SGD whose momentum damps too little for the usual floor. Nesterov's form damps more."""
+    """Returns whether it is SGD whose momentum damps too little for the usual floor of whitening."""
     return any(
         group.get("momentum", 0.0)
         > (_MAX_NESTEROV_MOMENTUM if group.get("nesterov") else _MAX_PLAIN_MOMENTUM)
@@ -418,16 +326,3 @@ def _is_local(optimizer_class: type) -> bool:
         or _LOCAL_OPTIMIZER.fullmatch(each.__name__)
         for each in optimizer_class.__mro__
     )
-
-
-def duration(seconds: float) -> str:
-    """Returns a time with three digits and its unit."""
-    return (
-        f"{1e3 * seconds:.3g} ms"
-        if seconds < 0.9995
-        else f"{seconds:.{max(0, 2 - int(math.log10(seconds)))}f} s"
-    )
-
-
-def _choice(candidate: Candidate, because: str) -> Choice:
-    return Choice(candidate, f"auto chose `{candidate.options}`, because {because}")

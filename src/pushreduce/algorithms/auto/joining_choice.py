@@ -13,8 +13,11 @@ from typing import Final, Literal
 import torch
 
 from pushreduce.algorithms.auto.candidates import Candidate, all_streaming, streaming, with_low_floor
-from pushreduce.algorithms.auto.choice import NEGLIGIBLE_SECONDS, Choice, decide, duration, may_oscillate
+from pushreduce.algorithms.auto.choice import Choice, may_oscillate
+from pushreduce.algorithms.auto.explanation import different_model, duration
+from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS
 from pushreduce.algorithms.auto.measurement import Link
+from pushreduce.algorithms.auto.options import decide
 from pushreduce.algorithms.auto.speeds import speeds_of
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.compression.formats import format_named
@@ -24,21 +27,23 @@ _FIRST_BITS: Final = 4
 _FEWER_BITS: Final = 2
 
 
-def first_choice(optimizer: torch.optim.Optimizer) -> Choice:
+def first_choice(optimizer: torch.optim.Optimizer, outer: str) -> Choice:
     """Returns the choice with which every host starts."""
-    candidate = _candidate(_FIRST_BITS, whitens=True).with_settings(pace="own", measure_link=True)
+    candidate = _candidate(_FIRST_BITS, outer).with_settings(pace="own", measure_link=True)
     candidate = with_low_floor(candidate) if may_oscillate(optimizer) else candidate
-    return Choice(candidate, f"auto starts with `{candidate.options}`")
+    model = different_model(candidate, "one machine's")
+    return Choice(candidate, f"you get {model}. auto starts with `{candidate.options}`")
 
 
-def _candidate(bits: int, *, whitens: bool) -> Candidate:
-    return streaming(_NUM_FRAGMENTS, 1, bits, False, whitens=whitens)
+def _candidate(bits: int, outer: str) -> Candidate:
+    return streaming(_NUM_FRAGMENTS, 1, bits, False, outer=outer)
 
 
 def with_bits(settings: LocalSGDSettings, bits: int) -> LocalSGDSettings:
     """Returns the settings with the compression and the outer step that `auto` has for this number of bits."""
-    chosen = _candidate(bits, whitens=settings.outer == "whitened").settings
-    return replace(settings, **{name: chosen[name] for name in ("compression", "outer_lr", "outer_momentum")})
+    chosen = _candidate(bits, settings.outer).settings
+    names = chosen.keys() & {"compression", "outer_lr", "outer_momentum"}
+    return replace(settings, **{name: chosen[name] for name in names})
 
 
 def choose_bits(
@@ -57,9 +62,7 @@ def choose_bits(
     """
     speeds, step_seconds = speeds_of(seconds_by_host), max(seconds_by_host)
     candidates = [
-        each
-        for each in all_streaming(whitens=settings.outer == "whitened")
-        if each.num_fragments == _NUM_FRAGMENTS
+        each for each in all_streaming(outer=settings.outer) if each.num_fragments == _NUM_FRAGMENTS
     ]
     seconds_per_element = {
         each.compression: seconds_per_byte

@@ -45,6 +45,13 @@ class Speed(NamedTuple):
         return self.fixed_seconds + num_rows * self.seconds_per_row
 
 
+class StepTime(NamedTuple):
+    """The seconds of a step that the ranks take together."""
+
+    computing: float
+    waiting: float
+
+
 @lru_cache
 def divide(num_rows: int, speeds: tuple[Speed, ...], min_rows: int = 1, least: int = 0) -> tuple[int, ...]:
     """Returns each rank's rows, such that the last rank finishes as early as possible.
@@ -139,6 +146,10 @@ class Shares:
         self._loss_sum = self._loss_samples = 0.0
         self.recent_loss = math.nan
         """The mean of what all ranks gave to `add_loss` before the last exchange."""
+        self._blocked_seconds = algorithm.stats.blocked_seconds
+        self._latest_step: StepTime | None = None
+        self.recent_step: StepTime | None = None
+        """The times between two recent exchanges. After `end_step`, they are the same on all ranks."""
 
     def continue_with(self, algorithm: Algorithm) -> None:
         """Takes an algorithm that may have replaced the earlier one. All ranks call it before the same draw."""
@@ -233,10 +244,14 @@ class Shares:
         if not self.follow_speeds or self.num_steps < self._next_exchange:
             return
         self.settle()
+        self.recent_step = self._latest_step
+        blocked_seconds = self._algorithm.stats.blocked_seconds
+        waiting = (blocked_seconds - self._blocked_seconds) / (self.num_steps - self._sent_at)
+        self._blocked_seconds = blocked_seconds
         self._agreed, self._sent_at = self._divisions[-1].speeds, self.num_steps
         # The first divisions are guesses, so waiting for a better one costs less than another step with them.
         self._first_open_step = after(self.num_drawn, self._lag * (self.num_steps > _NUM_HURRIED_STEPS))
-        rows = torch.zeros(self._ranks.size, 6, dtype=torch.float64, device="cpu")
+        rows = torch.zeros(self._ranks.size, 7, dtype=torch.float64, device="cpu")
         rows[self._ranks.rank] = rows.new_tensor(
             [
                 *self.own_speed,
@@ -244,6 +259,7 @@ class Shares:
                 self._first_open_step,
                 self._loss_sum,
                 self._loss_samples,
+                waiting,
             ]
         )
         self._loss_sum = self._loss_samples = 0.0
@@ -286,6 +302,8 @@ class Shares:
         self.first_timed_batch = self.first_timed_batch or first_step
         retried = frozenset(rank for rank, each in enumerate(rows) if each[2] > 0.5)
         self._add_division(first_step, speeds, retried)
+        # The rank that finishes last waits only for the link.
+        self._latest_step = StepTime(self._step_seconds, min(each[6] for each in rows))
         wanted = math.ceil(_SECONDS_BETWEEN_EXCHANGES / self._step_seconds)
         self._interval = max(
             self._interval, min(wanted, _MAX_STEPS_BETWEEN_EXCHANGES, self._sent_at + self._lag)

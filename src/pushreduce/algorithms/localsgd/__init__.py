@@ -33,7 +33,7 @@ SPEC = AlgorithmSpec(
     cost_model="pushreduce.algorithms.localsgd.cost_model:VARIANTS",
     cost_model_of_settings="pushreduce.algorithms.localsgd.cost_model:variant_of",
     has_outer_step=lambda settings: (
-        settings.outer != "none"
+        settings.outer not in ("none", "scaled")
         and (settings.outer, settings.outer_lr, settings.outer_momentum) != _PLAIN_MEAN
     ),
     shows=(Quantity("drift", "drift before the last average", "gauge", "L2 to the mean"),),

@@ -214,9 +214,11 @@ class _Outer:
         weights = np.array([each.weight * (each.num_steps / block if has_own_pace else 1) for each in sent])
         changes = np.stack([weight * (each.values - y) for weight, each in zip(weights, sent, strict=True)])
         unchanged = [each.unchanged for each in sent]
+        with_decay = changes.copy()
         decay = wire.take_decay(changes, y) if wire and post["rounded"] else 0.0
+        messages = changes.copy()
         steps = np.array([each.num_steps for each in sent])
-        is_lean = self._settings.low_memory or outer == "whitened"
+        is_lean = self._settings.low_memory or outer in ("whitened", "scaled")
         if wire and (self._settings.always_compress or is_lean or outer in ("isoloco", "sparseloco")):
             sends = np.array([each.num_steps > 0 for each in sent], dtype=float)
             if is_lean:
@@ -236,6 +238,15 @@ class _Outer:
                 each.values -= residual
         else:
             z = y + changes.mean(axis=0) + (wire.flush() if wire else 0.0)
+        if outer == "scaled":
+            rules = np.array([event.get("rules", np.zeros((len(sizes), 2))) for _, event in posts])
+            for index, own in enumerate(np.split(np.arange(len(y)), np.cumsum(sizes)[:-1])):
+                lengths = np.linalg.norm(messages[:, own], axis=1) * (steps > 0 if wire else 1.0)
+                has_decay = (messages[:, own] == with_decay[:, own]).all(axis=1)
+                shrinkage = np.mean(rules[:, index, 1] * steps * weights * has_decay) * y[own]
+                z[own] = y[own] + _scaled(
+                    z[own] - y[own], lengths, rules[:, index, 0], shrinkage, compression.name
+                )
         if outer not in ("isoloco", "whitened"):  # These add the decay after changing the singular values.
             z, decay = z + decay, 0.0
         if self._settings.outer == "none":
@@ -260,14 +271,15 @@ class _Outer:
                     has_moved if sizes else 1.0
                 )
             d = gain * (d - decay)
-            u[:] = self._settings.outer_momentum * u + d
+            if outer != "scaled":
+                u[:] = self._settings.outer_momentum * u + d
             step = u if self._settings.outer == "slowmo" else d + self._settings.outer_momentum * u
             if sizes:
                 step = step * np.repeat([each.any() for each in np.split(d, np.cumsum(sizes)[:-1])], sizes)
             y -= self._settings.outer_lr * gamma * (d if outer == "sparseloco" else step)
         elif sizes and gamma == 0:
             y -= self._settings.outer_lr * (y - z)
-        elif wire and gamma > 0:
+        elif wire and gamma > 0 and outer != "scaled":
             u += (y - z) / gamma
             gain = 1.0 if self._settings.outer == "slowmo" else 1.0 + self._settings.outer_momentum
             y -= self._settings.outer_lr * gain * (y - z)
@@ -281,6 +293,28 @@ class _Outer:
         now = change[:: len(change) // 2048 * 2 + 1].copy()
         before, self._directions[first] = self._directions.get(first), now
         return self._settings.outer_floor * _share_of_floor(now, before, num_steps)
+
+
+def _scaled(
+    mean: Vector, lengths: Vector, noise_factors: Vector, shrinkage: Vector, compression: str
+) -> Vector:
+    """Returns one parameter's mean change as `--outer scaled` applies it, by way of the mean cosine between workers."""
+    if not lengths.any():
+        return mean
+    if compression.startswith("2bit"):
+        kept = float(np.clip(mean @ mean / lengths.mean() ** 2, 0.8, 1.0))
+    else:
+        kept = 1.0
+    noise_factor = np.average(noise_factors, weights=lengths)
+    if np.count_nonzero(lengths) == 1 or not noise_factor:
+        return mean / kept
+    squares = lengths @ lengths
+    cosine = np.clip(
+        (len(lengths) ** 2 * (mean @ mean) / kept - squares) / (lengths.sum() ** 2 - squares), 0, 1
+    )
+    signal_share = cosine / (cosine + noise_factor * (1 - cosine))
+    gain = (signal_share + (1 - signal_share) * squares / lengths.sum() ** 2) ** -0.5
+    return gain * (mean / kept + shrinkage) - shrinkage
 
 
 def _share_of_floor(now: Vector, before: Vector | None, num_steps: int) -> float:

@@ -17,11 +17,12 @@ class LocalSGDSettings(WireSettings):
     """H, the number of local steps between two averages of the same weights."""
     averaged_steps: int = 0
     """These steps average gradients instead of weights (post-local SGD)."""
-    outer: Literal["none", "slowmo", "nesterov", "isoloco", "sparseloco", "whitened"] = "none"
+    outer: Literal["none", "slowmo", "nesterov", "isoloco", "sparseloco", "whitened", "scaled"] = "none"
     """The outer optimizer. "none" adopts the mean, "slowmo" takes a step with momentum (SlowMo), and "nesterov" takes
     one with Nesterov momentum (DiLoCo). "isoloco" first makes the singular values of each hidden matrix's change equal.
-    "sparseloco" needs --compression topk:FRACTION, and uses each worker's residual in place of momentum. "whitened",
-    which auto uses, is like isoloco, but keeps the change's norm and needs less memory and arithmetic.
+    "sparseloco" needs --compression topk:FRACTION, and uses each worker's residual in place of momentum. "whitened" is
+    like isoloco, but keeps the change's norm and needs less memory and arithmetic. "scaled" lengthens the mean change
+    to that of one optimizer with all batches. auto uses it, unless you give "whitened", which suits pre-training.
     """
     outer_lr: float = 1.0
     """The learning rate of the outer step. It is SlowMo's alpha, and DiLoCo uses 0.7."""
@@ -44,20 +45,21 @@ class LocalSGDSettings(WireSettings):
     """
     low_memory: bool = field(default=False, kw_only=True)
     """Use less memory with --outer nesterov. Its momentum gets 16 bits and the fragments become equal. --compression
-    then applies to all messages, and has no error feedback. --outer whitened always works in this way.
+    then applies to all messages, and has no error feedback. --outer scaled and whitened always work in this way.
     """
     offload: bool = field(default=False, kw_only=True)
     """Keep the outer optimizer's state and the messages in host memory, from which a GPU fetches small pieces. This
-    leaves its memory to the model, and adds copies to the steps. It needs --outer whitened or --low-memory.
+    leaves its memory to the model, and adds copies to the steps. It needs --outer scaled or whitened, or --low-memory.
     """
     only_worker: int | None = field(default=None, kw_only=True)
     """With --global-batch-size, this worker computes every batch alone, and the others only follow its weights. auto
-    chooses that if no other host can shorten the job. It needs --outer whitened or --low-memory.
+    chooses that if no other host can shorten the job. It needs --outer scaled or whitened, or --low-memory.
     """
 
     pace: Literal["equal", "own"] = field(default="equal", kw_only=True)
     """With "own", a worker takes further steps instead of waiting for an average, so a fast one does more of the work.
-    --local-steps and --staleness then count the slowest worker's steps. It needs --outer whitened or --low-memory.
+    --local-steps and --staleness then count the slowest worker's steps. It needs --outer scaled or whitened, or
+    --low-memory.
     """
     max_staleness: int = field(default=64, kw_only=True)
     """At its own pace, a worker waits for an average after this many steps, as it must during a long outage."""
@@ -85,7 +87,7 @@ class LocalSGDSettings(WireSettings):
             ("slowmo", "nesterov", "isoloco", "sparseloco", "whitened"),
         ),
         OnlyWith(("outer_floor",), "outer", ("whitened",)),
-        OnlyWith(("low_memory", "offload"), "outer", ("nesterov", "whitened")),
+        OnlyWith(("low_memory", "offload"), "outer", ("nesterov", "whitened", "scaled")),
         OnlyWith(("max_staleness", "measure_link"), "pace", ("own",)),
     )
     COMPANIONS: ClassVar[dict[tuple[str, str], dict[str, object]]] = {
@@ -100,7 +102,7 @@ class LocalSGDSettings(WireSettings):
     @property
     def is_lean(self) -> bool:
         """Whether it saves memory as `low_memory` describes."""
-        return self.low_memory or self.outer == "whitened"
+        return self.low_memory or self.outer in ("whitened", "scaled")
 
     @property
     def keeps_residual(self) -> bool:
@@ -119,7 +121,7 @@ class LocalSGDSettings(WireSettings):
                 "--outer sparseloco sends only the largest changes: add --compression topk:0.03"
             )
         if self.is_lean and self.chosen_compression.name.startswith(("1bit", "topk", "lowrank")):
-            cause = "--outer whitened" if self.outer == "whitened" else "--low-memory"
+            cause = "--low-memory" if self.outer == "nesterov" else f"--outer {self.outer}"
             raise SettingsError(
                 f"{cause} has no error feedback, so it needs at least 2 bits for every value: give "
                 "--compression 2bit:hadamard, and raise --local-steps to send less"

@@ -14,37 +14,44 @@ from pushreduce.algorithms.base.local_update import without_gradients
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
-from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.compression.error_feedback import views_of
 
 _KNOWN_MODULES = ("torch.optim.", "bitsandbytes.", "transformers.", "pushreduce.")
 """A step of their optimizers changes only the parameters and the entries of `state`."""
 
 
+def irreversible_part(optimizer: torch.optim.Optimizer) -> str:
+    """Returns the name of an optimizer whose step a forecast may be unable to undo, or ""."""
+    for each in parts_of(optimizer):
+        if not type(each).step.__module__.startswith(_KNOWN_MODULES) or isinstance(
+            each, torch.optim.SparseAdam
+        ):
+            return type(each).__name__
+    return ""
+
+
 class Forecast:
     """Moves the parameters between the shared weights and this rank's forecast of the next ones.
 
-    It stores both, and during `make` a copy of the optimizer's state.
+    It stores both and the `writes`, and during `make` a copy of the optimizer's state.
 
     Raises:
         UsageError: if the optimizer's step may not be reversible.
     """
 
-    def __init__(self, flat: FlatParameters, optimizer: torch.optim.Optimizer, late_reads: LateReads) -> None:
-        for each in parts_of(optimizer):
-            if not type(each).step.__module__.startswith(_KNOWN_MODULES) or isinstance(
-                each, torch.optim.SparseAdam
-            ):
-                raise UsageError(
-                    f"a forecast takes a step and undoes it, which may not work with {type(each).__name__}: use a "
-                    "dense optimizer of torch or bitsandbytes, or choose all-reduce SGD"
-                )
+    def __init__(self, flat: FlatParameters, optimizer: torch.optim.Optimizer) -> None:
+        if name := irreversible_part(optimizer):
+            raise UsageError(
+                f"a forecast takes a step and undoes it, which may not work with {name}: use a dense optimizer of "
+                "torch or bitsandbytes, or choose all-reduce SGD"
+            )
         self._flat = flat
         self._optimizer = optimizer
-        self._late_reads = late_reads
         self._shared = [torch.empty_like(each) for each in flat.buffers]
         self._forecast = [torch.empty_like(each) for each in flat.buffers]
         self._is_in_place = False
+        self.writes = [torch.zeros_like(each) for each in flat.buffers]
+        """The sum of a script's changes between steps, such as a clamp's. It is added to each forecast."""
 
     def make(self, *, has_gradients: bool) -> None:
         """Takes a step with the gradients in `.grad`. Neither the optimizer's state nor its hooks see that."""
@@ -54,6 +61,8 @@ class Forecast:
                 self._step()
         finally:  # A script may go on after it has run out of memory.
             torch_private.foreach_copy_(self._forecast, self._flat.buffers)
+            for buffer, writes in zip(self._flat.buffers, self.writes, strict=True):
+                buffer.add_(writes)
             self._is_in_place = True
 
     def _step(self) -> None:
@@ -64,56 +73,50 @@ class Forecast:
                     part.step()
 
     def retract(self) -> None:
-        """Restores the shared weights. If that loses a script's write, it raises UsageError, on a GPU a step later."""
-        if self._is_in_place:
-            self._restore()
-            self._late_reads.add(
-                torch.stack(torch_private.foreach_norm(self._forecast, 1)).sum(), _refuse_write
-            )
-
-    def discard(self) -> list[nn.Parameter]:
-        """Restores the shared weights, and returns the parameters that still held their forecast."""
+        """Restores the shared weights, and keeps a script's changes in `writes`."""
         if not self._is_in_place:
-            return []
-        self._restore()
-        return [
-            parameter
-            for changes, parameters in zip(self._forecast, self._flat.by_buffer, strict=True)
-            for change, parameter in zip(views_of(changes, parameters), parameters, strict=True)
-            if not change.any()
-        ]
-
-    def _restore(self) -> None:
-        """It leaves in `_forecast` how the parameters have differed from it."""
-        torch_private.foreach_sub_(self._forecast, self._flat.buffers)
+            return
+        for buffer, forecast, writes in zip(self._flat.buffers, self._forecast, self.writes, strict=True):
+            torch.sub(buffer, forecast, out=writes)
         torch_private.foreach_copy_(self._flat.buffers, self._shared)
         self._is_in_place = False
 
-
-def _refuse_write(distance: float) -> None:
-    if distance > 0:
-        raise UsageError(
-            "the script changes weights between two steps, when they are only this rank's forecast: change them inside "
-            "consensus(), make a constraint part of the forward pass, or choose all-reduce SGD"
-        )
+    def discard(self) -> list[nn.Parameter]:
+        """Restores the shared weights, drops the `writes`, and returns the parameters that had none."""
+        if not self._is_in_place:
+            return []
+        self.retract()
+        untouched = [
+            parameter
+            for writes, parameters in zip(self.writes, self._flat.by_buffer, strict=True)
+            for write, parameter in zip(views_of(writes, parameters), parameters, strict=True)
+            if not write.any()
+        ]
+        for each in self.writes:
+            each.zero_()
+        return untouched
 
 
 @contextmanager
 def _keeping_state(optimizer: torch.optim.Optimizer) -> Iterator[None]:
-    """Restores the state in place, because a paged optimizer's tensors are in a special kind of memory."""
+    """Lets the optimizer work on a copy of its state."""
     entries = {parameter: dict(state) for parameter, state in optimizer.state.items()}
-    tensors = {each: None for state in entries.values() for each in state.values() if torch.is_tensor(each)}
+    copies = {
+        each: torch.empty_like(each)
+        for state in entries.values()
+        for each in state.values()
+        if torch.is_tensor(each)
+    }
     by_kind = defaultdict(list)  # A mixed list would need a kernel for each tensor.
-    for each in tensors:
+    for each in copies:
         by_kind[each.device, each.dtype].append(each)
-    copies = {kind: [torch.empty_like(each) for each in its] for kind, its in by_kind.items()}
-    for kind, originals in by_kind.items():
-        torch_private.foreach_copy_(copies[kind], originals)
+    for originals in by_kind.values():
+        torch_private.foreach_copy_([copies[each] for each in originals], originals)
+    for state in optimizer.state.values():
+        state.update({key: copies[each] for key, each in state.items() if torch.is_tensor(each)})
     try:
         yield
     finally:
-        for kind, originals in by_kind.items():
-            torch_private.foreach_copy_(originals, copies[kind])
         for parameter in optimizer.state.keys() - entries.keys():
             del optimizer.state[parameter]
         for parameter, state in entries.items():

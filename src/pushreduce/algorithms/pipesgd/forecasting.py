@@ -16,11 +16,12 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+import torch
 from torch import nn
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import WEIGHTED
-from pushreduce.algorithms.base.waiting import Waits
+from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import own_gradients
 from pushreduce.algorithms.pipesgd.algorithm import PipeSGD, Slot
 from pushreduce.algorithms.pipesgd.forecast import Forecast
@@ -51,7 +52,7 @@ class ForecastingPipeSGD(PipeSGD):
         self._options_in_flight: deque[_Options] = deque()
         self._rounding: Rounding | None = None
         super()._set_up_worker(settings, seed)
-        self._forecast = Forecast(self.parameters, self.optimizer, self._late_reads)
+        self._forecast = Forecast(self.parameters, self.optimizer)
 
     def _new_slots(self, num_slots: int, seed: int) -> Sequence[Slot]:
         if self.forecasts and self.settings.is_compressed:
@@ -77,6 +78,26 @@ class ForecastingPipeSGD(PipeSGD):
         self._forecast.retract()
         self._record("retract")
         yield from super()._finish()
+        if self.forecasts:
+            yield from self._share_writes()
+
+    def _share_writes(self) -> Waits[None]:
+        """Adds the mean of the ranks' writes to the shared weights. Most scripts make none, and send only a flag."""
+        writes = self._forecast.writes
+        flags = torch.tensor([float(each.any()) for each in writes], device="cpu")
+        yield from self._average(flags, "has_writes")
+        for index in flags.nonzero().flatten().tolist():
+            mean = writes[index].to(self.parameters.payload_dtype)
+            yield from self._average(mean, f"writes.{index}")
+            self.parameters.buffers[index].add_(mean)
+            writes[index].zero_()
+
+    def _average(self, values: torch.Tensor, name: str) -> Waits[None]:
+        handle = self.communicator.average_async(values, self._name(name), out=values)
+        self.stats.bytes_sent += values.nbytes
+        with self._timed("blocked_seconds"):
+            yield Wait(handle.done)
+        handle.wait()
 
     def discard_forecast(self) -> list[nn.Parameter]:
         return self._forecast.discard()

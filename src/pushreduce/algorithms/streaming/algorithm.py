@@ -13,6 +13,11 @@ This is Streaming DiLoCo (Douillard et al. 2025) with a whitened outer gradient 
 (`whitening.py`). Q is the compression. Line 5 keeps the steps that the worker has taken since line 1. A worker
 without an offer takes part with s_i = y.
 
+That outer step often moves farther than one machine would. The one that `auto` uses (`scaling.py`) does not. It has no
+momentum, and replaces lines 3 and 4 by
+
+    y <- y - g G (y - z)
+
 The weight w_i is in proportion to the samples in the change. With n_i its steps, the gain is
 
     g = max_i n_i / mean_i(w_i n_i)
@@ -40,6 +45,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.local_update import trained_by
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.fragment import Fragment, Gain, Offer
+from pushreduce.algorithms.streaming.scaling import StepRules
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import HostCopy, LateReads
@@ -53,6 +59,9 @@ _POLL_SECONDS = 1e-3
 
 class Peers(Protocol):
     """The workers of one round. A `Communicator` has these methods."""
+
+    @property
+    def size(self) -> int: ...
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor) -> Handle: ...
 
@@ -75,8 +84,8 @@ class Round(NamedTuple):
     fragment: Fragment
     offer: Offer | None
     mean: torch.Tensor
-    decay: torch.Tensor
-    """The mean factor of each matrix's weight decay, which is sent apart (`compression/weight_decay.py`)."""
+    exact: torch.Tensor
+    """The mean of the few numbers that are sent apart (`Fragment.write_change`)."""
     handle: Handle
 
 
@@ -103,6 +112,7 @@ class StreamingLocalSGD:
     ) -> None:
         self._flat = flat = owner.parameters
         self._optimizer, self._gauges = owner.optimizer, owner.stats.gauges
+        self._step_rules = StepRules(owner.model, owner.optimizer)
         self.late_reads = late_reads or LateReads()
         self._is_x_stored, self._is_fixed = flat.device != flat.computes_on, num_workers is not None
         offloaded_elements = flat.num_elements if offloads or self._is_x_stored else None
@@ -167,7 +177,9 @@ class StreamingLocalSGD:
             if self._is_x_stored:
                 self._flat.last_read = staging.mark()
         untrained = [index for index in fragment.layout if self._flat.parameters[index] not in trained]
-        self._offers[fragment] = Offer(snapshot, self.unsent_steps[fragment], untrained, total)
+        parameters = [self._flat.parameters[index] for index in fragment.layout]
+        rules = self._step_rules.of(parameters) if fragment.scales else ()
+        self._offers[fragment] = Offer(snapshot, self.unsent_steps[fragment], untrained, total, rules)
         self.unsent_steps[fragment] = 0
         return self._offers[fragment]
 
@@ -177,8 +189,9 @@ class StreamingLocalSGD:
         mean = offer.snapshot if offer and self._is_blocking else self._take(fragment)
         values = mean if self.format is None else self._take(fragment)
         with self.staging.aside():
-            decay = fragment.write_change(values, offer, self.outer.weights[fragment.elements], weight)
-            handles = [peers.average_async(decay, f"{name}.decay", out=decay)] if len(decay) else []
+            weights = self.outer.weights[fragment.elements]
+            exact = fragment.write_change(values, offer, weights, weight, peers.size)
+            handles = [peers.average_async(exact, f"{name}.exact", out=exact)] if len(exact) else []
             if fragment.format is not None:
                 handles.append(peers.average_compressed_async(values, name, fragment.format, out=mean))
             else:
@@ -191,7 +204,7 @@ class StreamingLocalSGD:
                 self._release(values)
             return mean
 
-        return Round(fragment, offer, mean, decay, CombinedHandle(handles, complete))
+        return Round(fragment, offer, mean, exact, CombinedHandle(handles, complete))
 
     def apply(self, sent: Round, gain: Gain, outer: OuterState | None = None) -> None:
         """Runs lines 3 and 4 once the round's handle has been waited for. It does not touch the model.
@@ -210,7 +223,7 @@ class StreamingLocalSGD:
             elif follows and not self._is_blocking:
                 move = self._offers[fragment].snapshot
             outer_part = state.weights[own], state.momentum[own]
-            distances = fragment.step(*outer_part, move, sent.mean, sent.decay, gain, self.late_reads)
+            distances = fragment.step(*outer_part, move, sent.mean, sent.exact, gain, self.late_reads)
             if distances and sent.offer is not None:
                 self.late_reads.add(torch.cat(distances), self._report_drift)
             self._release(sent.mean)
@@ -317,6 +330,10 @@ class StreamingLocalSGD:
         """Returns y and u, once the CPU may read and write them."""
         self.staging.wait()
         return self.outer
+
+    def common_state(self, outer: str) -> dict[str, torch.Tensor]:
+        """Returns the result of `Algorithm.common_state` for the outer step with that name."""
+        return {} if outer == "scaled" else {f"{outer}_momentum": self.settled().momentum}
 
     def forget_rounds(self) -> None:
         """Drops the offers, the unsent steps, and all that x has yet to follow."""

@@ -129,7 +129,10 @@ class FixedRounds(Blocks):
         self.stats.messages += 1
         self.stats.bytes_sent += fragment.num_bytes + message.nbytes
         if self._recorder is not None:
-            self._record("post", round=number, **self._describe(fragment, own, is_first=number == index))
+            facts = self._describe(fragment, own, is_first=number == index)
+            if offer is not None and offer.rules:
+                facts["rules"] = [list(each) for each in offer.rules]
+            self._record("post", round=number, **facts)
 
     def _weight_of_change(self) -> float:
         """Returns w_i at equal steps. A worker without a share of the batches has no change, so any weight will do."""
@@ -276,7 +279,7 @@ class FixedRounds(Blocks):
         self._restore_blocks(state, outer.weights, outer.momentum)
 
     def common_state(self) -> dict[str, torch.Tensor]:
-        return {f"{self.settings.outer}_momentum": self._rule.settled().momentum}
+        return self._rule.common_state(self.settings.outer)
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)

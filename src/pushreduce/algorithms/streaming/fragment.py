@@ -6,7 +6,7 @@ of as many parameters as a GPU can fetch at once, or of one larger parameter, wh
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import reduce
 from itertools import accumulate
 from typing import NamedTuple
@@ -14,10 +14,12 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
+from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.families.fragments import decaying_in, layout_of
 from pushreduce.algorithms.localsgd.outer_step import OuterStep
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.streaming.scaling import NUM_STATISTICS, StepRule, scaling_of, statistics_of
 from pushreduce.algorithms.streaming.whitening import Floor, whiten
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import HostCopy, LateReads
@@ -37,6 +39,8 @@ class Offer(NamedTuple):
     """The indices of the parameters that the last step has not trained."""
     total: HostCopy | None = None
     """A number that is finite if the snapshot is. Only workers that may come and go have it."""
+    rules: Sequence[StepRule] = ()
+    """Those of the fragment's parameters, if the mean is to be scaled."""
 
 
 class Gain(NamedTuple):
@@ -88,7 +92,8 @@ class Fragment:
         self.last_floor: torch.Tensor | None = None
         # A mean of more than two equal weights is rounded, but a mean of zeros is not.
         self._sends_changes = wire_format is not None or num_workers not in (1, 2) or self.floor.limit > 0
-        self._whitens, self._keeps_snapshot = settings.outer == "whitened", settings.delay_steps > 0
+        self._sends_changes |= settings.outer == "scaled"
+        self._keeps_snapshot = settings.delay_steps > 0
         outline = torch.empty(self.length, device="meta")
         self.layout = layout = layout_of(flat, outline, elements.start, by_rows=True)
         """The shape and the strides of each parameter's part, by the parameter's index."""
@@ -99,8 +104,10 @@ class Fragment:
         self.change_format(settings, wire_format)
 
     def change_format(self, settings: LocalSGDSettings, wire_format: WireFormat | None) -> None:
-        """Takes over a number of bits with its outer rate and momentum, and forgets the errors of the mixed blocks."""
+        """Takes over a number of bits with its outer step, and forgets the errors of the mixed blocks."""
         flat, layout, staging = self._flat, self.layout, self._staging
+        self._whitens = settings.outer == "whitened"
+        self.scales = settings.outer == "scaled"
         matrices = {index for index in layout if self._whitens and flat.parameters[index].dim() > 1}
         self.outer_step = OuterStep(settings, layout, matrices)
         self._groups = list(self._grouped(settings, matrices))
@@ -113,9 +120,8 @@ class Fragment:
         self.mixed_places = self._places_on_host if staging.is_offloaded else self._places
         self.mixed_errors = staging.empty(len(places), flat.payload_dtype).zero_()
         sent_bytes = wire_format.num_bytes(self.length) if wire_format else 0
-        self.num_bytes = (
-            sent_bytes + (len(self.decaying) if wire_format else self.length) * flat.payload_dtype.itemsize
-        )
+        num_unrounded = self._num_exact + (0 if wire_format else self.length)
+        self.num_bytes = sent_bytes + num_unrounded * flat.payload_dtype.itemsize
 
     def _grouped(self, settings: LocalSGDSettings, matrices: set[int]) -> Iterator[_Group]:
         limit, layouts, lengths = self._staging.max_elements, list[dict[int, torch.Tensor]](), list[int]()
@@ -132,24 +138,67 @@ class Fragment:
     # -- line 2 ----------------------------------------------------------------------------------------------------
 
     def write_change(
-        self, values: torch.Tensor, offer: Offer | None, weights: torch.Tensor, weight: float
+        self,
+        values: torch.Tensor,
+        offer: Offer | None,
+        weights: torch.Tensor,
+        weight: float,
+        num_workers: int,
     ) -> torch.Tensor:
-        """Fills `values` with w_i (s_i - y) less its weight decay, and returns the factor of each `decaying` matrix."""
+        """Fills `values` with w_i (s_i - y) less its weight decay, and returns the numbers that are sent exactly.
+
+        These are the factor of each `decaying` matrix, and then the statistics if the mean is to be scaled.
+        """
         self.unchanged, factors = {}, dict[int, torch.Tensor]()
+        lengths: list[torch.Tensor] = []
         if offer is not None and (offer.num_steps or self.format is None):
             for group in self._groups:
-                factors |= self._write_group(group, values, offer, weights, weight)
+                factors |= self._write_group(group, values, offer, weights, weight, lengths)
         else:
             origin = None if self._sends_changes else weights
             for piece, y in self._staging.pieces(values, origin, writes=1, creates=1):
                 piece.zero_() if y is None else piece.copy_(y)
-        if not factors:
-            return torch.zeros(len(self.decaying), dtype=values.dtype, device=self._staging.device)
-        return torch.stack([factors[index] for index in self.decaying])
+        exact = torch.zeros(self._num_exact, dtype=values.dtype, device=self._staging.device)
+        if factors:
+            exact[: len(factors)] = torch.stack([factors[index] for index in self.decaying])
+        if offer is not None and lengths:
+            rules = self._rules_of(offer, weight, factors)
+            exact[len(factors) :] = statistics_of(torch.cat(lengths), rules, num_workers).flatten()
+        return exact
+
+    @property
+    def _num_exact(self) -> int:
+        return len(self.decaying) + NUM_STATISTICS * len(self.layout) * self.scales
+
+    def _rules_of(self, offer: Offer, weight: float, factors: dict[int, torch.Tensor]) -> torch.Tensor:
+        """Returns the argument of `statistics_of`. A matrix that has a factor has no decay left in its message."""
+        device = self._staging.device
+        rows = [(each.noise_factor, each.decay * offer.num_steps * weight) for each in offer.rules]
+        rules = torch.tensor(rows, dtype=self._flat.payload_dtype, device="cpu")
+        rules = (rules.pin_memory() if device.type == "cuda" else rules).to(device, non_blocking=True).T
+        if factors:
+            zero = rules.new_zeros(())
+            rules[1].mul_(torch.stack([factors.get(index, zero) for index in self.layout]) == 0)
+        return rules
+
+    def _lengths_in(self, group: _Group, change: torch.Tensor) -> torch.Tensor:
+        """Returns the length of each parameter's part of a group's change."""
+        by_piece = [
+            torch.stack(torch_private.foreach_norm(group.step.by_parameter(piece), 2))
+            for (piece,) in self._staging.pieces(change)
+        ]
+        return reduce(torch.hypot, by_piece)
 
     def _write_group(
-        self, group: _Group, values: torch.Tensor, offer: Offer, weights: torch.Tensor, weight: float
+        self,
+        group: _Group,
+        values: torch.Tensor,
+        offer: Offer,
+        weights: torch.Tensor,
+        weight: float,
+        lengths: list[torch.Tensor],
     ) -> dict[int, torch.Tensor]:
+        """Returns the factors of the decay, and appends to `lengths` if the mean is to be scaled."""
         staging, vectors = self._staging, [each[group.elements] for each in (values, offer.snapshot, weights)]
         is_rounded = weight != 1.0 or (self._sends_changes and self.format is None)
         writes = 1 + (is_rounded and self._keeps_snapshot)
@@ -175,6 +224,8 @@ class Fragment:
                 for index in self.decaying
                 if index in group.layout
             }
+            if self.scales:
+                lengths.append(self._lengths_in(group, change))
             self._add_errors(change, group.elements.start)
         return factors
 
@@ -212,7 +263,7 @@ class Fragment:
         momentum: torch.Tensor,
         snapshot: torch.Tensor | None,
         mean: torch.Tensor,
-        decay: torch.Tensor,
+        exact: torch.Tensor,
         gain: Gain,
         late_reads: LateReads,
     ) -> list[torch.Tensor]:
@@ -222,6 +273,8 @@ class Fragment:
             Vectors that together have the norm of z - s_i, if the workers are fixed. Without a `snapshot`, x_i takes
             its place.
         """
+        decay = exact[: len(self.decaying)]
+        statistics = exact[len(self.decaying) :]
         staging, factors, distances = self._staging, dict(zip(self.decaying, decay, strict=True)), []
         floor, whitens = None, self._whitens and not gain.is_plain
         if gain.floor is not None:
@@ -238,6 +291,8 @@ class Fragment:
                 y, u, s, d = copies or vectors
                 assert y is not None and u is not None and d is not None  # noqa: PT018
                 if gain.factor:
+                    if self.scales and not gain.is_plain:
+                        self._scale(group, d, y, statistics)
                     if not whitens:
                         self._add_decay(group, d, y, factors, sign=1)
                     distances.extend(self._to_gradient(d, y, s, group.elements.start, floor, late_reads))
@@ -252,6 +307,16 @@ class Fragment:
         for each in self._groups:
             step_group(each)
         return distances
+
+    def _scale(self, group: _Group, change: torch.Tensor, y: torch.Tensor, statistics: torch.Tensor) -> None:
+        first = list(self.layout).index(next(iter(group.layout)))
+        own = statistics.view(NUM_STATISTICS, -1)[:, first : first + len(group.layout)]
+        has_two_bits = self.format is not None and self.format.name.startswith("2bit")
+        factors, decays = scaling_of(self._lengths_in(group, change), own, has_two_bits=has_two_bits)
+        for pieces in self._staging.pieces(change, y, writes=1):
+            changes, weights = map(group.step.by_parameter, pieces)
+            for part, its_weights, factor, decay in zip(changes, weights, factors, decays, strict=True):
+                part.mul_(factor).addcmul_(its_weights, decay)
 
     def _add_decay(
         self,
@@ -296,7 +361,7 @@ class Fragment:
         return distances
 
     def _descend(self, group: _Group, y: torch.Tensor, u: torch.Tensor, d: torch.Tensor, gain: Gain) -> None:
-        if gain.is_plain:
+        if gain.is_plain or self.scales:
             for weights, gradient in self._staging.pieces(y, d, writes=1):
                 weights.sub_(gradient.mul_(gain.factor))
             return

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from pushreduce.algorithms.auto.global_batch_choice import Job
 from pushreduce.algorithms.base.shares import Shares
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.errors import CoordinationError
@@ -81,7 +80,7 @@ class DividedScript(DividedBatches, BatchSource):
         self._automatic = automatic
         self.give_each(0)
         if automatic is not None:
-            automatic.seconds_of_batch = lambda: self.shares.own_speed.seconds_for(batch_size)
+            automatic.shares = self.shares
         elif not worker.algorithm.follows_shares:
             self._say(
                 "this algorithm divides each batch equally, and its result is not that of one machine: pass "
@@ -92,7 +91,12 @@ class DividedScript(DividedBatches, BatchSource):
         """Changes the rows that every rank computes at least. All ranks call it before the same batch."""
         self.shares.least = least
         if self._automatic is not None:
-            self._automatic.describe(Job(self.batch_size, least_rows=least))
+            self._automatic.describe(batch_size=self.batch_size, least_rows=least)
+
+    def expect_steps(self, num_steps: float) -> None:
+        """Tells `auto` the length of the job. It must be the same on all ranks."""
+        if self._automatic is not None and num_steps > 0:
+            self._automatic.describe(num_steps=num_steps)
 
     def announce_equal_parts(self) -> None:
         self._say(

@@ -129,7 +129,7 @@ class ReplicaGuard(WeightsGuard):
             and not replaced.are_changed()
         )
         self._written = [] if is_stuck else flat.host_copies()
-        if replaced is not None and not (is_deliberate or worker.algorithm.forecasts):
+        if replaced is not None and not is_deliberate:
             replaced.note_write()  # A write that comes in every step must not cause a drain in every step.
         self._untouched = worker.algorithm.discard_forecast()
 

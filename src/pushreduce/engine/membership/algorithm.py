@@ -128,6 +128,11 @@ class ChangingRounds(Algorithm):
         self._speed = SpeedMeter(self._channel, self._clock)
         self._monitor = Monitor(network, self._channel, self.rounds, announce, time_limit_seconds)
 
+    def change_outer_step(self, settings: LocalSGDSettings) -> None:
+        """Takes over settings that differ only in the outer step. The host must not have joined yet."""
+        self.settings = settings
+        self.rounds.change_outer_step(settings)
+
     def _new_rule(self) -> StreamingLocalSGD:
         rule = StreamingLocalSGD(
             self, self.settings, num_workers=None, offloads=True, staging=self._rule.staging
@@ -444,7 +449,7 @@ class ChangingRounds(Algorithm):
             model.weights.copy_(state["outer_weights"])
 
     def common_state(self) -> dict[str, torch.Tensor]:
-        return {f"{self.settings.outer}_momentum": self._rule.settled().momentum}
+        return self._rule.common_state(self.settings.outer)
 
     def begin_at(self, samples: int) -> None:
         if self.has_joined:

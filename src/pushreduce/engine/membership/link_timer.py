@@ -26,7 +26,7 @@ class LinkTimer:
         self, rule: StreamingLocalSGD, settings: LocalSGDSettings, announce: Callable[[str], object]
     ) -> None:
         self._rule = rule
-        self._settings = settings
+        self.settings = settings
         self._announce = announce
         self._in_use = settings
         self.bits: Bits = 0
@@ -36,7 +36,7 @@ class LinkTimer:
 
     def begin_membership(self) -> None:
         self._times: list[tuple[float, float, int]] = []
-        self._has_chosen = not self._settings.measure_link
+        self._has_chosen = not self.settings.measure_link
 
     def add(
         self, headers: Sequence[Header], message_seconds: float, barrier_seconds: float, num_bytes: int
@@ -57,7 +57,7 @@ class LinkTimer:
 
     def use(self, bits: Bits) -> None:
         before = self._in_use
-        self._in_use = with_bits(self._settings, bits) if bits else self._settings
+        self._in_use = with_bits(self.settings, bits) if bits else self.settings
         self.bits = bits
         if self._in_use != before:
             self._rule.change_format(self._in_use)
@@ -75,7 +75,7 @@ class LinkTimer:
         # so only their mean is the time of one trip.
         trip_seconds = fmean(barriers)
         self._wanted_bits, reason = choose_bits(
-            self._settings,
+            self.settings,
             self._rule.fragments[0].length,
             _TRIPS_OF_ROUND * trip_seconds,
             max(min(messages) - _TRIPS_OF_MESSAGE * trip_seconds, 0.0) / max(sizes),

@@ -300,6 +300,11 @@ class Rounds:
         self._network.patience_seconds = _PATIENCE_SECONDS[1]  # It holds nobody up, and has more to lose.
         self.recovery.begin(best, has_drifted=has_drifted)
 
+    def change_outer_step(self, settings: LocalSGDSettings) -> None:
+        self._settings = settings
+        self._link.settings = settings
+        self._link.use(0)
+
     # -- a round ---------------------------------------------------------------------------------------------------
 
     def _take_rounds(self, members: Members) -> None:

@@ -30,7 +30,11 @@ class PartKeeper:
     """Saves and loads the part for one `DistributedOptimizer`."""
 
     def __init__(self, worker: GuardedWorker, name: str, automatic: AutomaticChoice | None) -> None:
-        self.worker, self._given_name, self._automatic = worker, name, automatic
+        self.worker = worker
+        self._given_name = name
+        # With join, a state brings back only the outer step, because the hosts measure all else together.
+        self._automatic = None if worker.live else automatic
+        self._of_joining = automatic if worker.live else None
         self.completed_epochs: int | None = None
         """The epochs of a prepared loader whose ranks take unequal steps, which their samples do not tell."""
 
@@ -69,6 +73,8 @@ class PartKeeper:
             self.completed_epochs = part.get(_EPOCHS, self.completed_epochs)
             if self._automatic is not None:
                 part = self._return_to_choice(self._automatic, part)
+            if self._of_joining is not None and part.get("common"):  # Only a run that whitens has momentum.
+                self._of_joining.resume_whitened(self.worker)
             if not is_strict and part["algorithm"] != self._name:
                 part = {**part, "own": None}
         saved_state.load(self.worker, self._name, part)

@@ -41,7 +41,9 @@ class _StandIn(torch.optim.SGD):
     """The whole model's optimizer, which shows an algorithm the real one's groups. Its step only calls `update`."""
 
     def __init__(self, real: torch.optim.Optimizer, shards: Shards, update: Callable[[], None]) -> None:
-        self._real, self._shards, self._update = real, shards, update
+        self.stands_in_for = real
+        self._shards = shards
+        self._update = update
         super().__init__(
             [{"params": [shards.whole_of[each] for each in group["params"]]} for group in real.param_groups]
         )
@@ -52,8 +54,12 @@ class _StandIn(torch.optim.SGD):
     def follow(self, *, has_gradients: bool) -> None:
         """Takes over the present options, and notes which parameters have gradients."""
         # LASGD's defaults depend on Nesterov momentum, but only on that of SGD.
-        keys = ("lr", "weight_decay", *("momentum", "nesterov") * isinstance(self._real, torch.optim.SGD))
-        for own, group in zip(self.param_groups, self._real.param_groups, strict=True):
+        keys = (
+            "lr",
+            "weight_decay",
+            *("momentum", "nesterov") * isinstance(self.stands_in_for, torch.optim.SGD),
+        )
+        for own, group in zip(self.param_groups, self.stands_in_for.param_groups, strict=True):
             own.update({key: group.get(key) for key in keys})
         for real, gradient in zip(self._shards.parameters, self._gradients, strict=True):
             self._shards.whole_of[real].grad = gradient if has_gradients and real.grad is not None else None

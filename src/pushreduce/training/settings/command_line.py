@@ -203,9 +203,8 @@ class Request:
         if self.unresumed.algorithm == algorithms.AUTO:  # The run has saved its choice, and keeps it.
             chosen = {"algorithm", "worker", *names_of_algorithm_settings()}
             from_file = {name: value for name, value in from_file.items() if name not in chosen}
-            given = {
-                name: value for name, value in given.items() if name not in ("algorithm", "worker", "pace")
-            }
+            of_auto = {"algorithm", "worker", *algorithms.SETTINGS_OF_AUTO}
+            given = {name: value for name, value in given.items() if name not in of_auto}
         before = saved.load()
         kept = many_ranks.kept_on_resume(before, self.unresumed)
         from_file = {name: value for name, value in from_file.items() if name not in kept}
@@ -323,7 +322,7 @@ def _refuse_options_of_algorithms(settings: Settings, given: Mapping[str, Any]) 
         for (name, value), (_, default) in zip(leaves(settings), leaves(run_settings()), strict=True)
         if value != default
     }
-    if names := sorted(changed & given.keys() & names_of_algorithm_settings() - {"pace"}):
+    if names := sorted(changed & given.keys() & names_of_algorithm_settings() - algorithms.SETTINGS_OF_AUTO):
         raise SettingsError(
             f"--algorithm auto chooses its own settings: remove {documented_option(settings, names[0])}, or copy the "
             "options that auto prints and change those"

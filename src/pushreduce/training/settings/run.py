@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from pushreduce import algorithms, workloads
+from pushreduce.algorithms.auto.candidates import SCALED, WHITENED
 from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.settings import file as settings_file
 from pushreduce.settings import section, yaml_text
@@ -75,8 +76,14 @@ class Settings(Section):
 
     @property
     def wants_own_pace(self) -> bool:
-        """Whether --pace own is given, which is the only option of an algorithm that `auto` takes."""
+        """Whether --pace own is given."""
         return dict(leaves(self))["pace"] == "own"
+
+    @property
+    def outer_of_auto(self) -> str:
+        """The outer step that `auto` is to use with local steps."""
+        given: str = dict(leaves(self))["outer"]
+        return SCALED if given == "none" else given
 
     @property
     def may_share_data(self) -> bool:
@@ -95,6 +102,11 @@ class Settings(Section):
     def check(self) -> None:
         if (own := self.of_algorithm) is not None:
             own.check()  # Only this object has both the algorithm's own settings and the shared ones.
+        if self.algorithm == algorithms.AUTO and self.outer_of_auto not in (SCALED, WHITENED):
+            raise SettingsError(
+                f"--algorithm auto has no --outer {self.outer_of_auto}: give {SCALED} or {WHITENED}, or --algorithm "
+                "localsgd"
+            )
         if self.join is not None:
             self._check_join()
         if self.optimizer.global_batch_size is not None:
@@ -252,7 +264,8 @@ def only_with() -> list[OnlyWith]:
     for each in algorithms.specs().values():
         for name in _names_of(each.settings) if each.settings is not None else ():
             algorithms_of.setdefault(name, []).append(each.name)
-    algorithms_of["pace"].append(algorithms.AUTO)
+    for name in algorithms.SETTINGS_OF_AUTO:
+        algorithms_of[name].append(algorithms.AUTO)
     rules = [OnlyWith((name,), "algorithm", tuple(names)) for name, names in algorithms_of.items()]
     among_hosts = tuple(each.name for each in algorithms.specs().values() if each.among_hosts)
     rules.append(OnlyWith(("worker",), "algorithm", (*among_hosts, algorithms.AUTO)))
@@ -292,8 +305,8 @@ def _settings_class(
     names = (*(spec.name for spec in algorithm_specs), algorithms.AUTO)
     described = ["The training algorithm.", *(f"- {spec.name}: {spec.summary}" for spec in algorithm_specs)]
     described.append(
-        f"- {algorithms.AUTO}: measures the link and the steps, and takes what it expects to finish soonest: "
-        "all-reduce SGD if the link can carry the gradients, and otherwise a variant of DiLoCo"
+        f"- {algorithms.AUTO}: measures the link and the steps, and stays as close to one machine's model as the "
+        "link allows. For pre-training, add --outer whitened"
     )
     described.append("- FILE.py, or the name of an installed plug-in: your own algorithm")
     datasets = tuple(name for spec in workload_specs for name in spec.datasets)

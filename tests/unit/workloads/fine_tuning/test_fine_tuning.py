@@ -248,7 +248,7 @@ def test_auto_gives_both_recipes_the_same_rule(folder, tmp_path, recipe):
         return choose_algorithm(settings, communicator, workload, workload.build_model()).candidate
 
     chosen, _ = simulated_cluster(ClusterModel(2, 1e4, latency_seconds=1e-3, step_seconds=1.0)).run(body)
-    assert chosen.settings["outer"] == "whitened"
+    assert chosen.settings["outer"] == "scaled"
 
 
 def test_hosts_with_different_weights_are_refused(folder, tmp_path):

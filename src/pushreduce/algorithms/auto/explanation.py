@@ -1,0 +1,178 @@
+"""Tells the user what a choice of `auto` gives them, and why it was made."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from operator import truediv
+
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, MAX_BLOCKED_SHARE, WHITENED, Candidate
+from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS, Facts, Job
+from pushreduce.algorithms.auto.options import (
+    TOLERANCE,
+    Kind,
+    Option,
+    best_option,
+    best_together,
+    gradient_seconds,
+)
+from pushreduce.algorithms.auto.speeds import EQUAL, speeds_of
+
+_MAX_TRIED_WORKERS = 8
+_METHODS = {
+    Kind.WAITING: "it waits for the gradients",
+    Kind.FORECAST: "it hides that time behind a forecast",
+    Kind.LOCAL_STEPS: "it takes local steps",
+    Kind.WHOLE_BATCHES: "each rank takes whole batches, because parts would not keep it busy. The weights then get "
+    "fewer updates than on one machine",
+    Kind.ONE_HOST: "the host of rank {rank} computes every batch alone",
+}
+
+
+def reason_for(option: Option, facts: Facts) -> str:
+    """Returns the line that `auto` prints."""
+    reference = "DDP's" if facts.job is None else "one machine's"
+    if option.candidate is ALL_REDUCE:
+        model = f"the same model as {reference}"
+    elif option.kind in (Kind.LOCAL_STEPS, Kind.WHOLE_BATCHES):
+        model = different_model(option.candidate, reference)
+    else:
+        model = f"nearly the same model as {reference}"
+    because = _of_own_batches(option, facts) if facts.job is None else _of_divided_batches(option, facts)
+    if option.kind is Kind.LOCAL_STEPS and facts.num_workers > _MAX_TRIED_WORKERS:
+        because += (
+            f". Local steps have been tried on at most {_MAX_TRIED_WORKERS} workers, so check your loss"
+        )
+    if option.kind is Kind.LOCAL_STEPS and facts.obstacle_to_hosts:
+        because += (
+            f". Every rank sends its own messages instead of one per host, because {facts.obstacle_to_hosts}"
+        )
+    return f"you get {model}{_promise(option, facts)}. auto chose `{option.candidate.options}`, because {because}"
+
+
+def different_model(candidate: Candidate, reference: str) -> str:
+    """Describes the result of local steps."""
+    distance = (
+        "may move much farther" if candidate.settings["outer"] == WHITENED else "takes steps of similar size"
+    )
+    return f"a different model from {reference}, which {distance}"
+
+
+def _promise(option: Option, facts: Facts) -> str:
+    if not facts.can_compare_hosts:
+        return ""
+    job = facts.job
+    if job is None:
+        return f", at {_speed_up(option, facts):.2f} times the samples per second of the fastest host alone"
+    condition = "" if job.whole_seconds else " if a step's time is in proportion to its samples"
+    if math.isinf(job.num_steps):
+        return (
+            f", with steps {_speed_up(option, facts):.2f} times as fast as on the fastest host alone{condition}, "
+            f"after {duration(facts.start_up_seconds)} of measuring and waiting"
+        )
+    speed_up = facts.batch.alone / (option.seconds + facts.start_up_seconds / job.num_steps)
+    return f", and the job trains {speed_up:.2f} times as fast as on the fastest host alone{condition}"
+
+
+def _speed_up(option: Option, facts: Facts) -> float:
+    """Returns the samples per second over those of the fastest host alone."""
+    if facts.job is not None:
+        return facts.batch.alone / option.seconds
+    alone: float = max(map(truediv, facts.ranks_on_host, facts.seconds_by_rank))
+    has_own_pace = option.candidate.settings.get("pace") == "own"
+    gain = speeds_of(facts.seconds_of_workers).gain if has_own_pace else 1.0
+    return gain * len(facts.seconds_by_rank) / option.seconds / alone
+
+
+def _of_divided_batches(option: Option, facts: Facts) -> str:
+    bits = (
+        option.candidate.bits if option.kind in (Kind.WAITING, Kind.FORECAST) else 32 if facts.offloads else 4
+    )
+    text = (
+        f"a divided batch takes {duration(facts.batch.divided)} and averaging its gradients in {bits} bits "
+        f"{duration(gradient_seconds(facts, bits))}, so {_METHODS[option.kind].format(rank=facts.batch.fastest_rank)}"
+    )
+    unhindered = replace(facts, obstacle_to_forecast="", unknown_optimizer="")
+    if facts.obstacle_to_forecast and best_option(unhindered).kind is Kind.FORECAST:
+        text += f". It cannot use a forecast, because {facts.obstacle_to_forecast}"
+    return text
+
+
+def _of_own_batches(option: Option, facts: Facts) -> str:
+    speeds = facts.speeds
+    step_seconds = max(facts.seconds_by_rank)
+    all_reduce_seconds = facts.link.average_seconds(facts.num_elements)
+    times = f"an all-reduce takes {duration(all_reduce_seconds)}"
+    if facts.num_passes > 1:
+        times += f" (for each of {facts.num_passes} backward passes, unless you use no_sync())"
+    shortest = "" if speeds == EQUAL else f"{duration(step_seconds / speeds.ratio)} to "
+    times += f" and a step {shortest}{duration(step_seconds)}"
+    if facts.host_seconds:
+        times += f", plus {duration(facts.host_seconds)} if a host's GPUs are one worker"
+    if (unhindered := best_option(replace(facts, unknown_optimizer=""))).kind is not option.kind:
+        return (
+            f"{facts.unknown_optimizer} may need averaged gradients, although {times}: if it does not communicate, "
+            f"try `{unhindered.candidate.options}` and compare the loss"
+        )
+    waits = option.kind is Kind.WAITING
+    if option.blocked_share <= MAX_BLOCKED_SHARE:
+        verdict = "so the link is fast enough" if waits else "and this setting hides the communication"
+    elif waits and all_reduce_seconds < NEGLIGIBLE_SECONDS:
+        verdict = "and hiding such a short wait would cost about as much as it saves"
+    else:
+        percent = round(100 * option.blocked_share)
+        verdict = (
+            f"and no setting is expected to finish sooner, although this one waits {percent} % of the time"
+        )
+    if facts.offloads and not waits:
+        verdict += ", with its state in host memory because a GPU has no room for it"
+    if speeds != EQUAL and not waits:
+        verdict += (
+            f" (at their own pace, the workers train on {speeds.gain:.1f} times as many samples "
+            "as with equal steps)"
+        )
+    return f"{times}, {verdict}"
+
+
+def warning_about(option: Option, facts: Facts) -> str:
+    """Returns a warning if the fastest host alone would probably be sooner, or else ""."""
+    if not facts.can_compare_hosts:
+        return ""
+    job = facts.job
+    speed_up = _speed_up(option, facts)
+    if speed_up > 1:
+        # The steps of about one block are lost, because the other hosts see them late.
+        if job is None or speed_up > 1 + (option.candidate.period - 1) / job.num_steps:
+            return ""
+        return (
+            f"warning: the hosts average only every {option.candidate.period} of the job's {job.num_steps:.0f} steps, "
+            "so the fastest alone probably reaches the same loss sooner: train on that host, or use a faster link"
+        )
+    loss = (
+        f"warning: this job is predicted to reach only {math.floor(100 * speed_up)} % of the throughput of its "
+        "fastest host alone"
+    )
+    if job is not None:
+        return f"{loss}, so train on that host. For the others to be useful, {_condition_of_use(facts, job)}"
+    is_uneven = speed_up * option.seconds < max(facts.seconds_by_rank)
+    remedy = "leave out the slowest host" if is_uneven else "accumulate gradients over more batches"
+    return f"{loss}: {remedy}, or train on the fastest host"
+
+
+def _condition_of_use(facts: Facts, job: Job) -> str:
+    batch = facts.batch
+    if TOLERANCE * batch.divided >= batch.alone:
+        return f"a batch would have to be larger, because dividing one of {job.batch_size} saves no time"
+    return (
+        f"communication would have to take less than {duration(batch.alone - batch.divided)} per step instead of "
+        f"{duration(best_together(facts, job).seconds - batch.divided)}: use a faster link or larger batches"
+    )
+
+
+def duration(seconds: float) -> str:
+    """Returns a time with three digits and its unit."""
+    return (
+        f"{1e3 * seconds:.3g} ms"
+        if seconds < 0.9995
+        else f"{seconds:.{max(0, 2 - int(math.log10(seconds)))}f} s"
+    )

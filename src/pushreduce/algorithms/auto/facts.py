@@ -1,0 +1,147 @@
+"""All that `auto` knows when it chooses. It is the same on all ranks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Literal, NamedTuple
+
+from pushreduce.algorithms.auto.candidates import SCALED
+from pushreduce.algorithms.auto.measurement import Link
+from pushreduce.algorithms.auto.speeds import EQUAL, Speeds, speeds_of
+from pushreduce.algorithms.base.shares import Speed, divide, seconds_of_step
+
+Pace = Literal["equal", "own", "any"]
+"""It is "own" if every worker must take its own pace, "equal" if none may, and "any" if the caller can do both."""
+NEGLIGIBLE_SECONDS = 0.02
+"""An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
+_NOISE_IN_SPEEDS = 1.25
+"""Step times that differ by less than this factor, or by less than `NEGLIGIBLE_SECONDS`, are taken to be equal."""
+_MIN_SHARE_OF_ROWS = 0.01
+
+
+class Job(NamedTuple):
+    """A job that has the batches of one machine. A script describes it only after the first choice."""
+
+    batch_size: int = 1024
+    num_steps: float = math.inf
+    least_rows: int = 0
+    """The rows of each batch that every rank must compute."""
+    may_take_own_pace: bool = False
+    sending_rows: int = 0
+    """The most rows of a step's last pass, if the gradients leave during it. That hides some of their transfer."""
+    timed_rows: int | None = None
+    """The step times are for this many rows. By default, they are for a whole batch."""
+    whole_seconds: Sequence[float] = ()
+    """Each rank's time for a whole batch, if that has been measured too."""
+
+
+@dataclass(frozen=True)
+class Facts:
+    link: Link
+    num_elements: int
+    seconds_by_rank: Sequence[float]
+    """The time of each rank's step without communication."""
+    ranks_on_host: Sequence[int]
+    """The size of each rank's host."""
+    job: Job | None = None
+    """It is None if each rank has batches of its own."""
+    is_timed: bool = True
+    """Whether the step times are measured, and not assumed."""
+    arithmetic_seconds: float = 0.0
+    """The time to compress the whole model and take an outer step."""
+    num_passes: int = 1
+    """The backward passes in a step after which all-reduce SGD would average the gradients."""
+    start_up_seconds: float = 0.0
+    """What measuring and waiting have cost the job so far."""
+    pace: Pace = "equal"
+    outer: str = SCALED
+    is_sharded: bool = False
+    offloads: bool = False
+    """Whether some GPU has no room for an outer state or for residuals."""
+    host_of_rank: Sequence[int] | None = None
+    """It is None unless the hosts are the workers that would take local steps."""
+    host_seconds: float = 0.0
+    """The time that the exchange within a host adds to each of its local steps."""
+    obstacle_to_hosts: str = ""
+    """Why hosts with several ranks cannot be workers, in words."""
+    obstacle_to_forecast: str = ""
+    unknown_optimizer: str = ""
+    """The name of one that may need averaged gradients."""
+    may_oscillate: bool = False
+
+    @property
+    def worker_of_rank(self) -> Sequence[int]:
+        return self.host_of_rank or range(len(self.ranks_on_host))
+
+    @property
+    def num_workers(self) -> int:
+        return max(self.worker_of_rank) + 1
+
+    @property
+    def is_one_host(self) -> bool:
+        return self.ranks_on_host[0] == len(self.ranks_on_host)
+
+    @property
+    def can_compare_hosts(self) -> bool:
+        """Whether the speed of the fastest host alone is known, and is not that of the whole job."""
+        return self.is_timed and not self.is_one_host and min(self.seconds_by_rank) > 0
+
+    @property
+    def seconds_of_workers(self) -> list[float]:
+        """The step time of each rank's worker, which is that of its slowest rank."""
+        slowest = dict(sorted(zip(self.worker_of_rank, self.seconds_by_rank, strict=True)))
+        return [slowest[each] for each in self.worker_of_rank]
+
+    @property
+    def speeds(self) -> Speeds:
+        """Those of the workers, as far as they may take their own pace."""
+        # On one host, times that differ are more often due to shared cores than to unequal devices.
+        if self.pace == "equal" or (self.pace == "any" and self.is_one_host):
+            return EQUAL
+        seconds = self.seconds_of_workers
+        is_noise = max(seconds) < max(_NOISE_IN_SPEEDS * min(seconds), min(seconds) + NEGLIGIBLE_SECONDS)
+        return EQUAL if is_noise else speeds_of(seconds)
+
+    @cached_property
+    def batch(self) -> BatchTimes:
+        assert self.job is not None
+        size = self.job.batch_size
+        speeds = _fit(self.job, self.seconds_by_rank)
+        counts = divide(size, speeds, 1, self.job.least_rows)
+        pairs = zip(speeds, self.ranks_on_host, strict=True)
+        alone = [speed.seconds_for(math.ceil(size / num_ranks)) for speed, num_ranks in pairs]
+        return BatchTimes(
+            divided=seconds_of_step(counts, speeds),
+            largest_part=max(counts),
+            by_rank=[each.seconds_for(size) for each in speeds],
+            alone=min(alone),
+            fastest_rank=alone.index(min(alone)),
+        )
+
+
+class BatchTimes(NamedTuple):
+    """The seconds in which one machine's batch is computed."""
+
+    divided: float
+    largest_part: int
+    by_rank: list[float]
+    alone: float
+    """The time of the fastest host."""
+    fastest_rank: int
+
+
+def _fit(job: Job, seconds_by_rank: Sequence[float]) -> tuple[Speed, ...]:
+    """Without a second measurement, a step's time is taken to be in proportion to its rows."""
+    size = job.batch_size
+    rows = job.timed_rows or size
+    if not job.whole_seconds or rows >= size:
+        return tuple(Speed(each / rows) for each in seconds_by_rank)
+    speeds = []
+    for seconds, whole in zip(seconds_by_rank, job.whole_seconds, strict=True):
+        slope = max((whole - seconds) / (size - rows), _MIN_SHARE_OF_ROWS * seconds / size)
+        per_row = min(slope, seconds / rows)
+        speeds.append(Speed(per_row, seconds - rows * per_row))
+    return tuple(speeds)

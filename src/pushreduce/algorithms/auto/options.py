@@ -1,0 +1,300 @@
+"""The rule of `auto`: `best_option` is a function of the measured facts alone.
+
+For a job with the batches of one machine, the options are, from the closest to that machine's model:
+
+1. The ranks divide each batch, and wait for the mean gradient.
+2. They divide each batch, and compute behind a forecast while that mean is in flight.
+3. They take local steps, on parts of each batch, or on whole ones if parts are too small to keep them busy.
+
+A later one must be clearly faster. The fastest host computes everything if none of them shortens the job.
+If each rank has batches of its own, the options are all-reduce SGD and local steps.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import NamedTuple
+
+from pushreduce.algorithms.allreduce.bucket_layout import MIN_BUCKETS
+from pushreduce.algorithms.auto.candidates import (
+    ALL_REDUCE,
+    FORECAST,
+    FORMATS,
+    SCALED,
+    Candidate,
+    all_streaming,
+    only_worker,
+    relative_steps,
+    with_low_floor,
+)
+from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS, Facts, Job
+from pushreduce.algorithms.auto.measurement import Link
+from pushreduce.algorithms.auto.speeds import EQUAL, Speeds
+
+OVERLAPPED_SHARE = 0.2
+"""The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
+TOLERANCE = 1.03
+"""More bits are preferred while a step takes at most this many times as long."""
+_GAIN_OF_FORECAST = 1.1
+_GAIN_OF_LOCAL_STEPS = 1.3
+"""These options must be this many times as fast as the better ones."""
+_GAIN_OVER_ONE_HOST = 1.1
+"""Local steps must be this many times as fast as the fastest host alone."""
+_BITS_OF_WAITING = (32, 16, 8, 4)
+_BITS_OF_FORECAST = (16, 8, 4, 2)
+"""With 1 bit, the model ends farther from one machine's than with local steps that send as much."""
+_MIN_OWN_STEPS = 200
+"""Whole batches give the weights fewer updates, which a shorter run cannot make up for."""
+_MIN_USEFUL_SHARE = 0.8
+"""Parts are too small if the ranks compute less than this share of the samples that they would in whole batches."""
+_IDLE_SECONDS = 0.5
+_MARGIN = 1.25
+_MAX_ARITHMETIC_SHARE = 0.01
+"""An only worker's messages get `_MARGIN` times their time to arrive, and may cost it this share of its own."""
+
+
+class Kind(Enum):
+    WAITING = auto()
+    FORECAST = auto()
+    LOCAL_STEPS = auto()
+    WHOLE_BATCHES = auto()
+    ONE_HOST = auto()
+
+
+class Option(NamedTuple):
+    kind: Kind
+    candidate: Candidate
+    seconds: float
+    """The time for one machine's batch, or else for the slowest rank's step, with all that the candidate adds."""
+    blocked_share: float = 0.0
+    """See `Decision`."""
+    price: float = 1.0
+    """See `relative_steps`."""
+
+
+def best_option(facts: Facts) -> Option:
+    """Returns the option that `auto` takes."""
+    if facts.job is None:
+        return _with_own_batches(facts, may_all_reduce=not facts.is_sharded and facts.pace != "own")
+    best = best_together(facts, facts.job)
+    margin = {
+        Kind.WAITING: 1 / TOLERANCE,
+        Kind.FORECAST: TOLERANCE,
+        Kind.LOCAL_STEPS: _GAIN_OVER_ONE_HOST,
+        Kind.WHOLE_BATCHES: best.price,
+    }[best.kind]
+    alone = _one_host(facts, facts.job)
+    return alone if alone and alone.seconds < margin * best.seconds else best
+
+
+def best_together(facts: Facts, job: Job) -> Option:
+    """Returns the best option in which all hosts compute."""
+    best = _waiting(facts, job)
+    is_link_slow = best.seconds - facts.batch.divided > NEGLIGIBLE_SECONDS
+    # The other options change the result, so they must not rest on a guess, unless only float32 could replace them.
+    if facts.unknown_optimizer or not (facts.is_timed or facts.offloads):
+        return best
+    # Whoever names another outer step wants its model rather than one machine's.
+    if is_link_slow and facts.outer == SCALED and not facts.obstacle_to_forecast:
+        forecast = _forecast(facts, job)
+        if _GAIN_OF_FORECAST * forecast.seconds <= best.seconds:
+            best = forecast
+    local = [_local_steps(facts, job)] if is_link_slow else []
+    # Whole batches save time but lose updates, so they must also be worth their price.
+    if (whole := _whole_batches(facts, job)) and whole.price * whole.seconds < best.seconds:
+        local.append(whole)
+    faster = [each for each in local if _GAIN_OF_LOCAL_STEPS * each.seconds <= best.seconds]
+    return min(faster, key=lambda each: each.seconds * each.price, default=best)
+
+
+# -- gradients in every step ---------------------------------------------------------------------------------------
+
+
+def _waiting(facts: Facts, job: Job) -> Option:
+    link = facts.link
+    divided = facts.batch.divided
+    hidden = OVERLAPPED_SHARE * divided * min(job.sending_rows / facts.batch.largest_part, 1.0)
+    seconds = {}
+    for bits in (32,) if facts.offloads else _BITS_OF_WAITING:
+        transfer = _transfer_seconds(facts, bits)
+        # The last bucket is ready only at the end of the backward pass.
+        seconds[bits] = (
+            divided + gradient_seconds(facts, bits) - min(hidden, transfer - transfer / MIN_BUCKETS)
+        )
+        if not job.sending_rows and divided > _IDLE_SECONDS:
+            seconds[bits] += link.restart_seconds(facts.num_elements * bits / 8)
+    return _with_most_bits(Kind.WAITING, ALL_REDUCE, seconds, divided)
+
+
+def _forecast(facts: Facts, job: Job) -> Option:
+    # The provisional step and its copies take about as long as the arithmetic of an outer step.
+    computing = facts.batch.divided + facts.arithmetic_seconds
+    seconds = {}
+    for bits in _BITS_OF_FORECAST:
+        average = gradient_seconds(facts, bits)
+        seconds[bits] = max(computing, average) + 2 * average / job.num_steps  # A drain takes two averages.
+    return _with_most_bits(Kind.FORECAST, FORECAST, seconds, facts.batch.divided)
+
+
+def _with_most_bits(kind: Kind, plain: Candidate, seconds: dict[int, float], divided: float) -> Option:
+    longest = max(TOLERANCE * min(seconds.values()), divided + NEGLIGIBLE_SECONDS)
+    bits = max(each for each in seconds if seconds[each] <= longest)
+    # Below 4 bits, the model suffers more than it does from a forecast, so they must save as much time.
+    if bits < 4 and seconds[4] < _GAIN_OF_FORECAST * seconds[bits]:
+        bits = 4
+    candidate = plain if bits == 32 else plain.with_settings(compression=FORMATS[bits])
+    return Option(kind, candidate, seconds[bits], _share(seconds[bits] - divided, divided))
+
+
+def gradient_seconds(facts: Facts, bits: int) -> float:
+    """Returns the time to average the gradients among all ranks."""
+    # Encoding takes about as long for any number of bits, and the rest of the time follows the bytes.
+    timed = facts.num_elements * facts.link.seconds_per_element[FORMATS[4]]
+    coding = max(timed - _transfer_seconds(facts, 4), 0.0) if bits < 32 else 0.0
+    return facts.link.latency_seconds + _transfer_seconds(facts, bits) + coding
+
+
+def _transfer_seconds(facts: Facts, bits: int) -> float:
+    return facts.num_elements * facts.link.seconds_per_element["none"] * bits / 32
+
+
+# -- local steps ---------------------------------------------------------------------------------------------------
+
+
+def _local_steps(facts: Facts, job: Job) -> Option:
+    equal = [facts.batch.divided] * len(facts.seconds_by_rank)
+    option = _with_own_batches(replace(facts, seconds_by_rank=equal), may_all_reduce=False)
+    return option._replace(seconds=option.seconds + _drain_seconds(facts, option.candidate) / job.num_steps)
+
+
+def _whole_batches(facts: Facts, job: Job) -> Option | None:
+    if not (job.may_take_own_pace and facts.can_compare_hosts):
+        return None
+    seconds = facts.batch.by_rank
+    total_speed = sum(min(seconds) / each for each in seconds)
+    are_busy = min(seconds) / total_speed >= _MIN_USEFUL_SHARE * facts.batch.divided
+    if are_busy or job.num_steps / total_speed < _MIN_OWN_STEPS:
+        return None
+    option = _with_own_batches(replace(facts, seconds_by_rank=seconds, pace="own"), may_all_reduce=False)
+    return option._replace(
+        kind=Kind.WHOLE_BATCHES,
+        seconds=min(seconds) * option.seconds / max(seconds) / total_speed,
+        # A batch that is k times as large is assumed to save the square root of k in steps.
+        price=option.price * math.sqrt(total_speed),
+    )
+
+
+def _one_host(facts: Facts, job: Job) -> Option | None:
+    rank = facts.batch.fastest_rank
+    is_worker = facts.host_of_rank is not None or facts.ranks_on_host[rank] == 1
+    if job.least_rows or facts.unknown_optimizer or not (is_worker and facts.can_compare_hosts):
+        return None
+    shortest = only_worker(0, 1, offload=False)
+    period_seconds = max(
+        _MARGIN * _drain_seconds(facts, shortest), facts.arithmetic_seconds / _MAX_ARITHMETIC_SHARE
+    )
+    staleness = max(math.ceil(period_seconds / shortest.num_fragments / facts.batch.alone), 1)
+    candidate = _adapted(facts, only_worker(facts.worker_of_rank[rank], staleness, offload=facts.offloads))
+    lost = facts.arithmetic_seconds / candidate.period + _drain_seconds(facts, candidate) / job.num_steps
+    return Option(Kind.ONE_HOST, candidate, facts.batch.alone + lost + facts.host_seconds)
+
+
+def _drain_seconds(facts: Facts, candidate: Candidate) -> float:
+    count = candidate.num_fragments
+    return count * facts.link.average_seconds(facts.num_elements / count, candidate.compression)
+
+
+def _with_own_batches(facts: Facts, *, may_all_reduce: bool) -> Option:
+    step_seconds = max(facts.seconds_by_rank)
+    candidates = all_streaming(offload=facts.offloads, outer=facts.outer, speed_ratio=facts.speeds.ratio)
+    decision = decide(
+        facts.link,
+        [] if facts.unknown_optimizer and may_all_reduce else candidates,
+        facts.num_elements,
+        facts.num_workers,
+        step_seconds,
+        facts.arithmetic_seconds,
+        facts.num_passes,
+        speeds=facts.speeds,
+        may_all_reduce=may_all_reduce,
+        host_seconds=facts.host_seconds,
+    )
+    seconds = step_seconds + decision.lost_seconds
+    if decision.candidate is ALL_REDUCE:
+        return Option(Kind.WAITING, ALL_REDUCE, seconds, decision.blocked_share)
+    price = relative_steps(decision.candidate, facts.num_workers)
+    return Option(
+        Kind.LOCAL_STEPS, _adapted(facts, decision.candidate), seconds, decision.blocked_share, price
+    )
+
+
+def _adapted(facts: Facts, candidate: Candidate) -> Candidate:
+    if facts.may_oscillate:
+        candidate = with_low_floor(candidate)
+    if facts.pace != "equal":
+        candidate = candidate.with_settings(pace="own")
+    return candidate.with_settings(worker="host") if facts.host_of_rank else candidate
+
+
+@dataclass(frozen=True)
+class Decision:
+    candidate: Candidate
+    blocked_share: float
+    """The share of their time for which workers are predicted to wait."""
+    lost_seconds: float
+    """The time that waiting and the candidate's arithmetic are predicted to add to a step."""
+
+
+def decide(
+    link: Link,
+    candidates: Sequence[Candidate],
+    num_elements: int,
+    num_workers: int,
+    step_seconds: float,
+    arithmetic_seconds: float,
+    num_passes: int = 1,
+    *,
+    speeds: Speeds = EQUAL,
+    may_all_reduce: bool = True,
+    host_seconds: float = 0.0,
+) -> Decision:
+    """Takes that of all-reduce SGD and `candidates` whose step time times its `relative_steps` is the smallest.
+
+    `pushreduce plan` and hosts that join call it too, because they know only some of the `Facts`.
+
+    Args:
+        arithmetic_seconds: the time of a candidate's compression and outer step for the whole model.
+        step_seconds, num_passes: the slowest rank's time, and see `Facts`.
+        speeds: those of the workers, if `candidates` let each take its own pace.
+        host_seconds: the time that the exchange within a host adds to each step of the `candidates`.
+    """
+    seconds = link.average_seconds(num_elements) * max(num_passes, 1)
+    blocked = max(seconds - OVERLAPPED_SHARE * step_seconds, 0.0)
+    decisions = [Decision(ALL_REDUCE, _share(blocked, step_seconds), blocked)]
+    is_needless = seconds < NEGLIGIBLE_SECONDS and speeds == EQUAL and may_all_reduce
+    for each in () if is_needless else candidates:
+        transfer = link.average_seconds(num_elements / each.num_fragments, each.compression)
+        blocked = max(transfer / each.staleness - step_seconds - host_seconds, 0.0)
+        lost = blocked + arithmetic_seconds / each.period + host_seconds
+        decisions.append(Decision(each, _share(blocked, step_seconds + host_seconds), lost))
+
+    def price(decision: Decision) -> float:
+        gain = 1.0 if decision.candidate is ALL_REDUCE else speeds.gain
+        return relative_steps(decision.candidate, num_workers, speeds.ratio) / gain
+
+    # Only the link may lengthen the period. Doing so to save arithmetic costs a short run more than it saves.
+    by_link = sorted(
+        decisions[1:],
+        key=lambda each: price(each) / max(1 - each.blocked_share, 1e-12),
+    )
+    return min(
+        [*decisions[:may_all_reduce], *by_link[:1]],
+        key=lambda each: (step_seconds + each.lost_seconds) * price(each),
+    )
+
+
+def _share(blocked_seconds: float, compute_seconds: float) -> float:
+    return blocked_seconds / (blocked_seconds + compute_seconds) if blocked_seconds > 0 else 0.0

@@ -1,0 +1,73 @@
+"""The rule of `auto` for a job with one machine's batches, as a function of given facts."""
+
+import pytest
+
+from pushreduce.algorithms.auto.candidates import FORMATS
+from pushreduce.algorithms.auto.explanation import reason_for, warning_about
+from pushreduce.algorithms.auto.facts import Facts, Job
+from pushreduce.algorithms.auto.measurement import Link
+from pushreduce.algorithms.auto.options import Kind, best_option
+
+
+def facts(link_bits, latency=0.0, **others):
+    """Two equal hosts divide a batch in one second, in which the link averages that many bits per weight."""
+    link = Link(latency, {name: bits / link_bits / 1000 for bits, name in FORMATS.items()})
+    return Facts(link, 1000, [2.0, 2.0], [1, 1], **{"job": Job(16), **others})
+
+
+@pytest.mark.parametrize(
+    ("link_bits", "kind", "bits", "model"),
+    [
+        (2000, Kind.WAITING, 32, "the same model"),
+        (50, Kind.WAITING, 4, "nearly the same model"),
+        (20, Kind.FORECAST, 16, "nearly the same model"),
+        (9, Kind.FORECAST, 8, "nearly the same model"),
+        (3.8, Kind.FORECAST, 4, "nearly the same model"),
+        (1.6, Kind.FORECAST, 2, "nearly the same model"),
+        (1.5, Kind.LOCAL_STEPS, 4, "a different model"),
+        (0.01, Kind.ONE_HOST, 4, "nearly the same model"),
+    ],
+)
+def test_it_prefers_the_options_that_are_closer_to_one_machine(link_bits, kind, bits, model):
+    option = best_option(given := facts(link_bits))
+    assert (option.kind, option.candidate.bits) == (kind, bits)
+    assert reason_for(option, given).startswith(f"you get {model}")
+    assert bool(warning_about(option, given)) == (kind is Kind.ONE_HOST)
+
+
+@pytest.mark.parametrize(
+    ("latency", "kind"), [(0.5, Kind.FORECAST), (1.25, Kind.FORECAST), (1.5, Kind.LOCAL_STEPS)]
+)
+def test_a_forecast_hides_a_round_trip_of_about_one_step(latency, kind):
+    assert best_option(facts(2000, latency)).kind is kind
+
+
+@pytest.mark.parametrize(("link_bits", "kind"), [(14, Kind.WAITING), (13, Kind.LOCAL_STEPS)])
+def test_without_a_forecast_local_steps_must_still_be_clearly_faster(link_bits, kind):
+    option = best_option(given := facts(link_bits, obstacle_to_forecast="of this"))
+    assert option.kind is kind
+    assert reason_for(option, given).endswith("It cannot use a forecast, because of this")
+
+
+@pytest.mark.parametrize("others", [{"is_timed": False}, {"unknown_optimizer": "Mine"}])
+def test_it_waits_if_it_cannot_know_better(others):
+    assert best_option(facts(0.5, **others)).kind is Kind.WAITING
+
+
+def test_only_a_named_outer_step_moves_farther():
+    option = best_option(given := facts(4, outer="whitened"))
+    assert option.candidate.options.endswith(
+        "--outer whitened --outer-lr 0.8 --outer-momentum 0.5 --outer-floor 2.0"
+    )
+    assert "may move much farther" in reason_for(option, given)
+    assert best_option(facts(0.5)).candidate.options.endswith("--outer scaled")
+
+
+def test_the_promise_for_a_short_job_includes_its_start_and_its_last_drain():
+    given = facts(4, job=Job(16, 100), start_up_seconds=23.0)
+    assert "the job trains 1.60 times as fast" in reason_for(best_option(given), given)
+
+
+@pytest.mark.parametrize(("sending_rows", "bits"), [(0, 4), (2, 8), (8, 16)])
+def test_it_sends_more_bits_if_the_backward_pass_hides_them(sending_rows, bits):
+    assert best_option(facts(32 / 0.3, job=Job(16, sending_rows=sending_rows))).candidate.bits == bits
