@@ -118,6 +118,19 @@ def without_step_hooks(optimizer: torch.optim.Optimizer) -> Iterator[None]:
             table.update(hooks)
 
 
+def has_scripts_code_in_step(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether `step` has a pre-hook or a wrapper that is neither torch's nor ours."""
+    functions = list(getattr(optimizer, "_optimizer_step_pre_hooks", {}).values())
+    step = vars(optimizer).get("step")
+    while step is not None:  # A scheduler may have wrapped the script's wrapper.
+        functions.append(step)
+        step = getattr(step, "__wrapped__", None)
+    # Unlike `__module__`, a function's globals are not copied by `functools.wraps`.
+    modules = [getattr(each, "__globals__", {}).get("__name__", "") for each in functions]
+    own_module = type(optimizer).step.__module__
+    return any(not each.startswith(("torch.", "pushreduce.", own_module)) for each in modules)
+
+
 def cpu_supports(dtype: torch.dtype) -> bool:
     """Returns whether this CPU has instructions for matrix products in a 16-bit type."""
     if not torch.backends.mkldnn.is_available():

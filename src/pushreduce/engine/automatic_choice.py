@@ -9,6 +9,7 @@ A script whose ranks divide their batches chooses again whenever `Reviews` says 
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Collection
 from functools import partial
@@ -18,7 +19,15 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, SCALED, WHITENED
+from pushreduce.algorithms.auto.candidates import (
+    ALL_REDUCE,
+    FORECAST,
+    MAX_BLOCKED_SHARE,
+    SCALED,
+    WHITENED,
+    Candidate,
+    is_lean,
+)
 from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.algorithms.auto.facts import Job, Pace
 from pushreduce.algorithms.auto.joining_choice import first_choice
@@ -29,15 +38,15 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.collectives.coordinator import RESTART, without_autograd
-from pushreduce.engine.guards.rank_local import without_local
-from pushreduce.engine.guards.restart import broadcast_optimizer_state
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.step_clock import NUM_TIMED_STEPS, StepClock
+from pushreduce.engine.switching import expect_noisier_gradients, share_state
 from pushreduce.engine.trial_steps import LONG_PASS_SECONDS, TrialSteps
 
 _ASSUMED_STEP_SECONDS = 1.0
+_NUM_MOMENTS = 2
 _NOISE = 1.15
 """A review keeps a choice that it would make for steps that are longer or shorter by this factor."""
 
@@ -96,13 +105,16 @@ class AutomaticChoice:
 
     def for_parameters(self, parameters: list[nn.Parameter]) -> Chosen:
         """Returns the choice for the parameters. A later optimizer may have taken some, or the script added more."""
-        if self._parameters is not None and not set(parameters) <= set(self._parameters):
+        has_grown = self._parameters is not None and not set(parameters) <= set(self._parameters)
+        if has_grown:
             # What was measured for a small head says little about a whole model.
             with account_of(self._communicator).during("measurement"):
                 self._chooser.measure_new_model()
             self.chosen = self.chosen._replace(settings=self._chooser.placed(self.chosen.settings))
         self._parameters = parameters
-        if not self._has_begun:
+        # With more parameters, a forecast may no longer fit in memory.
+        is_forecast = self.chosen.settings.items() >= FORECAST.settings.items()
+        if not self._has_begun or (has_grown and is_forecast and self._chooser.obstacle_to_forecast):
             self.chosen = _as_data(self._choose())
         return self.chosen
 
@@ -143,6 +155,10 @@ class AutomaticChoice:
 
     def after_step(self, worker: GuardedWorker, clock: StepClock | None = None) -> None:
         """Makes the final choice when enough steps have been timed. Programs of release a5a8bcc pass no clock."""
+        if self._for_joining is not None and not self._has_begun:
+            self._has_begun = True
+            if self._communicator.rank == 0:
+                say(f"pushreduce: {self.chosen.reason}")
         if self.is_final:
             if clock is not None and self.shares is not None:
                 self._review_if_due(worker, clock, self.shares)
@@ -179,31 +195,59 @@ class AutomaticChoice:
         self._adopt(worker, _as_data(choice), when)
         if choice.warning and self._communicator.rank == 0:
             say(f"pushreduce: {choice.warning}")
-        self._watch(choice, choice.step)
+        self._watch(choice.step)
 
-    def _watch(self, choice: Choice, step: StepTime | None) -> None:
+    def _watch(self, step: StepTime | None) -> None:
         if step is not None:  # A drain sends about what the link carries in one period and one step.
-            self._reviews.expect(step, self._chooser.measuring_seconds, choice.candidate.period + 1)
+            self._reviews.expect(
+                step, self._chooser.measuring_seconds, Candidate(*self.chosen[:2]).period + 1
+            )
 
     def _review_if_due(self, worker: GuardedWorker, clock: StepClock, shares: Shares) -> None:
         reviews = self._reviews
         step = shares.recent_step if shares.follow_speeds else None
         reviews.add(step)
         is_best = self.chosen[:2] == (ALL_REDUCE.algorithm, ALL_REDUCE.settings)
-        is_early = 2 * clock.num_steps < (self._chooser.job or Job()).num_steps
-        is_due = reviews.has_changed or (reviews.may_probe and is_early and not is_best)
+        num_steps = (self._chooser.job or Job()).num_steps
+        # A job of unknown length is expected to go on for as long as it has run.
+        num_left = clock.num_steps if math.isinf(num_steps) else num_steps - clock.num_steps
+        has_changed = reviews.has_changed and num_left >= reviews.tally.changed_steps
+        is_due = has_changed or (reviews.may_probe and num_left >= clock.num_steps and not is_best)
         if not is_due or worker.is_in_consensus or not (seconds := self._drain_and_gather(worker, clock)):
             return
         self._chosen_for_seconds = seconds
+        self._chooser.is_review = True
         with worker.coordinator.lock, account_of(self._communicator).during("measurement"):
-            self._chooser.time_link(keeps_faster=not reviews.has_changed)
+            self._chooser.time_link(keeps_faster=not has_changed)
+            num_left = min(self._communicator.allgather(num_left))
         choices = [self._choose(each) for each in (1.0, _NOISE, 1 / _NOISE)]
-        kept = next((each for each in choices if _as_data(each)[:2] == self.chosen[:2]), None)
-        if kept is None:
-            self._announce(worker, choices[0], f"from step {clock.num_steps + 1} on, ")
+        is_same = any(_as_data(each)[:2] == self.chosen[:2] for each in choices)
+        if is_same or not self._may_switch(worker, shares, choices[0], num_left):
+            self._watch(step or choices[0].step)
         else:
-            self._watch(kept, step or kept.step)
+            self._switch_midway(worker, shares, choices[0], clock.num_steps)
         clock.begin_step()
+
+    def _may_switch(self, worker: GuardedWorker, shares: Shares, choice: Choice, num_left: float) -> bool:
+        """Returns whether the optimizer's state can follow. After local steps, only that of rank 0 can be shared."""
+        if worker.algorithm.replicas_are_identical:
+            return True
+        if is_lean(choice.candidate.settings):  # Beside an only worker, the others' states are outdated.
+            return "only_worker" not in self.chosen.settings
+        assert choice.link is not None
+        seconds = choice.link.average_seconds(_NUM_MOMENTS * worker.algorithm.parameters.num_elements)
+        return shares.recent_shares[0] > 0 and seconds <= MAX_BLOCKED_SHARE * num_left * sum(
+            choice.step or ()
+        )
+
+    def _switch_midway(self, worker: GuardedWorker, shares: Shares, choice: Choice, num_steps: int) -> None:
+        were_identical = worker.algorithm.replicas_are_identical
+        self._announce(worker, choice, f"from step {num_steps + 1} on, ")
+        workers = worker.algorithm.worker_of_rank
+        pairs = zip(workers, shares.recent_shares, strict=True)
+        share = sum(its for each, its in pairs if each == workers[self._communicator.rank])
+        if were_identical and share and self.chosen.settings.get("outer") == SCALED:
+            expect_noisier_gradients(self._model, self._optimizer, share)
 
     def _add_pass(self, worker: GuardedWorker) -> None:
         """Counts a backward pass outside `no_sync()`. Under all-reduce SGD, each would send all gradients."""
@@ -211,7 +255,7 @@ class AutomaticChoice:
 
     def at_drain(self) -> None:
         """Finds out whether all ranks are ready to choose. All ranks call it."""
-        if self.is_final and self.shares is None:
+        if self.is_final and not self._reviews.is_watching:
             return
         num_passes = median_low(self._passes_by_step[:-1] or [1])
         own = self._own_seconds, self._num_timed, num_passes, tuple(self._reviews.tally)
@@ -249,6 +293,8 @@ class AutomaticChoice:
                 "the ranks have loaded states for which auto chose differently: load those of one run"
             )
         self._reviews = Reviews()
+        if saved.settings.get("outer") == WHITENED:  # Unfreezing leads to another choice.
+            self._chooser.outer = WHITENED
         self._adopt(worker, saved, "the loaded state keeps its choice: ", trained)
         if self._communicator.rank == 0 and (warning := self._chooser.warning_about(*saved[:2])):
             warnings.warn(warning, stacklevel=1)
@@ -280,12 +326,7 @@ class AutomaticChoice:
         with worker.coordinator.lock, without_autograd():
             worker.rebuild(worker.parameters_with(trained))
             if worker.algorithm.replicas_are_identical and not were_identical:
-                for state in self._optimizer.state.values():  # The mean gradients are dense.
-                    state.update(
-                        {key: each.to_dense() for key, each in state.items() if torch.is_tensor(each)}
-                    )
-                with without_local(self._model, self._optimizer):
-                    broadcast_optimizer_state(self._communicator, self._optimizer, always=True)
+                share_state(self._communicator, self._model, self._optimizer)
 
     def _choose_again(self) -> None:
         """Times further steps, because unfreezing has changed both the size of messages and the step time."""

@@ -1,6 +1,8 @@
 """A prepared loop under `auto` on simulated links, against the same loop on one machine."""
 
 from copy import deepcopy
+from functools import wraps
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -26,6 +28,9 @@ class Job:
         vars(self).update(locals())
         self.step = 0
 
+    def adapt(self, model, optimizer):
+        """Stands for what a script does before it wraps the optimizer."""
+
     def on(self, num_hosts):
         def average_seconds(num_bytes, _):
             return 8 * num_bytes / NUM_WEIGHTS / self.bits(self.step)
@@ -49,6 +54,7 @@ class Job:
         first = parameters_to_vector(model.parameters()).detach()
         optimizer = torch.optim.AdamW(model.parameters(), self.rate)
         loader = DataLoader(INPUTS[: BATCH_SIZE * self.num_steps], BATCH_SIZE)
+        self.adapt(model, optimizer)
         if ranks.size > 1:
             optimizer = DistributedOptimizer(optimizer, model, "auto", communicator=ranks, **self.options)
             loader = optimizer.prepare(loader)
@@ -101,7 +107,7 @@ def test_a_busy_start_does_not_decide_the_job(capsys):
     _, apart = job.compared_on(2)
     assert job.names == ["allreduce", "pipesgd"]
     assert apart < 0.1
-    assert " on, you get nearly the same model" in capsys.readouterr().err
+    assert " on, you get nearly the same steps" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -117,14 +123,15 @@ def test_a_busy_start_does_not_decide_the_job(capsys):
 )
 def test_it_follows_a_link_that_changes_for_good(bits, num_steps, names):
     job = Job(bits, num_steps=num_steps)
-    _, apart = job.compared_on(2)
+    moved, apart = job.compared_on(2)
     assert job.names == names
+    assert moved == pytest.approx(1, abs=0.1)
     assert apart < 0.25
 
 
 @pytest.mark.slow
 def test_longer_steps_end_the_local_ones():
-    job = Job(lambda _: 1, lambda step: 1.0 if step < 12 else 9.0)
+    job = Job(lambda _: 1, lambda step: 1.0 if step < 12 else 30.0)
     moved, _ = job.compared_on(2)
     assert job.names == ["allreduce", "localsgd", "pipesgd"]
     assert moved == pytest.approx(1, abs=0.12)
@@ -137,3 +144,71 @@ def test_a_loaded_state_keeps_its_choice_on_a_slower_link():
     second = Job(lambda _: 0.5, state=first.saved)
     second.on(2)
     assert second.names == ["pipesgd"]
+
+
+def wrap_step(_, optimizer):
+    step = optimizer.step
+    optimizer.step = wraps(step)(lambda: step())
+
+
+@pytest.mark.parametrize(
+    ("adapt", "name"),
+    [
+        (wrap_step, "localsgd"),
+        (lambda _, optimizer: optimizer.register_step_pre_hook(lambda *_: None), "localsgd"),
+        (lambda _, optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 9), "pipesgd"),
+    ],
+    ids=["wrapper", "pre-hook", "scheduler"],
+)
+def test_a_script_whose_own_code_runs_in_the_step_gets_no_forecast(adapt, name):
+    job = Job(lambda _: 5, num_steps=7)
+    job.adapt = adapt
+    job.on(2)
+    assert job.names == ["allreduce", name]
+
+
+def test_unfreezing_ends_a_forecast_that_no_longer_fits(monkeypatch):
+    def adapt(model, _):
+        steps = iter(range(99))
+
+        def freeze_at_first(*_):
+            model[0].requires_grad_(next(steps) > 7)
+
+        freeze_at_first()
+        model.register_forward_pre_hook(freeze_at_first)
+
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=10 * 4 * NUM_WEIGHTS))
+    job = Job(lambda _: 3, num_steps=10)
+    job.adapt = adapt
+    job.on(2)
+    assert job.names == ["allreduce", "pipesgd", "localsgd"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("fast_rank", "name"), [(0, "allreduce"), (1, "localsgd")])
+def test_a_review_never_loses_the_optimizer_state_of_an_only_worker(fast_rank, name, monkeypatch):
+    monkeypatch.setattr("pushreduce.algorithms.auto.review._PATIENCE_OF_PROBES", 0.2)
+    link = SimpleNamespace(bits=1)
+
+    def body(ranks):
+        model = nn.Linear(16, NUM_WEIGHTS // 16, bias=False)
+        plain = torch.optim.AdamW(model.parameters())
+        optimizer = DistributedOptimizer(plain, model, "auto", communicator=ranks, divide_batches=True)
+        source = optimizer.batches.divide_micro_batches(16)
+
+        def run(index):
+            ranks.clock.sleep(0.1 if ranks.rank == fast_rank else 1.2)
+            model(INPUTS[index]).square().mean().backward()
+
+        for step in range(40):
+            link.bits = 1 if step < 8 else 5000
+            optimizer.zero_grad()
+            source.accumulate(16, run)
+            optimizer.step()
+        optimizer.finish()
+        return optimizer.name, int(plain.state[model.weight]["step"])
+
+    cluster = SimulatedCluster(
+        2, ranks_per_host=1, average_seconds=lambda size, _: 8 * size / NUM_WEIGHTS / link.bits
+    )
+    assert cluster.run(body)[fast_rank] == (name, 40)

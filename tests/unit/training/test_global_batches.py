@@ -230,13 +230,14 @@ def test_a_rank_that_never_gets_a_part_takes_the_scaled_steps_too(tmp_path):
         (2e6, "--algorithm allreduce --compression 8bit`"),
         (1e6, "--algorithm allreduce --compression 4bit:hadamard`"),
         (1e5, "--algorithm pipesgd --forecast --compression 4bit:hadamard`"),
-        (1.5e4, "--algorithm localsgd"),
+        (2.4e4, "--algorithm localsgd"),
     ],
 )
 def test_auto_sends_as_many_bits_as_the_link_allows_and_predicts_the_speed_up(
     bits_per_second, choice, tmp_path
 ):
     options = f"{IMAGES} --algorithm auto --global-batch-size 16 --batch-size-per-rank 4 --max-steps 60"
+    options += " --evaluate-every-epochs 9 --checkpoint-every-epochs 9"  # The prediction leaves those out.
     cluster = ClusterModel(2, bits_per_second, latency_seconds=1e-3, step_seconds=1.0, ranks_per_host=1)
     assert train_simulated(settings_of(options, tmp_path, "1 3"), cluster) == 0
     log, summary = ((tmp_path / "run" / name).read_text() for name in ("log.txt", "summary.json"))

@@ -12,6 +12,7 @@ import psutil
 import torch
 from torch import nn
 
+from pushreduce import torch_private
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
     SCALED,
@@ -94,11 +95,12 @@ class Chooser:
     ) -> None:
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
         self._pace = pace
-        self._outer = outer
+        self.outer = outer
         self._is_sharded = is_sharded
         # The caller sets the next ones as it learns them. See `Facts`.
         self.job: Job | None = None
         self.is_timed = False
+        self.is_review = False
         self.start_up_seconds = 0.0
         self.measuring_seconds = 0.0
         """The time that the last measurement of the link has taken."""
@@ -109,6 +111,7 @@ class Chooser:
         """It is None unless the hosts are the workers of the candidates for slow links."""
         self._obstacle = ""
         """Why hosts with several ranks cannot be those workers, in words."""
+        self.obstacle_to_forecast = ""
         self._link: Link | None = None
         self._offloads = self._may_oscillate = False
         self.measure_new_model()
@@ -165,11 +168,8 @@ class Chooser:
             return
         num_elements = sum(each.numel() for each in self._parameters)
         spare_copies = self._spare_copies(has_trained=has_trained)
-        has_room = spare_copies >= _COPIES_OF_FORECAST
-        if self._device.type == "cpu":
-            needed = _COPIES_OF_FORECAST * 4 * num_elements * communicator.local_size
-            has_room = all(communicator.allgather(psutil.virtual_memory().available >= needed))
-        self._has_room_for_forecast = has_room
+        obstacles = communicator.allgather(self._own_obstacle_to_forecast(spare_copies, num_elements))
+        self.obstacle_to_forecast = next(filter(None, obstacles), "")
         # Ranks at their own pace may be at different points of a schedule for the momentum.
         self._may_oscillate = any(communicator.allgather(may_oscillate(self._optimizer)))
         self._obstacle = self._lasting_obstacle
@@ -191,7 +191,7 @@ class Chooser:
         communicator = self._communicator
         start = communicator.clock.now()
         num_elements = sum(each.numel() for each in self._parameters)
-        candidates = all_streaming(offload=self._offloads, outer=self._outer)
+        candidates = all_streaming(offload=self._offloads, outer=self.outer)
         place = torch.device("cpu") if self._offloads else self._device
         job = num_elements, self._device, [each.compression for each in candidates], place
         if self._hosts:
@@ -248,17 +248,18 @@ class Chooser:
             self._ranks_on_host,
             self.job,
             is_timed=self.is_timed,
+            is_review=self.is_review,
             arithmetic_seconds=self._seconds_per_element * num_elements,
             num_passes=num_passes,
             start_up_seconds=self.start_up_seconds,
             pace=self._pace,
-            outer=self._outer,
+            outer=self.outer,
             is_sharded=self._is_sharded,
             offloads=self._offloads,
             host_of_rank=self._hosts.host_of_rank if self._hosts else None,
             host_seconds=self._host_seconds_per_element * num_elements if self._hosts else 0.0,
             obstacle_to_hosts=self._obstacle,
-            obstacle_to_forecast=self._obstacle_to_forecast(),
+            obstacle_to_forecast=self.obstacle_to_forecast,
             unknown_optimizer=next(unknown, ""),
             may_oscillate=self._may_oscillate,
         )
@@ -271,10 +272,16 @@ class Chooser:
             )
         return _choice_of(option, facts)
 
-    def _obstacle_to_forecast(self) -> str:
+    def _own_obstacle_to_forecast(self, spare_copies: float, num_elements: int) -> str:
         if name := irreversible_part(self._optimizer):
             return f"the steps of {name} may not be reversible"
-        if not self._has_room_for_forecast:
+        if any(map(torch_private.has_scripts_code_in_step, parts_of(self._optimizer))):
+            return "the script has a pre-hook or a wrapper on the optimizer's step"
+        if self._device.type == "cpu":
+            spare_copies = psutil.virtual_memory().available / (
+                4 * num_elements * self._communicator.local_size
+            )
+        if spare_copies < _COPIES_OF_FORECAST:
             return f"a rank has no memory for {_COPIES_OF_FORECAST} more copies of the trained weights"
         return ""
 

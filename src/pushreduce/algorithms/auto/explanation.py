@@ -32,12 +32,13 @@ _METHODS = {
 def reason_for(option: Option, facts: Facts) -> str:
     """Returns the line that `auto` prints."""
     reference = "DDP's" if facts.job is None else "one machine's"
+    noun = "steps" if facts.is_review else "model"
     if option.candidate is ALL_REDUCE:
-        model = f"the same model as {reference}"
+        model = f"the same {noun} as {reference}"
     elif option.kind in (Kind.LOCAL_STEPS, Kind.WHOLE_BATCHES):
         model = different_model(option.candidate, reference)
     else:
-        model = f"nearly the same model as {reference}"
+        model = f"nearly the same {noun} as {reference}"
     because = _of_own_batches(option, facts) if facts.job is None else _of_divided_batches(option, facts)
     if option.kind is Kind.LOCAL_STEPS and facts.num_workers > _MAX_TRIED_WORKERS:
         because += (
@@ -65,6 +66,8 @@ def _promise(option: Option, facts: Facts) -> str:
     if job is None:
         return f", at {_speed_up(option, facts):.2f} times the samples per second of the fastest host alone"
     condition = "" if job.whole_seconds else " if a step's time is in proportion to its samples"
+    if facts.is_review:
+        return f", at {_speed_up(option, facts):.2f} times the speed of the fastest host alone{condition}"
     if math.isinf(job.num_steps):
         return (
             f", with steps {_speed_up(option, facts):.2f} times as fast as on the fastest host alone{condition}, "
@@ -163,6 +166,10 @@ def _condition_of_use(facts: Facts, job: Job) -> str:
     batch = facts.batch
     if TOLERANCE * batch.divided >= batch.alone:
         return f"a batch would have to be larger, because dividing one of {job.batch_size} saves no time"
+    if best_together(facts, job).seconds < batch.alone:
+        return (
+            "they or the link would have to be faster, because so small a gain is not worth a different model"
+        )
     return (
         f"communication would have to take less than {duration(batch.alone - batch.divided)} per step instead of "
         f"{duration(best_together(facts, job).seconds - batch.divided)}: use a faster link or larger batches"

@@ -50,6 +50,8 @@ class Facts:
     """It is None if each rank has batches of its own."""
     is_timed: bool = True
     """Whether the step times are measured, and not assumed."""
+    is_review: bool = False
+    """Whether a part of the job has been trained with an earlier choice."""
     arithmetic_seconds: float = 0.0
     """The time to compress the whole model and take an outer step."""
     num_passes: int = 1

@@ -30,6 +30,8 @@ from pushreduce.algorithms.components.combined_optimizer import parts_of
 NUM_STATISTICS = 4
 _NOISE_OF_ADAM = 8.0
 """Its divisor comes from single gradients, while momentum and the local steps smooth its change."""
+_DOMINANT_EPS = 0.01
+"""With an `eps` that is larger than the gradients, an optimizer divides by a constant, as SGD does."""
 _KEPT_BY_TWO_BITS = 0.8
 """Rounding the messages and then their mean to 2 bits leaves this share of the signal, and of its squared length."""
 
@@ -67,9 +69,10 @@ class StepRules:
 
 def _rule_of(kind: type, group: dict[str, Any]) -> StepRule:
     noise_factor = _NOISE_OF_ADAM
-    if _is_named(kind, "SGD"):  # It divides by nothing.
+    eps = group.get("eps")
+    if _is_named(kind, "SGD") or (isinstance(eps, int | float) and eps >= _DOMINANT_EPS):
         noise_factor = 0.0
-    elif _is_named(kind, "Muon|Lion|Lamb|Lars") and group.get("use_muon", True):
+    elif _is_named(kind, "Muon|Lion|Lamb|Lars|Adadelta") and group.get("use_muon", True):
         noise_factor = 1.0  # These normalise the step itself.
     if not group.get("decoupled_weight_decay", _is_named(kind, "AdamW|Muon|Lion|Adafactor")):
         return StepRule(noise_factor)

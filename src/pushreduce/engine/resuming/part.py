@@ -73,7 +73,8 @@ class PartKeeper:
             self.completed_epochs = part.get(_EPOCHS, self.completed_epochs)
             if self._automatic is not None:
                 part = self._return_to_choice(self._automatic, part)
-            if self._of_joining is not None and part.get("common"):  # Only a run that whitens has momentum.
+            # The scaled outer step has no momentum. Scripts have always continued any other by whitening.
+            if self._of_joining is not None and part.get("common"):
                 self._of_joining.resume_whitened(self.worker)
             if not is_strict and part["algorithm"] != self._name:
                 part = {**part, "own": None}

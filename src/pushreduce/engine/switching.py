@@ -1,0 +1,37 @@
+"""Adapts the optimizer's state when `auto` changes between averaged gradients and local steps."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.engine.guards.rank_local import without_local
+from pushreduce.engine.guards.restart import broadcast_optimizer_state
+
+_SECOND_MOMENTS = frozenset(
+    {"exp_avg_sq", "max_exp_avg_sq", "square_avg", "sum", "variance", "row_var", "col_var"}
+    | {"exp_avg_sq_row", "exp_avg_sq_col", "state2", "absmax2"}
+)
+"""Their names in the optimizers of torch, and in those of Transformers and bitsandbytes."""
+
+
+def share_state(communicator: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """Gives all ranks the state of rank 0, after local steps. It is collective."""
+    for state in optimizer.state.values():  # The mean gradients are dense.
+        state.update({key: each.to_dense() for key, each in state.items() if torch.is_tensor(each)})
+    with without_local(model, optimizer):
+        broadcast_optimizer_state(communicator, optimizer, always=True)
+
+
+def expect_noisier_gradients(model: nn.Module, optimizer: torch.optim.Optimizer, share: float) -> None:
+    """Enlarges the second moments to those of a worker that has this share of each batch.
+
+    The scaled outer step makes up for such moments. Adam would take up to a thousand steps to reach them, during which
+    the weights would move too far.
+    """
+    with without_local(model, optimizer):
+        for state in optimizer.state.values():
+            for key in _SECOND_MOMENTS & state.keys():
+                if state[key].is_floating_point():
+                    state[key].div_(share)
