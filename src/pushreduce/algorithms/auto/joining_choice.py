@@ -12,7 +12,14 @@ from typing import Final, Literal
 
 import torch
 
-from pushreduce.algorithms.auto.candidates import Candidate, all_streaming, streaming, with_low_floor
+from pushreduce.algorithms.auto.candidates import (
+    SCALED,
+    WHITENED,
+    Candidate,
+    all_streaming,
+    streaming,
+    with_low_floor,
+)
 from pushreduce.algorithms.auto.choice import Choice, may_oscillate
 from pushreduce.algorithms.auto.explanation import different_model, duration
 from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS
@@ -44,6 +51,15 @@ def with_bits(settings: LocalSGDSettings, bits: int) -> LocalSGDSettings:
     chosen = _candidate(bits, settings.outer).settings
     names = chosen.keys() & {"compression", "outer_lr", "outer_momentum"}
     return replace(settings, **{name: chosen[name] for name in names})
+
+
+def with_outer(settings: LocalSGDSettings, *, is_scaled: bool) -> LocalSGDSettings:
+    """Returns `auto`'s settings for a job that has begun with the scaled or the whitened outer step."""
+    outer = SCALED if is_scaled else WHITENED
+    if not settings.measure_link or {settings.outer, outer} != {SCALED, WHITENED}:
+        return settings
+    chosen = vars(LocalSGDSettings()) | _candidate(_FIRST_BITS, outer).settings
+    return replace(settings, **{name: chosen[name] for name in ("outer", "outer_lr", "outer_momentum")})
 
 
 def choose_bits(

@@ -178,7 +178,8 @@ class StreamingLocalSGD:
                 self._flat.last_read = staging.mark()
         untrained = [index for index in fragment.layout if self._flat.parameters[index] not in trained]
         parameters = [self._flat.parameters[index] for index in fragment.layout]
-        rules = self._step_rules.of(parameters) if fragment.scales else ()
+        # A host that joins may change to the job's outer step before it sends the offer.
+        rules = self._step_rules.of(parameters) if fragment.scales or not self._is_fixed else ()
         self._offers[fragment] = Offer(snapshot, self.unsent_steps[fragment], untrained, total, rules)
         self.unsent_steps[fragment] = 0
         return self._offers[fragment]

@@ -20,6 +20,7 @@ import torch
 from torch import nn
 from typing_extensions import Unpack
 
+from pushreduce.algorithms.auto.joining_choice import with_outer
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
@@ -131,11 +132,12 @@ class ChangingRounds(Algorithm):
     def change_outer_step(self, settings: LocalSGDSettings) -> None:
         """Takes over settings that differ only in the outer step. The host must not have joined yet."""
         self.settings = settings
-        self.rounds.change_outer_step(settings)
+        self.rounds.link.settings = settings
+        self.rounds.link.use(0)
 
     def _new_rule(self) -> StreamingLocalSGD:
         rule = StreamingLocalSGD(
-            self, self.settings, num_workers=None, offloads=True, staging=self._rule.staging
+            self, self.rounds.link.settings, num_workers=None, offloads=True, staging=self._rule.staging
         )
         for each, own in zip(rule.fragments, self._rule.fragments, strict=True):
             # The hosts have agreed on these, whatever the optimizer's settings are now.
@@ -205,7 +207,9 @@ class ChangingRounds(Algorithm):
         samples = self._samples_at_start
         first = self.data.first_after(samples) if self.data else 0
         tag = f"{digest_of(model.weights).hex()} {digest_of(model.momentum).hex()} {samples} {first}"
-        return Ledger(Version(tag, samples), next_batch=first, outer_floor=self.settings.outer_floor)
+        version = Version(f"{tag} {self.settings.outer}", samples)
+        is_scaled = self.settings.outer == "scaled"
+        return Ledger(version, next_batch=first, outer_floor=self.settings.outer_floor, is_scaled=is_scaled)
 
     def _describe(self) -> dict[str, str]:
         """Returns all that the hosts must have in common."""
@@ -213,7 +217,10 @@ class ChangingRounds(Algorithm):
         of_host = {"offload", "measure_link"}
         if self.settings.measure_link:
             of_host.add("outer_floor")
-        chosen = {name: str(each) for name, each in asdict(self.settings).items() if name not in of_host}
+        settings = with_outer(
+            self.settings, is_scaled=False
+        )  # The ledger decides between auto's outer steps.
+        chosen = {name: str(each) for name, each in asdict(settings).items() if name not in of_host}
         return {
             **self.job,
             **describe_worker(self, self._sharded),
@@ -434,7 +441,7 @@ class ChangingRounds(Algorithm):
             return {
                 "round": model.ledger.round,
                 "num_averaged_steps": 0,
-                "outer": self.settings.outer,
+                "outer": self.rounds.link.settings.outer,
                 "outer_weights": model.weights.clone(),
                 "outer_momentum": model.momentum.clone(),
                 "ledger": json.dumps([model.ledger, self.data and self.data.description]),
@@ -446,10 +453,11 @@ class ChangingRounds(Algorithm):
             model = self._channel.model
             ledger, self._saved_data = json.loads(state["ledger"])
             model.ledger = Ledger.from_list(ledger)
+            self.rounds.link.follow_outer_step(is_scaled=model.ledger.is_scaled)
             model.weights.copy_(state["outer_weights"])
 
     def common_state(self) -> dict[str, torch.Tensor]:
-        return self._rule.common_state(self.settings.outer)
+        return self._rule.common_state(self.rounds.link.settings.outer)
 
     def begin_at(self, samples: int) -> None:
         if self.has_joined:

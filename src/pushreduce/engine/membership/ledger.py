@@ -120,6 +120,8 @@ class Ledger(NamedTuple):
     """The floor with which the run began. Under `auto`, hosts that join later use it too."""
     samples_by_name: Mapping[Name, Count] = {}
     """The committed samples of each start of a host."""
+    is_scaled: bool = False
+    """Whether the run began with the scaled outer step. Under `auto`, all its hosts follow this."""
 
     @property
     def is_consistent(self) -> bool:
@@ -153,7 +155,14 @@ class Ledger(NamedTuple):
             by_name[name] = by_name.get(name, 0) + header.committed_samples
         present = {name: header for name, header in headers.items() if header.is_training}
         return Ledger(
-            version, self.round + 1, *self._assign(present), labels, by_host, self.outer_floor, by_name
+            version,
+            self.round + 1,
+            *self._assign(present),
+            labels,
+            by_host,
+            self.outer_floor,
+            by_name,
+            self.is_scaled,
         )
 
     def _assign(self, headers: Mapping[str, Header]) -> tuple[int, dict[str, list[int]]]:

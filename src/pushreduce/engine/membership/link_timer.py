@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from statistics import fmean, median_low
 
-from pushreduce.algorithms.auto.joining_choice import choose_bits, with_bits
+from pushreduce.algorithms.auto.joining_choice import choose_bits, with_bits, with_outer
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
 from pushreduce.engine.membership.ledger import Bits, Header
@@ -54,6 +54,13 @@ class LinkTimer:
         messages, barriers, sizes = zip(*self._times, strict=True)
         # Jitter only adds time, and must not be taken for a lack of bandwidth.
         return header._replace(link_times=(min(messages), median_low(barriers), max(sizes)))
+
+    def follow_outer_step(self, *, is_scaled: bool) -> None:
+        """Takes over the job's outer step, if `auto` has given this host the other one."""
+        if (settings := with_outer(self.settings, is_scaled=is_scaled)) != self.settings:
+            self.settings = settings
+            self.use(self.bits)
+            self._announce(f"the job has begun with `--outer {settings.outer}`, so this host uses that too")
 
     def use(self, bits: Bits) -> None:
         before = self._in_use

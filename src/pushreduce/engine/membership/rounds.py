@@ -106,14 +106,14 @@ class Rounds:
         self.report = Report()
         self.roster = Roster(network, self.report.warn)
         self._server = RecoveryServer(network, self.roster, rule, channel.model.num_bytes, outage_seconds)
-        self._link = LinkTimer(rule, settings, self.report.lines.append)
+        self.link = LinkTimer(rule, settings, self.report.lines.append)
         self._waited_seconds = 0.0
         self.committed = network.new_signal()
         """The signal that wakes training after a commit, a restart or an error."""
         self.is_closing = False
         self.bytes_sent = 0
         self.recovery = RecoveryClient(
-            network, self.roster, channel, rule, link=self._link, report=self.report, wait=self._wait
+            network, self.roster, channel, rule, link=self.link, report=self.report, wait=self._wait
         )
         self.grouping = Grouping(
             network,
@@ -300,17 +300,13 @@ class Rounds:
         self._network.patience_seconds = _PATIENCE_SECONDS[1]  # It holds nobody up, and has more to lose.
         self.recovery.begin(best, has_drifted=has_drifted)
 
-    def change_outer_step(self, settings: LocalSGDSettings) -> None:
-        self._settings = settings
-        self._link.settings = settings
-        self._link.use(0)
-
     # -- a round ---------------------------------------------------------------------------------------------------
 
     def _take_rounds(self, members: Members) -> None:
         """Takes rounds until all members are connected to the next membership."""
-        self._link.begin_membership()
+        self.link.begin_membership()
         ledger = self._channel.model.ledger
+        self.link.follow_outer_step(is_scaled=ledger.is_scaled)
         for each in self._fragments:  # A new member has not seen the last means.
             each.floor.previous = torch.empty(0, device="cpu") if ledger.version.samples else None
             each.floor.limit = (
@@ -340,7 +336,7 @@ class Rounds:
         start = self._clock.now() - own_seconds  # Otherwise, each lost host would make the rounds longer.
         fragment = self._fragments[index]
         contribution = self._contribution_of(channel, index)
-        own_header = self._link.fill_in(self._own_header(members, fragment, contribution))
+        own_header = self.link.fill_in(self._own_header(members, fragment, contribution))
         headers = members.allgather(own_header, Header)
         if all(each.is_switching for each in headers):
             roster.abandon()  # If the next membership has failed meanwhile, this one is repaired.
@@ -353,7 +349,7 @@ class Rounds:
         self._record("send", token=token, round=ledger.round, has_offer=contribution is not None)
         members.means = []
         members.compresses_alone = self._server.expects_hosts
-        self._link.begin_round(headers, compresses_alone=members.compresses_alone)
+        self.link.begin_round(headers, compresses_alone=members.compresses_alone)
         self.grouping.begin_round(members, headers, ledger.round)
         self._waited_seconds = 0.0
         members.delays = [0.0] * members.size
@@ -374,13 +370,14 @@ class Rounds:
             if members.size > 1 or members.compresses_alone:
                 change = Change(
                     index,
-                    self._link.bits,
+                    self.link.bits,
                     gain.factor,
                     gain.num_steps,
                     0.0,
                     members.size,
                     members.means,
                     gain.is_plain,
+                    fragment.scales,
                 )
         by_name = dict(zip(members.membership.hosts, headers, strict=True))
         after = ledger.after(token, by_name)
@@ -388,7 +385,7 @@ class Rounds:
         message_seconds = self._waited_seconds
         members.barrier()
         if gain.factor:
-            self._link.add(
+            self.link.add(
                 headers, message_seconds, self._waited_seconds - message_seconds, fragment.num_bytes
             )
             self.grouping.add(max(self._waited_seconds, min(self._wanted_seconds)), members.delays)

@@ -104,8 +104,8 @@ class Settings(Section):
             own.check()  # Only this object has both the algorithm's own settings and the shared ones.
         if self.algorithm == algorithms.AUTO and self.outer_of_auto not in (SCALED, WHITENED):
             raise SettingsError(
-                f"--algorithm auto has no --outer {self.outer_of_auto}: give {SCALED} or {WHITENED}, or --algorithm "
-                "localsgd"
+                f"--algorithm auto has no --outer {self.outer_of_auto}: give {SCALED} or {WHITENED}, or name an "
+                "algorithm"
             )
         if self.join is not None:
             self._check_join()

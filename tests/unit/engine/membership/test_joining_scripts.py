@@ -76,8 +76,10 @@ def test_a_late_host_skips_the_past_epochs_and_gets_the_weights_and_the_buffers(
 @pytest.mark.slow_except("True")
 @pytest.mark.parametrize("inside_consensus", [False, True])
 def test_hosts_resume_from_the_only_checkpoint_among_them(on_hosts, inside_consensus):
+    """The job has the outer step of release 0.4.0, which a script that does not name it must continue."""
+
     def first(communicator, network):
-        model, optimizer = wrap(communicator)
+        model, optimizer = wrap(communicator, outer="whitened")
         train_epoch(model, optimizer, SharedBatchSampler(DATA, 8, optimizer, epochs=1), network)
         with optimizer.consensus():
             saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
@@ -358,3 +360,22 @@ def test_the_parts_of_a_global_batch_follow_the_hosts_that_are_present(on_hosts,
     assert [each[-10] for each in parts] == [12, 4, 8]
     assert len(set(totals)) == len(set(rates)) == 1
     assert 3200 <= totals[0] < 3200 + 24
+
+
+@pytest.mark.parametrize("outers", [("whitened", "scaled"), ("scaled", "whitened")], ids=" ".join)
+def test_a_late_host_takes_over_the_outer_step_of_the_job(on_hosts, outers, capsys):
+    def script(communicator, network):
+        is_late = network.label == "c"
+        network.sleep(5.0 * is_late)
+        model, optimizer = wrap(communicator, outer=outers[is_late])
+        sampler = SharedBatchSampler(DATA, 8, optimizer, epochs=6)
+        used = [each for _ in range(6) for each in train_epoch(model, optimizer, sampler, network)]
+        optimizer.finish()
+        assert used
+        assert bool(optimizer.algorithm.common_state()) == (outers[0] == "whitened")
+        optimizer.close()
+        return model[1].weight
+
+    first, *others = on_hosts(script, "abc")
+    assert all(torch.equal(first, each) for each in others)
+    assert f"the job has begun with `--outer {outers[0]}`" in capsys.readouterr().err

@@ -198,6 +198,7 @@ class RecoveryClient:
         rule = self._rule
         if change.fragment_index >= len(rule.fragments) or (change.bits and rule.format is None):
             raise BadMessageError("a round of other settings")
+        self._link.follow_outer_step(is_scaled=change.is_scaled)
         self._link.use(change.bits)
         peers = Replay(change.num_hosts, change.messages)
         sent = rule.send(peers, "missed change", rule.fragments[change.fragment_index], None, 0.0)

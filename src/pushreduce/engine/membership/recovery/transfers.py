@@ -51,6 +51,7 @@ class Change(NamedTuple):
     num_hosts: Count
     messages: Sequence[bytes]
     is_plain: bool = False
+    is_scaled: bool = False
 
     @property
     def num_bytes(self) -> int:
