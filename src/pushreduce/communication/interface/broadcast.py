@@ -29,15 +29,17 @@ def _digest_of_all(tensors: Sequence[torch.Tensor]) -> bytes:
 
 
 def broadcast_differing(communicator: Communicator, tensors: Sequence[torch.Tensor], name: str) -> None:
-    """Works like `broadcast_tensors`, but leaves out large or frozen tensors that all ranks have already."""
+    """Works like `broadcast_tensors`, but leaves out parameters and large tensors that all ranks have already."""
     plain = {index: each for index, each in enumerate(tensors) if type(each.data) is torch.Tensor}
     large = [[index] for index, each in plain.items() if each.nbytes > _SMALL_BYTES]
-    frozen = [
-        index
+    small = {
+        index: each.requires_grad
         for index, each in plain.items()
-        if each.nbytes <= _SMALL_BYTES and isinstance(each, torch.nn.Parameter) and not each.requires_grad
-    ]
-    groups = large + ([frozen] if frozen else [])
+        if each.nbytes <= _SMALL_BYTES and isinstance(each, torch.nn.Parameter)
+    }
+    frozen = [index for index, is_trained in small.items() if not is_trained]
+    trained = [index for index, is_trained in small.items() if is_trained]  # LoRA has hundreds of them.
+    groups = [each for each in (*large, frozen, trained) if each]
     equal: set[int] = set()
     if communicator.size > 1:
         by_rank = agree(
