@@ -46,6 +46,8 @@ from pushreduce.engine.switching import expect_noisier_gradients, share_state
 from pushreduce.engine.trial_steps import LONG_PASS_SECONDS, TrialSteps
 
 _ASSUMED_STEP_SECONDS = 1.0
+_NUM_COSTLY_STEPS = 3
+_COSTLY_WAIT_SECONDS = 0.5
 _NUM_MOMENTS = 2
 _NOISE = 1.15
 """A review keeps a choice that it would make for steps that are longer or shorter by this factor."""
@@ -172,7 +174,9 @@ class AutomaticChoice:
             self._count_pass = partial(self._add_pass, worker)
             worker.passes.listen(self._count_pass)
         self._passes_by_step.append(0)
-        if self._num_timed < NUM_TIMED_STEPS or not (seconds := self._drain_and_gather(worker, clock)):
+        if self._num_timed < self._num_steps_to_time() or not (
+            seconds := self._drain_and_gather(worker, clock)
+        ):
             return
         with worker.coordinator.lock:
             waits = self._communicator.allgather(worker.algorithm.stats.blocked_seconds)
@@ -180,6 +184,11 @@ class AutomaticChoice:
             choice = self._choose_finally(seconds)
         self._announce(worker, choice)
         clock.begin_step()
+
+    def _num_steps_to_time(self) -> int:
+        """Steps that wait long for the link are cut short, if a review can correct a choice from too few."""
+        step = None if self.shares is None else self._choose().step
+        return _NUM_COSTLY_STEPS if step and step.waiting > _COSTLY_WAIT_SECONDS else NUM_TIMED_STEPS
 
     def _drain_and_gather(self, worker: GuardedWorker, clock: StepClock) -> list[float]:
         """Returns each rank's time for a step or a whole global batch, or nothing if some rank is not ready."""
