@@ -118,7 +118,7 @@ def _draw(results: dict[str, dict[str, Any]], path: Path) -> None:
         by_time.plot(each["times"], each["losses"], **style)
     by_step.set(xlabel="Step", ylabel="Training loss")
     by_time.set(xlabel="Seconds since the command", xlim=(0, None))
-    by_step.legend()
+    figure.legend(loc="outside upper center", ncols=len(results), frameon=False)
     figure.savefig(path, dpi=120)
 
 
@@ -128,7 +128,7 @@ def main() -> None:
     snapshot_download("HuggingFaceTB/SmolLM2-135M", allow_patterns=["*.json", "*.txt", "*.safetensors"])
     with own_results.beside(HERE, ["results.md", "figure.png"], publish=arguments.publish) as folder:
         results: dict[str, dict[str, Any]] = {}
-        bits_per_second = 1e9
+        bits_per_second = 1e7  # One machine sends nothing.
         for system in _TITLES:
             if not (path := folder / f"{system}.pt").exists():
                 _measure(system, bits_per_second, path)
