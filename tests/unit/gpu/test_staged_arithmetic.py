@@ -42,7 +42,7 @@ def new_model(gpu, dtype=torch.float32):
     return model, torch.optim.SGD(model.parameters(), 0.1, weight_decay=0.01)
 
 
-def train(algorithm, gpu, seed, num_steps, sleep, num_passes=1):
+def train(algorithm, gpu, seed, num_steps, sleep, num_passes=1, meet=lambda: None):
     """Half of the tall matrix only decays, and the wide one is frozen after two steps."""
     generator, model = torch.Generator().manual_seed(seed), algorithm.model
     gradients = [torch.randn(each.shape, generator=generator, dtype=each.dtype) for each in model]
@@ -61,7 +61,9 @@ def train(algorithm, gpu, seed, num_steps, sleep, num_passes=1):
                 each.grad = None if index == 2 and step >= 2 else gradients[index]
             algorithm.step(8)
         if gpu:
+            meet()  # The counts are those of all ranks, so none may be a step ahead.
             vars(gpu).setdefault("work_by_step", []).append(gpu.work.copy())
+            meet()
 
 
 def weights_of(algorithm):
@@ -69,13 +71,22 @@ def weights_of(algorithm):
 
 
 def run_fixed(
-    settings, *, on_gpu, num_steps=9, dtype=torch.float32, seconds_per_round=0.01, size=2, num_passes=1
+    settings,
+    *,
+    on_gpu,
+    num_steps=9,
+    dtype=torch.float32,
+    seconds_per_round=0.01,
+    size=2,
+    num_passes=1,
+    in_lockstep=False,
 ):
     def body(communicator, gpu=None):
         model, optimizer = new_model(gpu, dtype)
         algorithm = build_algorithm("localsgd", model, optimizer, communicator, settings)
         algorithm.relative_batch_size = 1.0 if dtype == torch.float32 else (0.5, 1.5, 1.0)[communicator.rank]
-        train(algorithm, gpu, communicator.rank, num_steps, communicator.clock.sleep, num_passes)
+        meet = communicator.barrier if in_lockstep else lambda: None
+        train(algorithm, gpu, communicator.rank, num_steps, communicator.clock.sleep, num_passes, meet)
         num_rounds = algorithm.stats.messages
         algorithm.finish()
         return weights_of(algorithm), num_rounds, gpu
@@ -195,7 +206,7 @@ def assert_host_only_stores_and_sends(gpu):
 
 
 def test_an_offloading_host_only_stores_and_sends():
-    assert_host_only_stores_and_sends(run_fixed(AUTO, on_gpu=True, num_steps=6)[2])
+    assert_host_only_stores_and_sends(run_fixed(AUTO, on_gpu=True, num_steps=6, in_lockstep=True)[2])
 
 
 def test_hosts_that_join_only_store_and_send_and_take_the_local_steps_of_a_cpu():
