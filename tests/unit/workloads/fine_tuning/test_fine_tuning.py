@@ -287,7 +287,7 @@ def test_a_resumed_run_is_loaded_by_from_pretrained_and_sends_no_pretrained_weig
     assert loop.resumed_from_samples > 0
     if recipe == "lora":
         adapter_bytes = 4 * loop.algorithm.parameters.num_elements
-        assert max(num_bytes for _, num_bytes in broadcast_bytes) <= adapter_bytes + 200  # Rotary frequencies
+        assert all(size <= adapter_bytes + 200 for _, size in broadcast_bytes)  # Rotary frequencies
         assert all("lora_" in name for name in torch.load(loop.run_directory.model_pt))
     assert not [name for name, _ in broadcast_bytes if name.startswith("initial") and name != "initial.small"]
     tokens = torch.arange(1, 30)[None]
