@@ -34,7 +34,7 @@ EXAMPLE = ROOT / "hostfiles" / "ten_gigabit.yaml"
         ("--cluster {example} --model-bytes 1e6 --step-seconds 0", ["step_seconds is 0", "--step-seconds"]),
         ("--cluster {example} --model-bytes 1e6 --output no/plan.png", ["no is not a directory"]),
         ("--cluster {example} --model-bytes 1e6 --output plan.pdf", ["plan.pdf", ".png"]),
-        ("--cluster {example} --model-bytes 1e6 --compression 3bit", ["--compression is '3bit'", "2bit"]),
+        ("--cluster {example} --model-bytes 1e6 --compression 5bit", ["--compression is '5bit'", "2bit"]),
         ("--cluster {example} --model-bytes 1e6 --seed -1", ["--seed is -1", "[0, inf)"]),
     ],
 )

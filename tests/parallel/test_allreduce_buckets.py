@@ -322,7 +322,7 @@ def test_an_overflow_in_one_bucket_resets_all_residuals(compression):
     ("settings", "message"),
     [
         ({"compression": torch.float16}, "compression must be a string"),
-        ({"compression": "3bit"}, "^compression is '3bit': give none, bfloat16"),
+        ({"compression": "5bit"}, "^compression is '5bit': give none, bfloat16"),
         (
             {"compression": "topk:0.1", "wire_dtype": "float16"},
             '^compression="topk:0.1" and wire_dtype="float16"',

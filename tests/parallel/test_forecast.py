@@ -80,7 +80,7 @@ def gradient_of(rank, number, x):
     return x - np.random.default_rng([rank, number]).standard_normal(len(x))
 
 
-@pytest.mark.parametrize("compression", ["none", "4bit:hadamard", "2bit:hadamard", "1bit:hadamard"])
+@pytest.mark.parametrize("compression", ["none", "4bit:hadamard", "3bit:hadamard", "1bit:hadamard"])
 def test_unequal_parts_and_drains_match_the_oracle(compression):
     settings = PipeSGDSettings(forecast=True, compression=compression)
 

@@ -12,8 +12,8 @@ from pushreduce.settings.section import SettingsError
 SIXTEEN_BITS = ("bfloat16", "float16")
 _ABBREVIATIONS = {"bf16": "bfloat16", "fp16": "float16"}
 _FORMS = (
-    "none, bfloat16, float16, 8bit, 4bit, 2bit, 1bit (add :hadamard to rotate the values first), topk:FRACTION with "
-    "a fraction between 0 and 1, such as topk:0.03, or lowrank:RANK with a rank of 1 or more, such as lowrank:4"
+    "none, bfloat16, float16, 8bit, 4bit, 3bit, 2bit, 1bit (add :hadamard to rotate the values first), topk:FRACTION "
+    "with a fraction between 0 and 1, such as topk:0.03, or lowrank:RANK with a rank of 1 or more, such as lowrank:4"
 )
 _SCALE_BITS, _BLOCK, _SPARSE_BLOCK, _BITS_PER_KEPT_VALUE = 32, 256, 4096, 16
 """The sizes in `formats`, which needs torch. A test compares the two."""
@@ -58,7 +58,7 @@ def compression_named(text: str) -> Compression:
     word = _ABBREVIATIONS.get(word, word)
     if word in SIXTEEN_BITS:
         return Compression(word, 16.0)
-    if match := re.fullmatch(r"([8421])[-_ ]?bits?(:hadamard)?", word):
+    if match := re.fullmatch(r"([84321])[-_ ]?bits?(:hadamard)?", word):
         return Compression(f"{match[1]}bit{match[2] or ''}", int(match[1]) + _SCALE_BITS / _BLOCK)
     if (match := re.fullmatch(r"low[-_ ]?rank:([0-9]{1,9})", word)) and (rank := int(match[1])) > 0:
         return Compression(f"lowrank:{rank}", rank=rank)

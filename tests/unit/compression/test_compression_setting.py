@@ -31,7 +31,7 @@ def test_an_unambiguous_spelling_is_understood(text, name):
 
 @pytest.mark.parametrize(
     "text",
-    ["int8", "3bit", "topk:3", "topk:0", "topk:nan", "topk", "lowrank:0", "lowrank:1.5", "float16:hadamard"],
+    ["int8", "5bit", "topk:3", "topk:0", "topk:nan", "topk", "lowrank:0", "lowrank:1.5", "float16:hadamard"],
 )
 def test_a_malformed_value_is_refused_with_the_valid_forms(text):
     with pytest.raises(SettingsError, match=f"^--compression is '{text}': give none, .* lowrank:4$"):

@@ -11,7 +11,7 @@ from pushreduce.communication.interface import wire_format
 from pushreduce.communication.interface.compressed_average import checksum
 from pushreduce.compression.formats import format_named, quantised
 
-QUANTISED = [f"{bits}bit{rotation}" for bits in (8, 4, 2, 1) for rotation in ("", ":hadamard")]
+QUANTISED = [f"{bits}bit{rotation}" for bits in (8, 4, 3, 2, 1) for rotation in ("", ":hadamard")]
 NAMES = ["bfloat16", "float16", *QUANTISED, "topk:0.03"]
 
 
@@ -53,8 +53,10 @@ def test_quantisation_takes_the_nearest_levels_and_the_best_scale(name, monkeypa
         if bits >= 4:
             grid = np.linspace(-1, 1, 2**bits - 1) * abs(block).max()
         else:
-            grid = (np.arange(2**bits) - (2**bits - 1) / 2) * 1.25 * abs(block).mean()
-        ties_as_ours = np.where(block == 0, 1e-9 if bits == 2 else -1e-9, block)
+            grid = (
+                (np.arange(2**bits) - (2**bits - 1) / 2) * (0.75 if bits == 3 else 1.25) * abs(block).mean()
+            )
+        ties_as_ours = np.where(block == 0, 1e-9 if bits in (2, 3) else -1e-9, block)
         nearest = grid[abs(ties_as_ours[:, None] - grid).argmin(1)]
         expected.append(basis.T @ nearest * (nearest @ block) / (nearest @ nearest))
     np.testing.assert_allclose(received(name, values), np.concatenate(expected)[:1500], rtol=1e-6, atol=1e-12)
@@ -71,7 +73,14 @@ def test_top_k_sends_the_largest_values_of_each_block():
 
 @pytest.mark.parametrize(
     ("name", "bits"),
-    [("float16", 16), ("8bit", 8.125), ("2bit:hadamard", 2.125), ("1bit", 1.125), ("topk:0.25", 4.008)],
+    [
+        ("float16", 16),
+        ("8bit", 8.125),
+        ("2bit:hadamard", 2.125),
+        ("3bit", 3.125),
+        ("1bit", 1.125),
+        ("topk:0.25", 4.008),
+    ],
 )
 def test_the_bits_are_packed(name, bits):
     assert 8 * format_named(name).num_bytes(1 << 20) / (1 << 20) == pytest.approx(bits, abs=1e-3)
@@ -102,7 +111,7 @@ def test_zeros_arrive_as_zeros_and_the_other_values_as_in_the_oracle(name, share
     values = normal(5000).masked_fill(is_zero, 0.0)
     result = received(name, values)
     assert not result[is_zero].any()
-    assert (result - values).norm() < (0.5 if name[0] in "248" else 0.95) * values.norm()
+    assert (result - values).norm() < (0.5 if name[0] in "2348" else 0.95) * values.norm()
     np.testing.assert_allclose(result, decoded(values.numpy(), name), rtol=1e-9)
 
 
@@ -139,7 +148,7 @@ def test_a_value_that_is_not_finite_arrives_as_one(name, bad):
     assert result[4096:].isfinite().all()
 
 
-@pytest.mark.parametrize("name", ["3bit", "topk:0", "topk:1.5", "topk:nan", "topk:", "float32"])
+@pytest.mark.parametrize("name", ["5bit", "topk:0", "topk:1.5", "topk:nan", "topk:", "float32"])
 def test_an_unknown_format_is_refused(name):
     with pytest.raises(ValueError, match=r"format|fraction|float"):
         format_named(name)

@@ -24,7 +24,7 @@ SCALED = "scaled"
 WHITENED = "whitened"
 NESTEROV = "nesterov"
 """A stored run with --join may have this outer step, and still changes between its formats."""
-FORMATS = {32: "none", 16: "bfloat16", 8: "8bit", 4: "4bit:hadamard", 2: "2bit:hadamard"}
+FORMATS = {32: "none", 16: "bfloat16", 8: "8bit", 4: "4bit:hadamard", 3: "3bit:hadamard", 2: "2bit:hadamard"}
 _OUTER_STEPS: dict[str, dict[int, dict[str, Any]]] = {
     SCALED: {4: {}, 2: {}},
     WHITENED: {

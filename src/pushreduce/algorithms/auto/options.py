@@ -44,8 +44,8 @@ _GAIN_OF_LOCAL_STEPS = 1.3
 _GAIN_OVER_ONE_HOST = 1.1
 """Local steps must be this many times as fast as the fastest host alone."""
 _BITS_OF_WAITING = (32, 16, 8, 4)
-_BITS_OF_FORECAST = (16, 8, 4, 2)
-"""With 1 bit, the model ends farther from one machine's than with local steps that send as much."""
+_BITS_OF_FORECAST = (16, 8, 4, 3)
+"""With 2 bits, Adam's steps shrink by up to a quarter, and the model is no nearer than after local steps."""
 _MIN_OWN_STEPS = 200
 """Whole batches give the weights fewer updates, which a shorter run cannot make up for."""
 _MIN_USEFUL_SHARE = 0.8
@@ -142,11 +142,8 @@ def _forecast(facts: Facts, job: Job) -> Option:
 def _with_most_bits(kind: Kind, plain: Candidate, seconds: dict[int, float], divided: float) -> Option:
     longest = max(TOLERANCE * min(seconds.values()), divided + NEGLIGIBLE_SECONDS)
     bits = max(each for each in seconds if seconds[each] <= longest)
-    # Below 4 bits, the model suffers more than it does from a forecast, so they must save as much time.
-    if bits < 4 and seconds[4] < _GAIN_OF_FORECAST * seconds[bits]:
-        bits = 4
     candidate = plain if bits == 32 else plain.with_settings(compression=FORMATS[bits])
-    return Option(kind, candidate, seconds[bits], _share(seconds[bits] - divided, divided))
+    return Option(kind, candidate, seconds[bits])
 
 
 def gradient_seconds(facts: Facts, bits: int) -> float:

@@ -29,7 +29,7 @@ class WireSettings(SharedSection):
     wire_dtype: Literal["full", "bfloat16", "float16"] = "full"
     """The precision of messages. It is another way to give the 16-bit values of --compression."""
     compression: str | None = field(default=None, kw_only=True)
-    """The format of messages: none, bfloat16, float16, 8bit, 4bit, 2bit, 1bit (add :hadamard to rotate the values
+    """The format of messages: none, bfloat16, float16, 8bit, 4bit, 3bit, 2bit, 1bit (add :hadamard to rotate the values
     first), topk:0.03 (the fraction kept) or lowrank:4. What a message leaves out is added to a later one
     (error feedback), so it is not lost. SGP takes only the 16-bit formats. By default, messages are not compressed.
     """

@@ -218,11 +218,14 @@ def decoded(x: Vector, compression: str, keeps_zeros: bool = True) -> Vector:
 
 
 def _with_zero_level(blocks: Vector, bits: int) -> Vector:
-    """Returns the decoded blocks. Below 4 bits, all large values get one magnitude, and the others become zero."""
+    """Returns the decoded blocks. Below 3 bits, all large values get one magnitude, and the others become zero."""
     if bits >= 4:
         levels, scales = _quantised(blocks, bits)
         return levels * _as_float32(scales)
     total = partial(np.sum, axis=1, keepdims=True)
+    if bits == 3:
+        levels = np.clip(np.rint(_ratio(blocks * total(abs(blocks)), 0.6 * total(blocks**2))), -3, 3)
+        return levels * _as_float32(_ratio(total(levels * blocks), total(levels**2)))
     signs = np.sign(blocks) * (abs(blocks) > _ratio(total(blocks**2), 2 * total(abs(blocks))))
     is_falling = total(blocks * abs(blocks)) < 0
     if bits == 1:  # Only the sign with more energy is sent.
@@ -240,7 +243,7 @@ def _quantised(blocks: Vector, bits: int) -> tuple[Vector, Vector]:
         levels = np.rint(_ratio(blocks, abs(blocks).max(axis=1, keepdims=True) / largest) + largest) - largest
     else:  # The levels are the odd numbers up to the largest.
         largest = 2**bits - 1
-        steps = _ratio(blocks, 1.25 * abs(blocks).mean(axis=1, keepdims=True))
+        steps = _ratio(blocks, (0.75 if bits == 3 else 1.25) * abs(blocks).mean(axis=1, keepdims=True))
         levels = 2 * np.clip(np.rint(steps + largest / 2), 0, largest) - largest
     return levels, _ratio(
         (levels * blocks).sum(axis=1, keepdims=True), (levels**2).sum(axis=1, keepdims=True)

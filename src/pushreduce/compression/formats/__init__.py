@@ -22,7 +22,7 @@ def format_named(name: str, *, counts_senders: bool = False) -> WireFormat:
     """
     if name in ("bfloat16", "float16"):
         return HalfPrecision(getattr(torch, name))
-    if match := re.fullmatch(r"([1248])bit(:hadamard)?", name):
+    if match := re.fullmatch(r"([12348])bit(:hadamard)?", name):
         return Quantised(int(match[1]), is_rotated=bool(match[2]))
     if name.startswith("topk:"):
         return TopK(float(name.removeprefix("topk:")), counts_senders=counts_senders)

@@ -1,4 +1,4 @@
-"""Quantisation to 8, 4, 2 or 1 bit per value, with a scale for every 256 values.
+"""Quantisation to 8, 4, 3, 2 or 1 bit per value, with a scale for every 256 values.
 
 A block x is sent as whole-numbered levels q and a scale s. The scale is the least-squares fit s = <x, q> / <q, q>, so
 the error is never larger than x, whatever its distribution. Error feedback needs that to keep the residual bounded.
@@ -18,11 +18,14 @@ import torch
 from pushreduce.communication.interface.wire_format import scratch, tiles
 from pushreduce.compression.formats.blocks import BlockFormat
 
-_STEP_PER_MEAN_MAGNITUDE = 1.25
-"""For normally distributed values, four evenly spaced levels have the least error at this spacing (Max, 1960)."""
+_STEP_PER_MEAN_MAGNITUDE = {1: 1.25, 2: 1.25, 3: 0.75}
+"""By the bits, the even spacing that has about the least error for normally distributed values (Max, 1960)."""
 
 _WORDS = {4: torch.int16, 2: torch.int32, 1: torch.int64}
 """For each number of bits, the integer type that has one byte for every code that fits into a byte."""
+
+_MASKS_OF_THREE_BITS = (0x0707070707070707, 0x003F003F003F003F, 0x00000FFF00000FFF, 0xFFFFFF)
+"""The places of eight such codes in a word, in groups of 1, 2, 4 and 8."""
 
 _NEGLIGIBLE = 2.0**-40
 """Up to this fraction of its block's largest magnitude, a float64 value counts as zero. Otherwise a replay could take
@@ -37,7 +40,8 @@ class Quantised(BlockFormat):
 
     With 8 and 4 bits, the levels include zero and reach the block's largest magnitude. With 2 bits they are -3, -1, 1
     and 3, and with 1 bit they are -1 and 1. In a block with a zero, 2 bits give -2, 0 and 2. With 1 bit, such a block
-    has 0 and either 2 or -2, which the last bit of its scale selects.
+    has 0 and either 2 or -2, which the last bit of its scale selects. With 3 bits, the levels are the odd numbers
+    from -7 to 7, or the even ones in a block with a zero.
 
     Args:
         is_rotated: whether each block is first rotated, which spreads its outliers over all its values.
@@ -72,18 +76,21 @@ class Quantised(BlockFormat):
             steps = _extreme_magnitudes(values, levels, math.inf).div_(self._largest_code / 2)
         else:
             magnitudes = torch.abs(values, out=levels)
-            steps = magnitudes.mean(1, keepdim=True).mul_(_STEP_PER_MEAN_MAGNITUDE)
+            steps = magnitudes.mean(1, keepdim=True).mul_(_STEP_PER_MEAN_MAGNITUDE[self._bits])
             if has_zero is not None:
                 # The sum of squares over the sum of magnitudes gives the same step for normally distributed values,
                 # however many zeros are among them.
                 shares = magnitudes.div_(magnitudes.sum(1, keepdim=True).clamp_(min=tiny)).mul_(values)
                 is_falling = has_zero & (shares.sum(1, keepdim=True) < 0) if self._bits == 1 else None
-                steps = torch.where(has_zero, shares.abs_().sum(1, keepdim=True), steps)
+                among_zeros = shares.abs_().sum(1, keepdim=True)
+                if self._bits == 3:
+                    among_zeros.mul_(_STEP_PER_MEAN_MAGNITUDE[3] / _STEP_PER_MEAN_MAGNITUDE[2])
+                steps = torch.where(has_zero, among_zeros, steps)
         middle = self._code_of_zero(has_zero, is_falling)
         torch.div(values, steps.clamp_(min=tiny), out=levels)
         # NaN has no integer. It reaches the receiver through the scale.
         levels.add_(middle).round_().clamp_(0, self._largest_code).nan_to_num_()
-        if self._bits == 2 and isinstance(middle, torch.Tensor):
+        if self._bits in (2, 3) and isinstance(middle, torch.Tensor):
             levels.clamp_(max=2 * middle)
         self._pack(levels.view(-1), codes.view(-1))
         self._centre(levels, middle, levels)
@@ -116,7 +123,7 @@ class Quantised(BlockFormat):
         middle = self._largest_code / 2
         if has_zero is None or self._bits >= 4:
             return middle
-        return torch.where(has_zero, 1.0 if is_falling is None else is_falling.float(), middle)
+        return torch.where(has_zero, middle - 0.5 if is_falling is None else is_falling.float(), middle)
 
     def _decode_blocks(
         self, codes: torch.Tensor, scales: torch.Tensor, out: torch.Tensor, alpha: float | None
@@ -156,7 +163,11 @@ class Quantised(BlockFormat):
         if self._bits == 8:
             packed.copy_(narrow)
             return
-        words = scratch("words", codes, dtype=torch.uint8).copy_(narrow).view(_WORDS[self._bits])
+        in_bytes = scratch("words", codes, dtype=torch.uint8).copy_(narrow)
+        if self._bits == 3:
+            _pack_three_bits(in_bytes, packed)
+            return
+        words = in_bytes.view(_WORDS[self._bits])
         shifted = scratch("shifted", words)
         for shift in self._shifts():  # Each step joins neighbouring groups of codes.
             words.bitwise_or_(torch.bitwise_right_shift(words, shift, out=shifted))
@@ -166,6 +177,8 @@ class Quantised(BlockFormat):
         """Returns the codes with one byte each."""
         if self._bits == 8:
             return packed
+        if self._bits == 3:
+            return _unpack_three_bits(packed)
         words = scratch("words", packed, dtype=_WORDS[self._bits]).copy_(packed)
         shifted = scratch("shifted", words)
         for shift in self._shifts():
@@ -174,6 +187,27 @@ class Quantised(BlockFormat):
 
     def _shifts(self) -> list[int]:
         return [(8 - self._bits) << step for step in range((8 // self._bits).bit_length() - 1)]
+
+
+def _pack_three_bits(codes: torch.Tensor, packed: torch.Tensor) -> None:
+    """Puts every eight codes into three bytes. It overwrites `codes`, which have one byte each."""
+    words = codes.view(torch.int64)
+    shifted = scratch("shifted", words)
+    for step in range(3):
+        words.bitwise_or_(torch.bitwise_right_shift(words, 5 << step, out=shifted))
+        words.bitwise_and_(_MASKS_OF_THREE_BITS[step + 1])
+    packed.view(-1, 3).copy_(codes.view(-1, 8)[:, :3])
+
+
+def _unpack_three_bits(packed: torch.Tensor) -> torch.Tensor:
+    words = scratch("words", packed, len(packed) // 3, dtype=torch.int64).zero_()
+    codes = words.view(torch.uint8)
+    codes.view(-1, 8)[:, :3].copy_(packed.view(-1, 3))
+    shifted = scratch("shifted", words)
+    for step in reversed(range(3)):
+        words.bitwise_or_(torch.bitwise_left_shift(words, 5 << step, out=shifted))
+        words.bitwise_and_(_MASKS_OF_THREE_BITS[step])
+    return codes
 
 
 def _extreme_magnitudes(blocks: torch.Tensor, memory: torch.Tensor, order: float) -> torch.Tensor:

@@ -30,7 +30,7 @@ class Machine:
     half_precision_seconds_per_byte: float = 0.0
     """The time to encode a byte of float32 in 16 bits, with its residual, and to decode it again."""
     quantised_seconds_per_byte: float = 0.0
-    """The same for 8, 4, 2 or 1 bit."""
+    """The same for 1 to 8 bits."""
     rotated_seconds_per_byte: float = 0.0
     """The same for those formats with a Hadamard rotation."""
     top_k_seconds_per_byte: float = 0.0
