@@ -4,12 +4,11 @@ Training starts with the choice for steps of one second. After a few steps, the 
 time, and replace the algorithm if the result differs. A caller that can run its model on demand, as `pushreduce train`
 can, times trial steps before training instead.
 
-A script whose ranks divide their batches chooses again whenever `Reviews` says so.
+A script whose ranks divide their batches chooses again whenever its `Reviewer` says so.
 """
 
 from __future__ import annotations
 
-import math
 import warnings
 from collections.abc import Callable, Collection
 from functools import partial
@@ -20,19 +19,15 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.auto.candidates import (
-    ALL_REDUCE,
     FORECAST,
-    MAX_BLOCKED_SHARE,
     SCALED,
     WHITENED,
-    Candidate,
-    is_lean,
 )
 from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.algorithms.auto.facts import Job, Pace
 from pushreduce.algorithms.auto.joining_choice import first_choice
 from pushreduce.algorithms.auto.review import Reviews, Tally
-from pushreduce.algorithms.base.shares import Shares, StepTime
+from pushreduce.algorithms.base.shares import Shares
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.accounting import account_of
@@ -40,6 +35,7 @@ from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.collectives.coordinator import RESTART, without_autograd
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.reviewer import Reviewer
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.step_clock import NUM_TIMED_STEPS, StepClock
 from pushreduce.engine.switching import expect_noisier_gradients, share_state
@@ -48,9 +44,6 @@ from pushreduce.engine.trial_steps import LONG_PASS_SECONDS, TrialSteps
 _ASSUMED_STEP_SECONDS = 1.0
 _NUM_COSTLY_STEPS = 3
 _COSTLY_WAIT_SECONDS = 0.5
-_NUM_MOMENTS = 2
-_NOISE = 1.15
-"""A review keeps a choice that it would make for steps that are longer or shorter by this factor."""
 
 
 class Chosen(NamedTuple):
@@ -101,7 +94,7 @@ class AutomaticChoice:
         self._own_clock: StepClock | None = None
         self.shares: Shares | None = None
         """The division of a script's batches."""
-        self._reviews = Reviews()
+        self._reviewer: Reviewer | None = None
         self._own_seconds: float | None = None
         self._seconds_by_rank: list[float | None] = []
 
@@ -162,8 +155,8 @@ class AutomaticChoice:
             if self._communicator.rank == 0:
                 say(f"pushreduce: {self.chosen.reason}")
         if self.is_final:
-            if clock is not None and self.shares is not None:
-                self._review_if_due(worker, clock, self.shares)
+            if clock is not None and self.shares is not None and self._reviewer is not None:
+                self._review_if_due(worker, clock, self._reviewer, self.shares)
             return
         if clock is None:
             clock = self._own_clock = self._own_clock or StepClock(worker)
@@ -183,6 +176,7 @@ class AutomaticChoice:
             self._chooser.start_up_seconds += min(waits)
             choice = self._choose_finally(seconds)
         self._announce(worker, choice)
+        self._reviewer = Reviewer(self._chooser, choice) if choice.step else None
         clock.begin_step()
 
     def _num_steps_to_time(self) -> int:
@@ -204,59 +198,26 @@ class AutomaticChoice:
         self._adopt(worker, _as_data(choice), when)
         if choice.warning and self._communicator.rank == 0:
             say(f"pushreduce: {choice.warning}")
-        self._watch(choice.step)
 
-    def _watch(self, step: StepTime | None) -> None:
-        if step is not None:  # A drain sends about what the link carries in one period and one step.
-            self._reviews.expect(
-                step, self._chooser.measuring_seconds, Candidate(*self.chosen[:2]).period + 1
-            )
-
-    def _review_if_due(self, worker: GuardedWorker, clock: StepClock, shares: Shares) -> None:
-        reviews = self._reviews
-        step = shares.recent_step if shares.follow_speeds else None
-        reviews.add(step)
-        is_best = self.chosen[:2] == (ALL_REDUCE.algorithm, ALL_REDUCE.settings)
-        num_steps = (self._chooser.job or Job()).num_steps
-        # A job of unknown length is expected to go on for as long as it has run.
-        num_left = clock.num_steps if math.isinf(num_steps) else num_steps - clock.num_steps
-        has_changed = reviews.has_changed and num_left >= reviews.tally.changed_steps
-        is_due = has_changed or (reviews.may_probe and num_left >= clock.num_steps and not is_best)
-        if not is_due or worker.is_in_consensus or not (seconds := self._drain_and_gather(worker, clock)):
+    def _review_if_due(
+        self, worker: GuardedWorker, clock: StepClock, reviewer: Reviewer, shares: Shares
+    ) -> None:
+        reviewer.count_step(shares, clock.num_steps)
+        if (
+            not reviewer.is_due
+            or worker.is_in_consensus
+            or not (seconds := self._drain_and_gather(worker, clock))
+        ):
             return
         self._chosen_for_seconds = seconds
-        self._chooser.is_review = True
-        with worker.coordinator.lock, account_of(self._communicator).during("measurement"):
-            self._chooser.time_link(keeps_faster=not has_changed)
-            num_left = min(self._communicator.allgather(num_left))
-        choices = [self._choose(each) for each in (1.0, _NOISE, 1 / _NOISE)]
-        is_same = any(_as_data(each)[:2] == self.chosen[:2] for each in choices)
-        if is_same or not self._may_switch(worker, shares, choices[0], num_left):
-            self._watch(step or choices[0].step)
-        else:
-            self._switch_midway(worker, shares, choices[0], clock.num_steps)
+        with worker.coordinator.lock:
+            choice = reviewer.better_choice(worker.algorithm, shares, self._choose)
+        if choice is not None:
+            were_identical = worker.algorithm.replicas_are_identical
+            self._announce(worker, choice, f"from step {clock.num_steps + 1} on, ")
+            if were_identical and self.chosen.settings.get("outer") == SCALED:
+                expect_noisier_gradients(self._model, self._optimizer, shares.of_own_worker(worker.algorithm))
         clock.begin_step()
-
-    def _may_switch(self, worker: GuardedWorker, shares: Shares, choice: Choice, num_left: float) -> bool:
-        """Returns whether the optimizer's state can follow. After local steps, only that of rank 0 can be shared."""
-        if worker.algorithm.replicas_are_identical:
-            return True
-        if is_lean(choice.candidate.settings):  # Beside an only worker, the others' states are outdated.
-            return "only_worker" not in self.chosen.settings
-        assert choice.link is not None
-        seconds = choice.link.average_seconds(_NUM_MOMENTS * worker.algorithm.parameters.num_elements)
-        return shares.recent_shares[0] > 0 and seconds <= MAX_BLOCKED_SHARE * num_left * sum(
-            choice.step or ()
-        )
-
-    def _switch_midway(self, worker: GuardedWorker, shares: Shares, choice: Choice, num_steps: int) -> None:
-        were_identical = worker.algorithm.replicas_are_identical
-        self._announce(worker, choice, f"from step {num_steps + 1} on, ")
-        workers = worker.algorithm.worker_of_rank
-        pairs = zip(workers, shares.recent_shares, strict=True)
-        share = sum(its for each, its in pairs if each == workers[self._communicator.rank])
-        if were_identical and share and self.chosen.settings.get("outer") == SCALED:
-            expect_noisier_gradients(self._model, self._optimizer, share)
 
     def _add_pass(self, worker: GuardedWorker) -> None:
         """Counts a backward pass outside `no_sync()`. Under all-reduce SGD, each would send all gradients."""
@@ -264,13 +225,14 @@ class AutomaticChoice:
 
     def at_drain(self) -> None:
         """Finds out whether all ranks are ready to choose. All ranks call it."""
-        if self.is_final and not self._reviews.is_watching:
+        if self.is_final and self._reviewer is None:
             return
+        reviews = self._reviewer.reviews if self._reviewer else Reviews()
         num_passes = median_low(self._passes_by_step[:-1] or [1])
-        own = self._own_seconds, self._num_timed, num_passes, tuple(self._reviews.tally)
+        own = self._own_seconds, self._num_timed, num_passes, tuple(reviews.tally)
         seconds, counts, passes, tallies = zip(*self._communicator.allgather(own), strict=True)
         # A rank that has served steps from inside a collective call has not counted them.
-        self._reviews.tally = Tally(*max(tallies))
+        reviews.tally = Tally(*max(tallies))
         self._num_passes = max(passes)
         self._seconds_by_rank = list(seconds)
         if len(set(counts)) > 1:  # All count again, so that they are ready in the same step.
@@ -301,7 +263,7 @@ class AutomaticChoice:
             raise UsageError(
                 "the ranks have loaded states for which auto chose differently: load those of one run"
             )
-        self._reviews = Reviews()
+        self._reviewer = None
         if saved.settings.get("outer") == WHITENED:  # Unfreezing leads to another choice.
             self._chooser.outer = WHITENED
         self._adopt(worker, saved, "the loaded state keeps its choice: ", trained)

@@ -30,6 +30,8 @@ def expect_noisier_gradients(model: nn.Module, optimizer: torch.optim.Optimizer,
     The scaled outer step makes up for such moments. Adam would take up to a thousand steps to reach them, during which
     the weights would move too far.
     """
+    if not share:
+        return
     with without_local(model, optimizer):
         for state in optimizer.state.values():
             for key in _SECOND_MOMENTS & state.keys():

@@ -87,7 +87,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     for name, content in run.workload.files_of_model().items():
         write_atomically(run_directory.path / name, content)
     run.view = RunView(
-        settings,
+        run.settings,
         run_directory,
         run.run_metadata,
         num_samples=round(settings.training.epochs * run.workload.num_train_samples),
@@ -97,6 +97,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     # A resumed run saves the options given this time. Defaults that depend on the number of workers are saved as
     # values, so that the run keeps them if it is resumed with a different number.
     run_directory.save_settings(settings.for_workers(run.algorithm.progress.size))
+    settings = run.settings  # A checkpoint may have brought a later choice of `auto`.
     workload = run.workload
     num_parameters = run.algorithm.parameters.num_elements
     logger.info(

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.shares import fewest_rows, has_batch_statistics
 from pushreduce.engine.batches.divided import DividedBatches
 from pushreduce.engine.batches.queued import rows_per_unit, units_per_step
@@ -186,6 +187,18 @@ class DividedOrder(PartsOrder):
     def end_step(self) -> None:
         super().end_step()
         self.shares.end_step()
+
+    def continue_with(self, algorithm: Algorithm) -> None:
+        """Takes the algorithm that has replaced the earlier one."""
+        algorithm.statistics_weight = self._algorithm.statistics_weight
+        self._algorithm = algorithm
+        self.shares.continue_with(algorithm)
+
+    def draw_equally_far(self) -> None:
+        """All ranks call it before the algorithm is replaced, because the next may divide a batch differently."""
+        depth = max(self._ranks.allgather(len(self._parts)))
+        while len(self._parts) < depth:
+            self._parts.append(self._draw())
 
     def divide_validation(self) -> None:
         """Makes the coming evaluation follow the ranks' speeds too. It is collective."""

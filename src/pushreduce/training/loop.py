@@ -23,14 +23,17 @@ from typing import NamedTuple, NoReturn, TypeVar, cast
 import torch
 from torch import nn
 
+from pushreduce.algorithms.auto.candidates import SCALED
 from pushreduce.algorithms.base.progress import phase
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import JoinError
+from pushreduce.engine.switching import expect_noisier_gradients, share_state
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
 from pushreduce.training.global_batches import Part
 from pushreduce.training.joining import LiveHosts
+from pushreduce.training.later_choices import LaterChoices
 from pushreduce.training.memory import out_of_memory
 from pushreduce.training.reporting.host_shares import HostShares
 from pushreduce.training.reporting.metrics import MetricsRecord
@@ -85,7 +88,8 @@ class TrainingLoop(Run):
         self.clock = communicator.clock
         self.stop_signal = stop_signal
         self._clock_started = 0.0
-        self._times = step_times_of(self.algorithm)
+        self.later_choices: LaterChoices | None = None
+        """The caller sets it if `auto` may choose again."""
         if settings.resume:
             with self.account.during("resume"):
                 self.resumed_from_samples = self._restore_run_state()
@@ -96,9 +100,8 @@ class TrainingLoop(Run):
             on_failure=self.on_disk_failure,
         )
         self._losses = PendingLosses(self._show_step)
-        self._update_size = UpdateSize(self.algorithm)
+        self._watch_algorithm()
         self._stragglers = StragglerDetector(communicator)
-        self._host_shares = HostShares(communicator, self.algorithm.stats)
         self._live_hosts = LiveHosts(live, self._must_stop) if (live := self._worker.live) else None
         self._generation, self._may_skip_milestone = 0, not settings.resume
         self._samples_before_drain = 0
@@ -111,16 +114,22 @@ class TrainingLoop(Run):
         if self.trace:
             self.trace.save_initial(self.algorithm.parameters.parameters)
 
+    def _watch_algorithm(self) -> None:
+        self._times = step_times_of(self.algorithm)
+        self._update_size = UpdateSize(self.algorithm)
+        self._host_shares = HostShares(self.communicator, self.algorithm.stats)
+
     def run(self) -> bool:
         """Trains until the end or a stop request, and returns whether the end was reached. Call it on all ranks."""
-        progress = self.algorithm.progress
         self.model.train()
         self.account.begin("training")
         self._last_checkpoint_at = self.clock.now()
         try:
             with self.explaining_failures():
                 while not self.milestones.ended:
+                    self._choose_again_if_due()
                     self._train_until_drained()
+                    progress = self.algorithm.progress
                     is_timed = progress.stop_requested and self._withdraw_timed_stop()
                     if progress.stop_requested:
                         disk_recovered = self._pause_for_checkpoint(self.record)
@@ -185,16 +194,39 @@ class TrainingLoop(Run):
         self.record.close()
         return steps
 
+    def _choose_again_if_due(self) -> None:
+        """All ranks call it while the algorithm is drained."""
+        order = self.divided_order
+        if self.later_choices is None or order is None:
+            return
+        if (choice := self.later_choices.review(self.algorithm, order.shares)) is None:
+            return
+        were_identical = self.algorithm.replicas_are_identical
+        with self.account.during("measurement"):
+            order.draw_equally_far()
+            self._replace_algorithm(choice.candidate.options)
+            if self.algorithm.replicas_are_identical and not were_identical:
+                share_state(self.communicator, self.model, self.optimizer)
+        if were_identical and choice.candidate.settings.get("outer") == SCALED:
+            expect_noisier_gradients(self.model, self.optimizer, order.shares.of_own_worker(self.algorithm))
+        self._watch_algorithm()
+        if self.view:
+            self.view.follow(self.settings)
+        if self.communicator.rank == 0:
+            logger.info("from step %d on, %s", self.num_steps + 1, choice.reason)
+            if choice.warning:
+                logger.warning("%s", choice.warning)
+
     def _drain(self) -> None:
         self._worker.finish()
         if self.divided_order is not None:
             self.divided_order.shares.settle()
 
     def _train_until_drained(self) -> None:
-        """Takes steps until the next milestone or a stop request, and then completes all communication."""
+        """Takes steps until a milestone, a review or a stop request, and then completes all communication."""
         progress, step_started, self._own = self.algorithm.progress, time.monotonic(), None
         with self._counting_wall_time():
-            while not progress.stop_requested and self._has_step_left():
+            while not progress.stop_requested and self._has_step_left() and not self._is_review_due():
                 step_started = time.monotonic()
                 self._step()
                 if self._must_stop() or self._is_checkpoint_overdue():
@@ -208,6 +240,9 @@ class TrainingLoop(Run):
                 self._drain()
             self._drain_seconds = time.monotonic() - step_started
             self._abort_if_diverged()
+
+    def _is_review_due(self) -> bool:
+        return self.later_choices is not None and self.later_choices.is_due
 
     def _has_step_left(self) -> bool:
         """Returns whether this rank takes another step before the next milestone."""
@@ -298,6 +333,8 @@ class TrainingLoop(Run):
         self._times.end_step(partial(self._add_times, facts, part))
         if self.parts is not None:
             self.parts.end_step()
+        if self.later_choices is not None and self.divided_order is not None:
+            self.later_choices.count_step(self.divided_order.shares, self.num_steps)
         self._losses.add(loss, facts)
         if self._losses.are_due:
             self._losses.fetch()

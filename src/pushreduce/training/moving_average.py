@@ -51,6 +51,10 @@ class MovingAverage:
         ]
         self.begin()
 
+    def continue_with(self, algorithm: Algorithm) -> None:
+        """Takes an algorithm that has replaced the earlier one, and has the same parameters."""
+        self._algorithm = algorithm
+
     def begin(self) -> None:
         """Resets the average to the current model."""
         self._algorithm.parameters.copy_to(self._parameters)

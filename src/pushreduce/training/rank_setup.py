@@ -38,6 +38,7 @@ from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.device import choose_device
 from pushreduce.training.evaluate import score_together
 from pushreduce.training.global_batches import whole_stream_in
+from pushreduce.training.later_choices import LaterChoices
 from pushreduce.training.loop import TrainingLoop
 from pushreduce.training.model import (
     check_batch_of_one,
@@ -193,6 +194,7 @@ def run_rank(
             loop.speed_up.may_warn &= not choice.warning
             if loop.divided_order is not None:
                 loop.divided_order.shares.begin_with(choice.seconds_by_rank)
+                loop.later_choices = LaterChoices(choice) if choice.chooser else None
             if loop.copy_policy is not None:
                 loop.copy_policy.link = choice.link
         environments = communicator.allgather(environment)
@@ -220,7 +222,7 @@ def run_rank(
         agree_with_root(
             communicator,
             lambda: console.conclude(
-                settings,
+                loop.settings,
                 loop,
                 ended=ended,
                 start_command=start_command,

@@ -49,6 +49,7 @@ from pushreduce.training.reporting.trace import Trace
 from pushreduce.training.reporting.view import RunView
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.schedule import LearningRate, build_optimizer
+from pushreduce.training.settings.command_line import with_algorithm
 from pushreduce.training.settings.run import Settings
 from pushreduce.training.shared_data import SharedOrder
 from pushreduce.workloads.interface import Workload
@@ -111,21 +112,9 @@ class Run:
             passes_per_step=settings.optimizer.accumulation_steps,
             communication_seconds=lambda: self.algorithm.stats.communication_seconds,
         )
-        build = partial(
-            build_algorithm,
-            settings.algorithm,
-            model,
-            self.optimizer,
-            communicator,
-            settings.of_algorithm,
-            worker=settings.worker,
-            seed=settings.seed,
-            max_grad_norm=settings.optimizer.max_grad_norm,
-            scaler=self.scaler,
-            recorder=self.trace.record if self.trace else None,
-            join=settings.join,
-        )
-        self._worker = Worker(list(model.parameters()), lambda _: build())
+        self._worker = Worker(list(model.parameters()), lambda _: self._build_algorithm())
+        self._later_choice = ""
+        """The options by which `auto` has replaced the algorithm of the run's settings file."""
         self._sharded: RankModel | None = None
         if (shards := self._worker.sharded) is not None:
             from pushreduce.training.sharding import ShardedRankModel  # FSDP is slow to import.
@@ -189,6 +178,33 @@ class Run:
         self.resumed_from_samples = 0
         self.validation_loss_before: float | None = None
         """The loss before the run's first step. It is measured only for a pretrained model."""
+
+    def _build_algorithm(self) -> Algorithm:
+        settings = self.settings
+        return build_algorithm(
+            settings.algorithm,
+            self.model,
+            self.optimizer,
+            self.communicator,
+            settings.of_algorithm,
+            worker=settings.worker,
+            seed=settings.seed,
+            max_grad_norm=settings.optimizer.max_grad_norm,
+            scaler=self.scaler,
+            recorder=self.trace.record if self.trace else None,
+            join=settings.join,
+        )
+
+    def _replace_algorithm(self, options: str) -> None:
+        """Continues with a later choice of `auto`. Call it on all ranks, after `worker.finish()`."""
+        self._later_choice = options
+        self.settings = with_algorithm(self.settings, options)
+        self._worker.rebuild(self._worker.parameters)
+        self.checkpoints.worker_of_rank = list(self.algorithm.worker_of_rank)
+        for each in filter(None, (self.divided_order, self.moving_average)):
+            each.continue_with(self.algorithm)
+        if self.copy_policy is not None:
+            self.copy_policy.are_states_alike = algorithms.spec(self.settings.algorithm).is_baseline
 
     @property
     def algorithm(self) -> Algorithm:
@@ -343,6 +359,7 @@ class Run:
                 "samples": samples,
                 **_fixed_settings(self.settings),
                 **({"fsdp": True} if self._sharded else {}),
+                **({"later_choice": self._later_choice} if self._later_choice else {}),
                 "steps_by_rank": list(steps),
                 "batches_by_rank": list(positions),  # They outlive the disk of a rank's state.
                 **({"shared_batches": order.gather_state()} if order else {}),
@@ -364,6 +381,14 @@ class Run:
         if loaded is None:
             return 0
         facts = loaded.facts
+        if (options := facts.get("later_choice")) and options != self._later_choice:
+            if self.communicator.rank == 0:
+                logger.info(
+                    "the run continues with `%s`, which auto has chosen in place of its settings", options
+                )
+            self._replace_algorithm(options)
+            del loaded
+            return self._restore_run_state()  # Other workers may need other files of the checkpoint.
         fixed = _fixed_settings(self.settings)
         if (
             loaded.consensus_state is None

@@ -35,7 +35,7 @@ from pushreduce.algorithms.auto.measurement import (
 from pushreduce.algorithms.auto.options import Kind, Option, best_option
 from pushreduce.algorithms.auto.speeds import EQUAL
 from pushreduce.algorithms.base.group import group_of
-from pushreduce.algorithms.base.shares import StepTime
+from pushreduce.algorithms.base.shares import Speed, StepTime
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.algorithms.pipesgd.forecast import irreversible_part
 from pushreduce.communication.interface.communicator import Communicator, HostSplit
@@ -73,6 +73,10 @@ class Choice:
     """The time in which each rank would compute a whole global batch, if the ranks divide those."""
     step: StepTime | None = field(default=None, compare=False)
     """The predicted time of such a batch."""
+    speeds: Sequence[Speed] = field(default=(), compare=False)
+    """The ranks' speeds on which that prediction rests."""
+    chooser: Chooser | None = field(default=None, compare=False, repr=False)
+    """The one that can review such a choice."""
 
 
 class Chooser:
@@ -270,7 +274,7 @@ class Chooser:
                 f"if it does not communicate, pass the settings of `{option.candidate.options}` as keywords and "
                 "compare the loss"
             )
-        return _choice_of(option, facts)
+        return _choice_of(option, facts, self)
 
     def _own_obstacle_to_forecast(self, spare_copies: float, num_elements: int) -> str:
         if name := irreversible_part(self._optimizer):
@@ -300,7 +304,7 @@ class Chooser:
         return len(options) == 1 and not first.num_fast_ranks and first.candidate is not ALL_REDUCE
 
 
-def _choice_of(option: Option, facts: Facts) -> Choice:
+def _choice_of(option: Option, facts: Facts, chooser: Chooser) -> Choice:
     told = option.candidate, reason_for(option, facts), warning_about(option, facts), facts.link
     if (job := facts.job) is not None:
         scale = job.batch_size / (job.timed_rows or job.batch_size)
@@ -309,6 +313,8 @@ def _choice_of(option: Option, facts: Facts) -> Choice:
             *told,
             seconds_by_rank=[scale * each for each in facts.seconds_by_rank],
             step=StepTime(computing, option.seconds - computing),
+            speeds=facts.batch.speeds,
+            chooser=chooser,
         )
     if option.kind is Kind.WAITING or facts.speeds == EQUAL:
         return Choice(*told)

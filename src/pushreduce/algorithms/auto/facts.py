@@ -116,6 +116,7 @@ class Facts:
         pairs = zip(speeds, self.ranks_on_host, strict=True)
         alone = [speed.seconds_for(math.ceil(size / num_ranks)) for speed, num_ranks in pairs]
         return BatchTimes(
+            speeds=speeds,
             divided=seconds_of_step(counts, speeds),
             largest_part=max(counts),
             by_rank=[each.seconds_for(size) for each in speeds],
@@ -127,6 +128,7 @@ class Facts:
 class BatchTimes(NamedTuple):
     """The seconds in which one machine's batch is computed."""
 
+    speeds: tuple[Speed, ...]
     divided: float
     largest_part: int
     by_rank: list[float]

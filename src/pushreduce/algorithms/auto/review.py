@@ -59,10 +59,6 @@ class Reviews:
             self.tally = Tally(seconds + sum(step))
 
     @property
-    def is_watching(self) -> bool:
-        return self._expected is not None
-
-    @property
     def has_changed(self) -> bool:
         """Whether the steps have taken another time for good."""
         is_long = self.tally.changed_seconds >= self._patience * self._review_seconds

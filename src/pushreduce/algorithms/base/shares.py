@@ -168,6 +168,12 @@ class Shares:
         """Each rank's share of a typical batch at about this step. It is the same on all ranks."""
         return [each / self._typical_rows for each in self._divide(self._typical_rows, self._agreed)]
 
+    def of_own_worker(self, algorithm: Algorithm) -> float:
+        """Returns the sum of `recent_shares` over the ranks that form one worker with this one."""
+        workers = algorithm.worker_of_rank
+        pairs = zip(workers, self.recent_shares, strict=True)
+        return sum(share for worker, share in pairs if worker == workers[self._ranks.rank])
+
     def by_latest_speeds(self, num_rows: int) -> tuple[int, ...]:
         """Returns each rank's rows of an evaluation, which has none of a step's fixed costs."""
         return self._divide(

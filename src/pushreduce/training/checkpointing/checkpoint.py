@@ -103,7 +103,7 @@ class Checkpoints:
         worker_of_rank: Sequence[int] | None = None,
     ) -> None:
         assert keep >= 1
-        self._worker_of_rank = list(worker_of_rank or range(communicator.size))
+        self.worker_of_rank = list(worker_of_rank or range(communicator.size))
         self._directory = directory
         self._communicator = communicator
         self._keep = keep
@@ -164,7 +164,7 @@ class Checkpoints:
             manifest = with_format(
                 {
                     "facts": {**facts, "step": step},
-                    "worker_of_rank": self._worker_of_rank,
+                    "worker_of_rank": self.worker_of_rank,
                     "model": fingerprint(consensus_state),
                     **self._labels,
                 }
@@ -254,7 +254,7 @@ class Checkpoints:
                 damage = self._find_damage(path, manifest)
                 if damage is None:
                     self._newest = path
-                    same_layout = manifest["worker_of_rank"] == self._worker_of_rank
+                    same_layout = manifest["worker_of_rank"] == self.worker_of_rank
                     return build_on_all(self._communicator, partial(self._load, path, manifest, same_layout))
             if self._communicator.rank == 0:
                 logger.warning("%s: skipping this checkpoint and trying the previous one", damage)
@@ -273,7 +273,7 @@ class Checkpoints:
     def _find_damage(self, path: Path, manifest: dict[str, Any]) -> str | None:
         """Returns the first problem that any rank finds in a file it needs, or None. All ranks get the same result."""
         rank = self._communicator.rank
-        same_layout = manifest["worker_of_rank"] == self._worker_of_rank
+        same_layout = manifest["worker_of_rank"] == self.worker_of_rank
         wanted = [f"rank{rank}.pt"] if same_layout else []
         if rank == 0 or not same_layout:
             wanted.append(CONSENSUS)

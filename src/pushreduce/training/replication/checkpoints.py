@@ -154,7 +154,7 @@ class ReplicatedCheckpoints(Checkpoints):
         replica = self._replica
         recovery = Recovery(self._directory, self._communicator, replica.disks, replica.exchange)
         self._last_number = max((part.number for part in recovery.parts), default=0)
-        found = recovery.find_newest(self._worker_of_rank)
+        found = recovery.find_newest(self.worker_of_rank)
         if found is None:
             if replica.identity.has_checkpoints:
                 raise CheckpointError(

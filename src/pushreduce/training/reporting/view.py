@@ -51,14 +51,11 @@ class RunView:
         resumed_from_samples: int,
         on_failure: OnFailure | None = None,
     ) -> None:
-        self._settings, self._run_metadata = settings, run_metadata
+        self._run_metadata = run_metadata
         self.host_labels: Sequence[str] = ()
         """The hosts' names, if they come and go. The records have only their numbers."""
         self._listed_hosts: Sequence[HostShare] = ()
-        self._has_outer_step = algorithms.spec(settings.algorithm).has_outer_step(settings.of_algorithm)
-        # The workers that follow an only worker are always behind it.
-        has_only_worker = getattr(settings.of_algorithm, "only_worker", None) is not None
-        self._may_warn = not (self._has_outer_step or has_only_worker)
+        self.follow(settings)
         self._largest_update = 0.0
         if resumed_from_samples and run_directory.metrics(0).exists():
             self._largest_update = max(map(_update_norm, read_records(run_directory.metrics(0))), default=0.0)
@@ -69,6 +66,14 @@ class RunView:
             purge_step=resumed_from_samples if settings.resume else None,
             on_failure=on_failure,
         )
+
+    def follow(self, settings: Settings) -> None:
+        """Takes the settings of the algorithm that runs from now on."""
+        self._settings = settings
+        self._has_outer_step = algorithms.spec(settings.algorithm).has_outer_step(settings.of_algorithm)
+        # The workers that follow an only worker are always behind it.
+        has_only_worker = getattr(settings.of_algorithm, "only_worker", None) is not None
+        self._may_warn = not (self._has_outer_step or has_only_worker)
 
     def step(self, record: dict[str, Any]) -> None:
         """Adds a step. The progress bar and TensorBoard each decide when to display it."""
