@@ -10,6 +10,7 @@ nav:
       - Tutorial: docs/tutorial.md
       - Glossary: docs/glossary.md
   - Guides:
+      - An unchanged script: docs/run.md
       - Fine-tuning: docs/fine_tuning.md
       - Your own script: docs/your_own_loop.md
       - Several hosts: docs/torchrun.md

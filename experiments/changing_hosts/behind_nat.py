@@ -11,7 +11,6 @@ import mmap
 import os
 import re
 import shutil
-import subprocess
 import tempfile
 import time
 from itertools import islice
@@ -24,7 +23,7 @@ from transformers import AutoTokenizer
 
 from experiments.changing_hosts import schedule
 from experiments.changing_hosts.events import inflict
-from experiments.changing_hosts.train_hosts import SECRET, TrainHosts, hide_behind_nat
+from experiments.changing_hosts.train_hosts import SECRET, TrainHosts, capturing, hide_behind_nat
 from experiments.fine_tuning import data
 from experiments.harness import own_results
 from experiments.harness.emulated_cluster import Emulated
@@ -64,33 +63,15 @@ def measure(seed: int, num_events: int) -> dict[str, Any]:
             cluster.up(
                 "--hosts", "3", "--rate", "100mbit", "--delay", "50", "--private-disks", f"{folder}/disks"
             )
-            (switch,) = (each.name for each in cluster.namespaces() if "-node" not in each.name)
-            capture = [
-                "ip",
-                "netns",
-                "exec",
-                switch,
-                "tcpdump",
-                "-Z",
-                "root",
-                "-Uqi",
-                "any",
-                "-Q",
-                "out",
-                "-w",
-            ]
-            with subprocess.Popen([*capture, f"{folder}/capture", "tcp"]) as tcpdump:
-                try:
-                    for host, rate in enumerate(_RATES):
-                        cluster.call("change", "--rate", rate, "--host", str(host)).check_returncode()
-                        if host:
-                            hide_behind_nat(cluster, host)
-                        _write_texts(cluster, host, round(num_steps) * _TOKENS_PER_STEP)
-                    shutil.copytree(cluster.disk(0), f"{folder}/texts")
-                    results = _train(hosts, events, Path(folder, "texts"))
-                    weights = _fetch_after_end(hosts)
-                finally:
-                    tcpdump.terminate()
+            with capturing(cluster, f"{folder}/capture"):
+                for host, rate in enumerate(_RATES):
+                    cluster.call("change", "--rate", rate, "--host", str(host)).check_returncode()
+                    if host:
+                        hide_behind_nat(cluster, host)
+                    _write_texts(cluster, host, round(num_steps) * _TOKENS_PER_STEP)
+                shutil.copytree(cluster.disk(0), f"{folder}/texts")
+                results = _train(hosts, events, Path(folder, "texts"))
+                weights = _fetch_after_end(hosts)
         finally:
             cluster.remove()
         secrets = [SECRET.encode(), b"--sequence-length", b"trainable weights", b"node1", *weights]

@@ -7,7 +7,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import IO
 
 import psutil
@@ -33,6 +34,18 @@ def hide_behind_nat(cluster: Emulated, host: int) -> None:
     cluster.output("sh", "-c", f'{script} && nft "$0"', _RULES, host=host)
 
 
+@contextmanager
+def capturing(cluster: Emulated, path: str) -> Iterator[None]:
+    """Writes all TCP packets between the hosts to a file."""
+    (switch,) = (each.name for each in cluster.namespaces() if "-node" not in each.name)
+    command = f"ip netns exec {switch} tcpdump -Z root -Uqi any -Q out -w".split()
+    with subprocess.Popen([*command, path, "tcp"]) as tcpdump:
+        try:
+            yield
+        finally:
+            tcpdump.terminate()
+
+
 class TrainHosts:
     """Each host has its options, and keeps its run in `run` on its own disk."""
 
@@ -41,6 +54,9 @@ class TrainHosts:
         self.processes: dict[int, subprocess.Popen[str]] = {}
         self._lines: list[tuple[float, str]] = []
 
+    def _words(self, options: list[str]) -> list[str]:
+        return ["train", *options, "--backend", "torch", "--run-dir", "run"]
+
     def start(self, host: int) -> None:
         variables = {
             **python_path(),
@@ -48,8 +64,8 @@ class TrainHosts:
             "OMP_NUM_THREADS": "1",
             "HF_HUB_OFFLINE": "1",
         }
-        command = ["env", *map("=".join, variables.items()), sys.executable, "-m", "pushreduce", "train"]
-        command += [*self._options[host].split(), "--backend", "torch", "--run-dir", "run"]
+        command = ["env", *map("=".join, variables.items()), sys.executable, "-m", "pushreduce"]
+        command += self._words(self._options[host].split())
         self.processes[host] = process = self.cluster.start(
             "run", "--host", str(host), "--", *command, cwd=self.cluster.disks
         )

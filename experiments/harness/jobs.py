@@ -93,6 +93,9 @@ class Job:
                 found.setdefault(int(rank), process)
         return found
 
+    def terminate(self) -> None:
+        self._process.terminate()
+
     def terminate_launcher(self) -> None:
         """Sends a signal that the launcher forwards. On SIGTERM, Open MPI would kill the ranks a moment later."""
         self._process.send_signal(signal.SIGUSR1 if is_open_mpi() else signal.SIGTERM)

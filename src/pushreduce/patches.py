@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import functools
+import importlib.util
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from importlib.machinery import ModuleSpec
 from pkgutil import resolve_name
+from types import ModuleType
 from typing import Any
 
 COLLECTIVES = (
@@ -42,6 +45,13 @@ TARGETS = (
     "accelerate.state:PartialState._prepare_backend",
     "transformers.trainer:Trainer.train",
     "transformers.trainer_callback:CallbackHandler.on_train_begin",
+    "transformers.trainer:Trainer.init_hf_repo",
+    "transformers.trainer:Trainer.push_to_hub",
+    "transformers.trainer:Trainer._push_from_checkpoint",
+    "transformers.utils.hub:PushToHubMixin.push_to_hub",
+    "huggingface_hub.hf_api:HfApi.create_commit",
+    "huggingface_hub.hf_api:HfApi.upload_folder",
+    "lightning.pytorch.trainer.trainer:Trainer.__init__",
 )
 """The only functions that may be replaced. A test checks that the manual lists them all."""
 
@@ -49,28 +59,71 @@ _installed: dict[str, Callable[..., Any]] = {}
 _undoers: list[Callable[[], object]] = []
 
 
-def install(target: str, replacement: Callable[..., Any], *, in_all_modules: bool = True) -> None:
+def install(
+    target: str, replacement: Callable[..., Any], *, in_all_modules: bool = True, layer: str = ""
+) -> None:
     """Makes calls of `target` go to `replacement(original, *arguments)`. A second call for a target does nothing.
 
     Args:
         in_all_modules: whether to replace the names under which other modules have imported a function. That search
             touches every module's objects, so a forked rank ends up with its own copy of 100 MB of them.
+        layer: a name under which the replacement goes around another one of the same target.
     """
     assert target in TARGETS, f"add {target} to TARGETS and to docs/patches.md"
-    if target in _installed:
+    key = target + layer
+    if key in _installed:
         return
     original = resolve_name(target)
 
     @functools.wraps(original)
     def patched(*arguments: Any, **keywords: Any) -> Any:
         # Another library may have kept or wrapped a patch that has since been undone.
-        if _installed.get(target) is not patched:
+        if _installed.get(key) is not patched:
             return original(*arguments, **keywords)
         return replacement(original, *arguments, **keywords)
 
-    _installed[target] = patched
+    _installed[key] = patched
     _rebind(target, original, patched, in_all_modules)
     at_undo(lambda: _rebind(target, patched, original, in_all_modules))
+
+
+def after_import(name: str, action: Callable[[], object]) -> None:
+    """Runs `action` once the named module has been imported, which may be now or never."""
+    if name in sys.modules:
+        action()
+        return
+    finder = _AfterImport(name, action)
+    sys.meta_path.insert(0, finder)
+    at_undo(lambda: sys.meta_path.remove(finder) if finder in sys.meta_path else None)
+
+
+class _AfterImport:
+    """An entry of `sys.meta_path` that leaves the search to the others."""
+
+    def __init__(self, name: str, action: Callable[[], object]) -> None:
+        self._name = name
+        self._action = action
+        self._is_searching = False
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
+        if name != self._name or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._is_searching = False
+        if spec is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def exec_module(module: ModuleType) -> None:
+            execute(module)
+            if module.__name__ == name:  # A loader may serve many modules.
+                self._action()
+
+        spec.loader.exec_module = exec_module  # type: ignore[method-assign]
+        return spec
 
 
 def at_undo(action: Callable[[], object]) -> None:

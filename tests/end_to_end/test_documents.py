@@ -215,6 +215,9 @@ def test_named_files_commands_and_options_exist(document: Path):
             name, *arguments = re.split(" -- | --$| python ", call)[0].split()
             if re.fullmatch("[a-z][a-z-]*", name):
                 assert name in COMMANDS, line
+                if name == "run" and "--hosts" in arguments:  # The later options are the script's.
+                    parser_of(name).parse_or_raise(arguments)
+                    continue
                 options = {each for each in arguments if each.startswith("--")}
                 assert options <= visible_options(parser_of(name)), line
 

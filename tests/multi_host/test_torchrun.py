@@ -107,26 +107,26 @@ def test_the_tutorial_fine_tunes_on_two_hosts_with_a_slow_link(own, tmp_path):
             [sys.executable, "-c", dict(marked)["make_chats.py"]], cwd=own.disk(host), check=True, timeout=60
         )
     for host in (0, 1):
-        words = ["env", f"N={host}", *variables, "sh", "-ec", commands]
+        words = ["env", *variables, "sh", "-ec", commands]
         processes.append(own.start("run", "--host", str(host), "--", *words, cwd=own.disks))
     for done in map(own.finish, processes):
         assert done.returncode == 0, done.stdout + done.stderr
 
-    for name in ("two_machines", "joined"):
-        run_dir = own.disk(0) / "runs" / name
-        summary = json.loads((run_dir / "summary.json").read_text())
-        assert summary["validation_loss"] < summary["validation_loss_before"]
-        assert (run_dir / "model" / "adapter_model.safetensors").is_file()
-    assert (own.disk(1) / "runs/joined/model/adapter_model.safetensors").is_file()
+    run_dir = own.disk(0) / "runs" / "two_machines"
+    summary = json.loads((run_dir / "summary.json").read_text())
+    assert summary["num_ranks"] == 2
+    assert summary["validation_loss"] < summary["validation_loss_before"]
+    assert (run_dir / "model" / "adapter_model.safetensors").is_file()
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_an_elastic_job_continues_when_a_host_joins_and_when_rank_0_dies_with_its_disk(own, tmp_path):
     own.up("--hosts", "3", "--rate", "100mbit", "--private-disks", str(tmp_path / "disks"))
-    (command,) = documented("docs/torchrun.md", "elastic")
-    # The test above starts `torchrun -m pushreduce train` cold. Here, that would take ten imports of torch.
-    launch, options = command.replace("node0", "node2").split(" -m pushreduce train ")
+    launch = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 torchrun --nnodes 2:4 --max-restarts 100"
+    launch += " --rdzv-backend c10d --rdzv-endpoint node2 --rdzv-conf last_call_timeout=5"
+    options = "--run-dir runs/long --auto-resume --checkpoint-every-epochs 1"
+    # A test above starts `torchrun -m pushreduce train` cold. Here, that would take ten imports of torch.
     launch = launch.replace("torchrun", warm_launcher("torchrun", tmp_path))
     rank = python(str(IMPATIENT_TRAIN), relays_signals=True)
     options += " --model mlp --epochs 1000 --emulated-step-seconds 0.05"

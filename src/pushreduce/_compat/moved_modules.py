@@ -301,6 +301,7 @@ MOVED_MODULES: dict[str, str] = {
     "training.checkpoint": "training.checkpointing.checkpoint",
     "training.checkpoint_draft": "training.checkpointing.draft",
     "training.checkpoint_names": "training.checkpointing.names",
+    "training.replication.file_exchange": "communication.runtime.file_exchange",
     "training.curves": "training.reporting.curves",
     "training.declared": "training.reporting.run_metadata",
     "training.device_batches": "training.compute.device_batches",

@@ -7,6 +7,7 @@ signal's number, and a checkpoint has been saved. Any other failure gives a trac
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import sys
 from dataclasses import replace
@@ -17,9 +18,9 @@ from pushreduce import algorithms, workloads
 from pushreduce.cli.entry import importing
 from pushreduce.communication.encrypted import addresses
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime import connection, consistency, host_facts
+from pushreduce.communication.runtime import agent, connection, consistency, host_facts
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.communication.runtime.launch import SIZE_OF_TORCHRUN, is_torchrun, this_launch
+from pushreduce.communication.runtime.launch import SIZE_OF_TORCHRUN, has_agent, is_torchrun, this_launch
 from pushreduce.settings.error_text import in_one_line
 from pushreduce.settings.section import SettingsError, documented_option, leaves
 from pushreduce.training.settings.command_line import HOLDS_A_RUN, Request, build_parser
@@ -48,11 +49,13 @@ def main(argv: list[str] | None = None) -> None:
             addresses.read_secret()
             addresses.given_port()
         # A run to resume has paths of its own, which another host may know.
-        if not request.may_resume or (saved is None and this_launch().num_ranks == 1):
+        if not request.may_resume or (saved is None and this_launch().num_ranks == 1 and not has_agent()):
             _check_paths(request.settings(None))
         _say_started()
     except (SettingsError, UsageError) as error:
         problem = str(error)
+    if has_agent():
+        _save_on_demand()
     with importing():
         communicator = connection.connect(
             problem, worker=settings.worker, settings=compared, backend=settings.training.backend
@@ -69,6 +72,13 @@ def main(argv: list[str] | None = None) -> None:
     sys.exit(exit_code)
 
 
+def _save_on_demand() -> None:
+    """Lets `pushreduce run` stop the ranks at a checkpoint, and restart them on other hosts."""
+    client = agent.client()
+    client.resumption = "on demand"
+    client.stop_together = lambda: os.kill(os.getpid(), signal.SIGTERM)
+
+
 def _check_paths(settings: Settings) -> None:
     """Raises UsageError for the wrong paths that can be found without the slow imports."""
     launch, run_dir = this_launch(), settings.run_dir
@@ -79,7 +89,7 @@ def _check_paths(settings: Settings) -> None:
         # If torchrun has restarted the job, the run is its own.
         if (
             run_dir
-            and not (settings.dry_run or is_torchrun())
+            and not (settings.dry_run or is_torchrun() or has_agent())
             and os.path.isfile(os.path.join(run_dir, "settings.yaml"))
         ):
             raise ValueError(HOLDS_A_RUN.format(os.path.abspath(run_dir)))

@@ -174,11 +174,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise UsageError(
                 "DistributedOptimizer's arguments differ between ranks: pass the same on all ranks"
             )
-        if any(each[0][1] != chosen[0][0][1] for each in chosen):
+        are_mixed = any(each[0][1] != chosen[0][0][1] for each in chosen)
+        if are_mixed and not ranks.can_mix_devices:
             raise UsageError(
                 "the model is on a GPU on some ranks and on the CPU on others: use the same kind of device on all ranks"
             )
-        if any(each[0] != chosen[0][0] for each in chosen):
+        ranks.mixes_devices |= are_mixed
+        if any(each[0][0] != chosen[0][0][0] for each in chosen):
             raise UsageError(
                 "the ranks' models or optimizers differ in their tensors' shapes, types or requires_grad, or in their "
                 "groups: build the same on all ranks"

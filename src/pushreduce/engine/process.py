@@ -62,7 +62,7 @@ def init(
         _communicator = connection.connect(_find_missing_ranks(), worker=worker, backend=backend)
         _worker = worker
         # A script that has the secret of a job will probably join it.
-        if _communicator.size == 1 and SECRET_VARIABLE not in os.environ:
+        if _communicator.size == 1 and SECRET_VARIABLE not in os.environ and not launch.has_agent():
             shutdown.say(
                 "note: pushreduce has found no other ranks, so this process trains alone: for several ranks, use "
                 f"torchrun or mpirun, or {_KEEP_THE_CALL}"

@@ -34,11 +34,12 @@ from pushreduce.integrations.trainer_order import (
     of_rank_0,
 )
 
-_KNOWN_MODULES = (Trainer.__module__, "trl.trainer.sft_trainer")
+_KNOWN_MODULES = (Trainer.__module__, "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer")
 """The modules whose trainers compute each micro-batch by itself, and gather nothing but metrics."""
+_OF_LOADERS = ("get_train_dataloader", "_get_dataloader")
 
 
-def _own_method(trainer: Trainer, *names: str) -> str:
+def own_method(trainer: Trainer, *names: str) -> str:
     """Returns a clause that names the first of these methods that a subclass or the script has replaced, or ""."""
     for name in names:
         if getattr(getattr(trainer, name), "__module__", "") not in _KNOWN_MODULES:
@@ -46,11 +47,16 @@ def _own_method(trainer: Trainer, *names: str) -> str:
     return ""
 
 
+def generates_batches(trainer: Trainer) -> bool:
+    """Returns whether the ranks make their micro-batches together and scale the loss for that, as in `GRPOTrainer`."""
+    return bool(own_method(trainer, *_OF_LOADERS) and own_method(trainer, "_prepare_inputs"))
+
+
 def _without_gathering(values: Any, **_: object) -> Any:
     return torch.atleast_1d(values) if torch.is_tensor(values) else values
 
 
-class _MicroBatch(NamedTuple):
+class MicroBatch(NamedTuple):
     """The inputs of one forward and backward pass, with the numbers by which the trainer may divide its loss."""
 
     inputs: Any
@@ -60,7 +66,7 @@ class _MicroBatch(NamedTuple):
     weight: float = 1.0
 
 
-def _in_equal_parts(micro_batches: Sequence[_MicroBatch], num_ranks: int) -> list[_MicroBatch]:
+def _in_equal_parts(micro_batches: Sequence[MicroBatch], num_ranks: int) -> list[MicroBatch]:
     """Returns micro-batches with the same gradient, of which all ranks get equally many with equally many samples.
 
     Collective calls need that. Every rank computes those that are left over, with a fraction of their weight.
@@ -78,20 +84,20 @@ class DividedTrainer:
     def __init__(self, trainer: Trainer, checkpoint: str | None) -> None:
         self._trainer = trainer
         self._checkpoint = checkpoint
+        self._rank: int = trainer.accelerator.process_index
         self._num_ranks: int = trainer.accelerator.num_processes
         self._given_accumulation: int = trainer.args.gradient_accumulation_steps
         self._job_accumulation = self._given_accumulation * self._num_ranks
-        self._has_known_loss = not _own_method(trainer, "compute_loss")
-        self._own_loader = _own_method(trainer, "get_train_dataloader", "_get_dataloader")
-        self._generates_batches = bool(self._own_loader and _own_method(trainer, "_prepare_inputs"))
-        """Whether the ranks make their micro-batches together and scale the loss for that, as in `GRPOTrainer`."""
-        self._reason_for_equal_parts = _own_method(trainer, "training_step", "_prepare_inputs")
+        self._has_known_loss = not own_method(trainer, "compute_loss")
+        self._own_loader = own_method(trainer, *_OF_LOADERS)
+        self._generates_batches = generates_batches(trainer)
+        self._reason_for_equal_parts = own_method(trainer, "training_step", "_prepare_inputs")
         self._has_loaded = False
         self._whole_loader: Any = None
         """The loader of one process, or None if each rank has to load its own micro-batches."""
         self._short_inputs: Any = None
         """The epoch's last inputs, once they are drawn, if they may have fewer samples than the others."""
-        self._collected: list[_MicroBatch] = []
+        self._collected: list[MicroBatch] = []
         self._changes = ExitStack()
 
     @contextmanager
@@ -124,12 +130,18 @@ class DividedTrainer:
         self._has_loaded = True
         if self._num_ranks == 1:  # It may continue the job of several ranks, or they may continue its job.
             return self._in_order(original())
+        return self._divided_loader(original)
+
+    def _of_rank_0(self, value: Any) -> Any:
+        return of_rank_0(value)
+
+    def _divided_loader(self, original: Callable[[], Any]) -> Any:
         was_sharded = has_sharded_order(self._checkpoint)
         if reason := self._reason_for_shards(was_sharded):
             return self._as_shard(original(), reason)
         earlier_order = ShardedOrder(original(), self._trainer.args.seed) if was_sharded else None
         with (
-            SharedGenerators().in_use(),
+            SharedGenerators(self._of_rank_0).in_use(),
             overriding(self._trainer.args, gradient_accumulation_steps=self._job_accumulation),
             overriding(self._trainer.accelerator, prepare_data_loader=self._prepare_whole_loader),
         ):
@@ -160,7 +172,7 @@ class DividedTrainer:
             or not trainer.accelerator.even_batches
         ):
             return "the checkpoint continues a run in which each rank had a fixed shard of the data"
-        return _own_method(trainer, "get_batch_samples")
+        return own_method(trainer, "get_batch_samples")
 
     def _as_shard(self, loader: Any, reason: str) -> Any:
         self._whole_loader = None
@@ -174,7 +186,9 @@ class DividedTrainer:
             return original(*arguments)
 
     def _in_order(self, loader: Any) -> Any:
-        self._changes.enter_context(TrainerOrder(self._trainer, loader, self._checkpoint).installed())
+        share = self._of_rank_0 if self._num_ranks > 1 else None
+        self.order = TrainerOrder(self._trainer, loader, self._checkpoint, share)
+        self._changes.enter_context(self.order.installed())
         return loader
 
     def _prepare_whole_loader(self, loader: Any, *_: object, **__: object) -> Any:
@@ -219,16 +233,22 @@ class DividedTrainer:
         with overriding(self._trainer.accelerator, gather=_without_gathering):
             original(inputs)
 
+    @property
+    def _dispatches(self) -> bool:
+        """Whether rank 0 draws for all. The data may exist only there, or differ each time that it is read."""
+        given: bool | None = self._trainer.accelerator.dispatch_batches
+        return (
+            isinstance(getattr(self._whole_loader, "dataset", None), IterableDataset)
+            if given is None
+            else given
+        )
+
     def _get_batch_samples(
         self, original: Callable[..., Any], iterator: Iterator[Any], num_wanted: int, device: torch.device
     ) -> Any:
-        accelerator = self._trainer.accelerator
-        dispatches = accelerator.dispatch_batches
-        if dispatches is None:
-            dispatches = isinstance(self._whole_loader.dataset, IterableDataset)
-        if dispatches:  # The data may exist only on rank 0, or differ each time that it is read.
-            result = self._draw(iterator, num_wanted) if accelerator.is_main_process else None
-            drawn, may_end_short = of_rank_0(result)
+        if self._dispatches:
+            result = self._draw(iterator, num_wanted) if self._rank == 0 else None
+            drawn, may_end_short = self._of_rank_0(result)
         else:
             drawn, may_end_short = self._draw(iterator, num_wanted)
         self._short_inputs = drawn[-1] if drawn and may_end_short else None
@@ -256,7 +276,7 @@ class DividedTrainer:
         # The micro-batch of a shard also stands for those that the other ranks have drawn at the same time.
         num_places = self._num_ranks if self._whole_loader is None else 1
         num_accumulated = trainer.current_gradient_accumulation_steps * num_places
-        micro_batch = _MicroBatch(inputs, num_items_in_batch, num_accumulated, inputs is self._short_inputs)
+        micro_batch = MicroBatch(inputs, num_items_in_batch, num_accumulated, inputs is self._short_inputs)
         self._collected += [micro_batch] * num_places
         if not trainer.accelerator.sync_gradients:
             return torch.zeros((), device=trainer.args.device)
@@ -273,12 +293,12 @@ class DividedTrainer:
         unlogged.fill_(fmean(self._source.worker.coordinator.meet("the end of train()", float(unlogged))))
         return original(*arguments, **keywords)
 
-    def _micro_batches_of_step(self) -> list[_MicroBatch]:
+    def _micro_batches_of_step(self) -> list[MicroBatch]:
         source = self._source
         source.expect_steps(self._trainer.state.max_steps)
         if self._reason_for_equal_parts and not source.communicates:
             source.communicates = True
-            if self._trainer.accelerator.is_main_process:
+            if self._rank == 0:
                 say(
                     "pushreduce: a fast host cannot compute more of each batch than a slow one, because "
                     f"{self._reason_for_equal_parts}"
@@ -287,13 +307,12 @@ class DividedTrainer:
             return _in_equal_parts(self._collected, self._num_ranks)
         return self._collected
 
-    def _compute(self, training_step: Callable[..., Any], micro_batches: list[_MicroBatch]) -> torch.Tensor:
+    def _compute(self, training_step: Callable[..., Any], micro_batches: list[MicroBatch]) -> torch.Tensor:
         trainer = self._trainer
         accelerator = trainer.accelerator
         losses = []
 
-        def run(index: int) -> None:
-            micro_batch = micro_batches[index]
+        def run(micro_batch: MicroBatch, index: int) -> None:
             # The trainer may remove the labels from its inputs, and these may be used again.
             inputs = send_to_device(copy(micro_batch.inputs), trainer.args.device, accelerator.non_blocking)
             # A script's own step reads this to recognise the rank's last pass.
@@ -302,7 +321,7 @@ class DividedTrainer:
                 losses.append(micro_batch.weight * training_step(inputs, micro_batch.num_items))
 
         factor = 1 if self._generates_batches else self._num_ranks
-        self._source.accumulate(len(micro_batches), run, factor)
+        self._accumulate(micro_batches, run, factor)
         accelerator.sync_gradients = True
         if not losses:
             return torch.zeros((), device=trainer.args.device)
@@ -312,8 +331,13 @@ class DividedTrainer:
         # The mean over a micro-batch without labels is NaN, for which the trainer would discard the others' losses.
         return torch.where(stacked.isnan().all(), stacked.sum(), stacked.nansum())
 
+    def _accumulate(
+        self, micro_batches: list[MicroBatch], run: Callable[[MicroBatch, int], None], factor: int
+    ) -> None:
+        self._source.accumulate(len(micro_batches), lambda index: run(micro_batches[index], index), factor)
+
     @contextmanager
-    def _as_in_one_process(self, micro_batch: _MicroBatch, index: int) -> Iterator[None]:
+    def _as_in_one_process(self, micro_batch: MicroBatch, index: int) -> Iterator[None]:
         """Gives a pass the loss that it has in one process, however the trainer and the model scale it."""
         trainer = self._trainer
         if self._generates_batches:
@@ -329,7 +353,11 @@ class DividedTrainer:
             # Dropout on a CPU would otherwise make the next epoch's order depend on the ranks' speeds.
             torch.default_generator.manual_seed(hash((trainer.args.seed, trainer.state.global_step, index)))
             if self._has_local_metrics:
-                stack.enter_context(overriding(trainer.accelerator, gather_for_metrics=_without_gathering))
+                stack.enter_context(
+                    overriding(
+                        trainer.accelerator, gather_for_metrics=_without_gathering, gather=_without_gathering
+                    )
+                )
             if micro_batch.weight != 1:
                 for each in trainer.model.parameters():
                     if each.requires_grad:

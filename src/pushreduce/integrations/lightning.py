@@ -34,7 +34,13 @@ with explain_missing_extras():
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
-from pushreduce.communication.runtime.launch import SIZE_OF_SRUN, SIZE_OF_TORCHRUN, is_torchrun, this_launch
+from pushreduce.communication.runtime.launch import (
+    SIZE_OF_SRUN,
+    SIZE_OF_TORCHRUN,
+    has_agent,
+    is_torchrun,
+    this_launch,
+)
 from pushreduce.engine import process
 from pushreduce.engine.guards.unfreezing import move_to_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
@@ -90,6 +96,8 @@ def _may_read_model_at_end_of_epoch(module: Any) -> bool:
 
 def _has_launcher() -> bool:
     """Returns whether a launcher has fixed the number of ranks. A single task of srun may still start more."""
+    if has_agent():
+        return True
     job = this_launch()
     return job.num_ranks > 1 or is_torchrun() or job.variable not in (None, SIZE_OF_SRUN, SIZE_OF_TORCHRUN)
 

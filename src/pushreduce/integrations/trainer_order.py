@@ -25,9 +25,12 @@ from transformers.trainer_pt_utils import safe_globals
 from pushreduce.communication.interface.errors import CoordinationError
 from pushreduce.integrations.overrides import wrapping
 
-_STATES_FILE = "rng_state.pth"
+STATES_FILE = "rng_state.pth"
 """The file in which a trainer with one process stores its generators. Several ranks write one numbered file each."""
 _EPOCH_START = "pushreduce_epoch_start"
+
+Share = Callable[[Any], Any]
+"""Returns the value that rank 0 has passed. A single rank has no such function."""
 
 
 def _get_states() -> dict[str, Any]:
@@ -61,8 +64,8 @@ def of_rank_0(value: Any) -> Any:
 class SharedGenerators:
     """A copy of rank 0's global generators, which nothing but the data advances. The constructor is collective."""
 
-    def __init__(self) -> None:
-        self.first_states = of_rank_0(_get_states())
+    def __init__(self, share: Share | None) -> None:
+        self.first_states = share(_get_states()) if share else _get_states()
         self._states = self.first_states
 
     @contextmanager
@@ -83,16 +86,17 @@ class SharedGenerators:
 class TrainerOrder:
     """The order of a loader that yields all micro-batches, during one `train()`."""
 
-    def __init__(self, trainer: Trainer, loader: Any, checkpoint: str | None) -> None:
+    def __init__(self, trainer: Trainer, loader: Any, checkpoint: str | None, share: Share | None) -> None:
         self._trainer = trainer
+        self._share = share
         self._loader = loader
         self._epoch_iterator: Iterator[Any] | None = None
         self._generators: SharedGenerators | None = None
         self._resumed_epoch_start: dict[str, Any] | None = None
         self._stored: dict[str, Any] = {}
-        if checkpoint is not None and Path(checkpoint, _STATES_FILE).exists():
+        if checkpoint is not None and Path(checkpoint, STATES_FILE).exists():
             with safe_globals():
-                self._stored = torch.load(Path(checkpoint, _STATES_FILE), weights_only=True)
+                self._stored = torch.load(Path(checkpoint, STATES_FILE), weights_only=True)
 
     def installed(self) -> AbstractContextManager[None]:
         """Returns a context in which the trainer follows this order."""
@@ -143,25 +147,30 @@ class TrainerOrder:
             self._resumed_epoch_start = None
         if self._generators is None or iterator is not self._epoch_iterator:
             self._epoch_iterator = iterator
-            self._generators = SharedGenerators()
+            self._generators = SharedGenerators(self._share)
         # One process needs the copies only after resuming, when the trainer rewinds the generators by one step.
-        if self._trainer.accelerator.num_processes == 1 and not self._stored:
+        if self._share is None and not self._stored:
             return original(iterator, *arguments)
         with self._generators.in_use():
             return original(iterator, *arguments)
+
+    def states(self) -> dict[str, Any]:
+        """Returns what `STATES_FILE` needs to hold for this order to continue after the present step."""
+        assert self._generators is not None
+        return {**_get_states(), _EPOCH_START: self._generators.first_states}
 
     def _save_rng_state(self, original: Callable[[str], None], folder: str) -> None:
         original(folder)
         args = self._trainer.args
         if not args.should_save or self._generators is None:
             return
-        own_file = _STATES_FILE if args.world_size == 1 else f"rng_state_{args.process_index}.pth"
+        own_file = STATES_FILE if args.world_size == 1 else f"rng_state_{args.process_index}.pth"
         with safe_globals():
             states = torch.load(Path(folder, own_file), weights_only=True)
         if args.world_size > 1 and "cuda" in states:  # One process expects the state of one GPU.
             states["cuda"] = torch.cuda.get_rng_state()
         states[_EPOCH_START] = self._generators.first_states
-        torch.save(states, Path(folder, _STATES_FILE))
+        torch.save(states, Path(folder, STATES_FILE))
 
     def _load_rng_state(self, original: Callable[[str], None], checkpoint: str) -> None:
         original(checkpoint)
@@ -174,7 +183,7 @@ def has_sharded_order(checkpoint: str | None) -> bool:
     if checkpoint is None:
         return False
     names = {each.name for each in Path(checkpoint).glob("rng_state*.pth")}
-    return bool(of_rank_0(names and _STATES_FILE not in names))
+    return bool(of_rank_0(names and STATES_FILE not in names))
 
 
 class ShardedOrder:

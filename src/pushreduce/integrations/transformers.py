@@ -62,7 +62,7 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     Raises:
         UsageError: If the trainer does not see all ranks, shards the model, or is already distributed.
     """
-    _check_trainer(trainer)
+    check_trainer(trainer)
     is_told_to_divide = settings.pop("divide_batches", False)
     if is_told_to_divide and trainer.accelerator in with_own_data:
         raise UsageError(
@@ -355,7 +355,7 @@ def _callback_of(handler: CallbackHandler) -> PushReduceCallback | None:
     return next((each for each in handler.callbacks if isinstance(each, PushReduceCallback)), None)
 
 
-def _check_trainer(trainer: Trainer) -> None:
+def check_trainer(trainer: Trainer) -> None:
     optimizer = distributed_optimizer_in(trainer.optimizer)
     if isinstance(trainer.args, TrainingArguments):
         with_own_data.add(trainer.accelerator)
@@ -378,7 +378,7 @@ def _attach_callback(original: Callable[..., Any], self: Trainer, *arguments: An
     """Gives the callback its trainer, which no event passes on."""
     callback = _callback_of(self.callback_handler)
     if callback is not None or distributed_optimizer_in(self.optimizer) is not None:
-        _check_trainer(self)
+        check_trainer(self)
     if callback is not None:
         callback.attach(self)
     return original(self, *arguments, **keywords)

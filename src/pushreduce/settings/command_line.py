@@ -57,7 +57,7 @@ class Parser(argparse.ArgumentParser):
     def _get_value(self, action: argparse.Action, arg_string: str) -> Any:
         """Reads the choices and numbers of options that a command adds itself like those of `add_settings`."""
         # The action of the subcommands also gets all later words, which may be a user's own command.
-        if action.nargs == argparse.PARSER:
+        if action.nargs in (argparse.PARSER, argparse.REMAINDER):
             return arg_string
         if action.type in (int, float):
             try:

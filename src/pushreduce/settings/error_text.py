@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from urllib.parse import unquote, urlsplit
 
@@ -88,3 +88,9 @@ def install_command(extra: str) -> str:
                 url = f"{repository['vcs']}+{url}@{repository['commit_id']}"
             return shlex.join(["pip", "install", f"pushreduce[{extra}] @ {url}"])
     return f"pip install '.[{extra}]' (in a checkout of pushreduce)"
+
+
+def numbered(labels: Sequence[str]) -> list[str]:
+    """Makes equal labels differ, as in "vm" and "vm (2)"."""
+    counts = [labels[:index].count(each) for index, each in enumerate(labels)]
+    return [f"{label} ({count + 1})" if count else label for label, count in zip(labels, counts, strict=True)]

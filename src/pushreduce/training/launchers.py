@@ -15,6 +15,8 @@ from pathlib import Path
 
 import psutil
 
+from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.settings.command_line import HOST_LIST_OPTIONS, HOSTFILE_VARIABLE, program_command
 
 _TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
@@ -39,6 +41,8 @@ def torchrun_job() -> str | None:
     It identifies this host's torchrun process and the program's options. torchrun's own run ID is not enough, because
     users pass the same one to every job, and its count of restarts omits those for a joining host.
     """
+    if has_agent():  # `pushreduce run` restarts its ranks too.
+        return hashlib.sha256(os.fsencode(client().assignment.socket)).hexdigest()[:16]
     if _TORCHRUN_VARIABLE not in os.environ:
         return None
     agent, _ = torchrun_process()
@@ -58,6 +62,8 @@ def start_command(size: int, local_size: int) -> str:
     If the launcher's own command line is not known, the hosts are left for the user to fill in.
     """
     program, is_one_host = program_command(), local_size == size
+    if has_agent():
+        return f"{client().assignment.command} {program}"
     if _TORCHRUN_VARIABLE in os.environ:
         target = program.removeprefix("python ") if program.startswith("python ") else f"-m {program}"
         if not is_one_host and (typed := _up_to_options(torchrun_process()[1], _TORCHRUN)):

@@ -24,12 +24,12 @@ from typing import Any, TextIO
 
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime.file_exchange import inside
 from pushreduce.settings import yaml_text
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.error_text import listed
 from pushreduce.training.launchers import torchrun_job
 from pushreduce.training.replication.disks import Disks
-from pushreduce.training.replication.file_exchange import inside
 from pushreduce.training.replication.replica import Replica
 from pushreduce.training.replication.run_identity import (
     SETTINGS,

@@ -301,6 +301,10 @@ class Algorithm(ABC):
     def discard_state(self) -> None:
         """Drops the copies of the weights after `close()`, to make room for the algorithm that replaces this one."""
 
+    def without_forecast(self) -> AbstractContextManager[None]:
+        """Returns a context with the shared weights in place, if it `forecasts`. It does not communicate."""
+        return nullcontext()
+
     def discard_forecast(self) -> list[nn.Parameter]:
         """Restores the shared weights, if it `forecasts`. Returns the parameters that no script had overwritten."""
         return []

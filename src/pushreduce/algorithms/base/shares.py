@@ -129,7 +129,7 @@ class Shares:
         wait: Callable[[Handle], object] = lambda _: None,
     ) -> None:
         self._ranks, self._wait = algorithm.communicator, wait
-        self._typical_rows, self.min_rows = typical_rows, min_rows
+        self.typical_rows, self.min_rows = typical_rows, min_rows
         self.least = 0
         """See `divide`."""
         self.continue_with(algorithm)
@@ -166,7 +166,7 @@ class Shares:
     @property
     def recent_shares(self) -> list[float]:
         """Each rank's share of a typical batch at about this step. It is the same on all ranks."""
-        return [each / self._typical_rows for each in self._divide(self._typical_rows, self._agreed)]
+        return [each / self.typical_rows for each in self._divide(self.typical_rows, self._agreed)]
 
     def of_own_worker(self, algorithm: Algorithm) -> float:
         """Returns the sum of `recent_shares` over the ranks that form one worker with this one."""
@@ -195,7 +195,7 @@ class Shares:
     def begin_with(self, seconds_by_rank: Sequence[float]) -> None:
         """Divides the first batches by the times in which the ranks would each compute a typical one."""
         if self.follow_speeds and min(seconds_by_rank, default=0.0) > 0:
-            speeds = tuple(Speed(each / self._typical_rows) for each in seconds_by_rank)
+            speeds = tuple(Speed(each / self.typical_rows) for each in seconds_by_rank)
             self._rows, self._seconds, self._steps = 1.0, speeds[self._ranks.rank].seconds_per_row, 1.0
             self._add_division(0, speeds)
 
@@ -320,7 +320,7 @@ class Shares:
     ) -> None:
         old = self._divisions[-1].speeds
         before, after = (
-            seconds_of_step(self._divide(self._typical_rows, each), speeds) for each in (old, speeds)
+            seconds_of_step(self._divide(self.typical_rows, each), speeds) for each in (old, speeds)
         )
         is_better = before >= max(_MIN_GAIN * after, after + _MIN_SAVED_SECONDS)
         if is_better or (retried and not self.least):

@@ -81,6 +81,21 @@ class Forecast:
         torch_private.foreach_copy_(self._flat.buffers, self._shared)
         self._is_in_place = False
 
+    @contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Restores the shared weights for a while."""
+        was_in_place = self._is_in_place
+        self.retract()
+        try:
+            yield
+        finally:
+            if was_in_place:
+                for buffer, forecast, writes in zip(
+                    self._flat.buffers, self._forecast, self.writes, strict=True
+                ):
+                    torch.add(forecast, writes, out=buffer)
+                self._is_in_place = True
+
     def discard(self) -> list[nn.Parameter]:
         """Restores the shared weights, drops the `writes`, and returns the parameters that had none."""
         if not self._is_in_place:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 import torch
@@ -98,6 +99,9 @@ class ForecastingPipeSGD(PipeSGD):
         with self._timed("blocked_seconds"):
             yield Wait(handle.done)
         handle.wait()
+
+    def without_forecast(self) -> AbstractContextManager[None]:
+        return self._forecast.set_aside()
 
     def discard_forecast(self) -> list[nn.Parameter]:
         return self._forecast.discard()

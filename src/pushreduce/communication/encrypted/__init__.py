@@ -8,4 +8,6 @@
 | `messages` | What hosts send each other, with its limits |
 | `neighbours` | The hosts to which this one has a link |
 | `network` | The statuses and meshes of all hosts, also of those behind a neighbour |
+| `reliable` | Messages that outlast a broken link |
+| `switchboard` | The ranks of `pushreduce run` behind this host's port |
 """

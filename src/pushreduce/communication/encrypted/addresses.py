@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.keepalive import own_addresses
+from pushreduce.communication.runtime.launch import has_agent
 
 SECRET_VARIABLE, PORT_VARIABLE = "PUSHREDUCE_SECRET", "PUSHREDUCE_PORT"
 DEFAULT_PORT = 29600
@@ -59,6 +60,10 @@ def parse_hosts(text: str) -> list[Address]:
 
 def read_secret() -> bytes:
     """Returns the job's secret without any white space that a file has added, or raises UsageError."""
+    if has_agent():
+        raise UsageError(
+            "pushreduce run connects the hosts already: remove join, or start the script without run"
+        )
     secret = os.environ.get(SECRET_VARIABLE, "").lstrip("\ufeff").strip()
     if len(secret) < _MIN_SECRET_LENGTH:
         raise UsageError(

@@ -59,12 +59,32 @@ class Part(Struct, frozen=True, array_like=True, tag=1):
     data: bytes
 
 
+class Letter(Struct, frozen=True, array_like=True, tag=2):
+    """A message for a rank, which is sent again if it may have been lost."""
+
+    address: Label
+    number: Count
+    data: bytes
+
+
+class Receipt(Struct, frozen=True, array_like=True, tag=3):
+    """Says how many letters have arrived on a lane."""
+
+    lane: Lane
+    count: Count
+
+
+Content = Card | Part | Letter | Receipt
+
+
 class Frame(Struct, frozen=True, array_like=True):
     sender: Name
     receiver: Name
-    content: Card | Part
+    content: Content
 
     @property
     def num_bytes(self) -> int:
         """About its size when it is encoded."""
-        return 64 + len(self.content.data if isinstance(self.content, Part) else self.content.status)
+        if isinstance(self.content, Receipt):
+            return 64
+        return 64 + len(self.content.status if isinstance(self.content, Card) else self.content.data)

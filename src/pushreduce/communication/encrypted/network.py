@@ -1,7 +1,7 @@
 """Passes statuses and the messages of meshes among all hosts.
 
 Two hosts without a link reach each other through a neighbour of both. A mesh fails when the way to one of its hosts
-changes, because messages may have been lost then.
+changes, because messages may have been lost then. A `Channel` sends them again instead.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from ipaddress import ip_address
 from typing import Any, NamedTuple
 
@@ -20,8 +21,18 @@ from msgspec.structs import replace
 
 from pushreduce.communication.encrypted import addresses, streams
 from pushreduce.communication.encrypted.addresses import Address
-from pushreduce.communication.encrypted.messages import Card, Frame, Lane, Neighbour, Part
+from pushreduce.communication.encrypted.messages import (
+    Card,
+    Content,
+    Frame,
+    Lane,
+    Letter,
+    Neighbour,
+    Part,
+    Receipt,
+)
 from pushreduce.communication.encrypted.neighbours import MAX_WAITING_BYTES, Link, Neighbours
+from pushreduce.communication.encrypted.reliable import Channel
 from pushreduce.communication.interface.host_network import HostNetwork, Mesh, Signal, Transfer
 from pushreduce.communication.interface.peer_messages import BadMessageError, decode, encode
 from pushreduce.communication.runtime.waiting import WallClock
@@ -53,7 +64,7 @@ class EncryptedNetwork(HostNetwork):
         listed, secret = addresses.parse_hosts(hosts), addresses.read_secret()
 
         async def listen() -> Neighbours:
-            return Neighbours(listed, secret, self._receive, self._update_soon, self._spawn)
+            return Neighbours(listed, secret, self._receive, self._update_soon, self.spawn)
 
         self._neighbours = streams.run(listen())
         self.name, self.label = self._neighbours.own.name, self._neighbours.own.label
@@ -69,6 +80,9 @@ class EncryptedNetwork(HostNetwork):
         self._statuses: Mapping[str, Any] = {}
         self._departed: frozenset[str] = frozenset()
         self._meshes: dict[str, _Mesh] = {}
+        self._channels: dict[tuple[str, Lane], Channel] = {}
+        self.deliver: Callable[[str, bytes], None] = lambda *_: None
+        """It gets the address and the data of each letter, on the event loop."""
         self._failed: deque[str] = deque(maxlen=16)
         self._is_update_due = self._is_closed = False
         self._background: threading.Thread | None = None
@@ -76,7 +90,7 @@ class EncryptedNetwork(HostNetwork):
     def start(self, job: Mapping[str, str], status_type: type, background: Callable[[], None]) -> None:
         async def begin() -> None:
             await self._neighbours.start(job)
-            self._spawn(self._beat())
+            self.spawn(self._beat())
 
         self._status_type = status_type
         streams.run(begin())
@@ -121,7 +135,7 @@ class EncryptedNetwork(HostNetwork):
 
     # -- the event loop's side -------------------------------------------------------------------------------------
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         def note_end(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
             if not task.cancelled() and (error := task.exception()):
@@ -175,6 +189,11 @@ class EncryptedNetwork(HostNetwork):
         elif isinstance(content, Part):
             if (mesh := self._meshes.get(content.token)) is not None:
                 mesh.receive(frame.sender, content)
+        elif isinstance(content, Letter):
+            if self.channel_to(frame.sender, lane).accepts(content):
+                self.deliver(content.address, content.data)
+        elif isinstance(content, Receipt):
+            self.channel_to(frame.sender, content.lane).take_receipt(content)
         elif frame.sender not in self._cards or content.number > self._cards[frame.sender][0].number:
             try:
                 status = decode(content.status, self._status_type) if content.status else None
@@ -192,12 +211,15 @@ class EncryptedNetwork(HostNetwork):
     def _update_soon(self) -> None:
         if not self._is_update_due:
             self._is_update_due = True
-            self._spawn(self._update())
+            self.spawn(self._update())
 
     async def _update(self) -> None:
         self._is_update_due = False
         heard, before = self._neighbours.heard(), self._routes
         self._routes = routes = self._find_routes(heard)
+        for (name, _), channel in self._channels.items():
+            if routes.get(name) != before.get(name):
+                channel.repeat()
         self.is_relayed = len(routes) > len(heard)
         cards = {name: self._cards[name] for name in routes if name in self._cards}
         if (
@@ -237,10 +259,21 @@ class EncryptedNetwork(HostNetwork):
         return routes
 
     def send(
-        self, name: str, lane: Lane, content: Card | Part, is_wanted: Callable[[], bool] = lambda: True
+        self, name: str, lane: Lane, content: Content, is_wanted: Callable[[], bool] = lambda: True
     ) -> None:
         if (route := self._routes.get(name)) and (link := self._neighbours.link_to(route.neighbour)):
             link.send(lane, Frame(self.name, name, content), is_wanted)
+
+    def channel_to(self, name: str, lane: Lane) -> Channel:
+        if (name, lane) not in self._channels:
+            self._channels[name, lane] = Channel(
+                partial(self.send, name, lane), lambda count: self.send(name, "control", Receipt(lane, count))
+            )
+        return self._channels[name, lane]
+
+    def blank_channels(self) -> None:
+        for each in self._channels.values():
+            each.blank()
 
     def _open(self, mesh: _Mesh) -> None:
         self._meshes[mesh.token] = mesh

@@ -168,6 +168,9 @@ class Communicator(ABC):
     """Whether the rank is a process of its own, which runs in real time and uses the machine's network."""
     can_wait_in_backward: bool = True
     """Whether a rank may wait or sleep inside a hook that `backward()` runs."""
+    can_mix_devices = False
+    mixes_devices = False
+    """All ranks set it if only some compute on GPUs. Those then post their operations from host memory."""
     has_locked_vectors: bool = True
     """Whether the backend supports `open_vectors`."""
     can_split_by_host: bool = True

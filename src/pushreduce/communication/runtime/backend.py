@@ -25,6 +25,7 @@ _MODULES = {
     "mpi": "pushreduce.communication.mpi.connection",
     "torch": "pushreduce.communication.torch_distributed.job",
 }
+_UNDER_AGENT = "pushreduce.communication.torch_distributed.agent_job"
 _chosen: str | None = None
 
 
@@ -71,6 +72,8 @@ def use(wanted: str = "auto") -> str:
 
 def name() -> str:
     """Returns "mpi" or "torch". Before `use`, this is the backend that the environment suggests."""
+    if launch.has_agent():
+        return "torch"
     wanted = _chosen or os.environ.get(VARIABLE, "").strip().lower()
     if wanted in _MODULES:
         return wanted
@@ -80,4 +83,4 @@ def name() -> str:
 
 def current() -> Backend:
     """Returns the backend that `name` names."""
-    return cast(Backend, import_module(_MODULES[name()]))
+    return cast(Backend, import_module(_UNDER_AGENT if launch.has_agent() else _MODULES[name()]))

@@ -22,6 +22,9 @@ SIZE_OF_GLOO = "HOROVOD_SIZE"
 DEFAULT_GROUP = "torch.distributed"
 """Stands in for a variable if the script has started torch's default process group with more ranks than a launcher."""
 
+AGENT_VARIABLE = "PUSHREDUCE_AGENT"
+"""Set by `pushreduce run`, whose ranks learn their numbers only when they connect."""
+
 BRIDGE = re.compile(r"(docker|br-|virbr|cni|flannel)")
 """Matches the names of network interfaces that lead only to a host's own containers."""
 
@@ -134,6 +137,11 @@ def check_group_size(wanted: int, num_ranks: int) -> None:
 def is_torchrun(environment: Mapping[str, str] = os.environ) -> bool:
     """Returns whether torchrun itself has started this process."""
     return "TORCHELASTIC_RUN_ID" in environment
+
+
+def has_agent() -> bool:
+    """Returns whether `pushreduce run` has started this process, or one of its ancestors."""
+    return AGENT_VARIABLE in os.environ
 
 
 def num_cores() -> int:

@@ -64,6 +64,9 @@ class TorchDistributed(RealCommunicator):
         if self.size == 1:
             return SingleRankHandle(buffer.clone() if out is None else out.copy_(buffer))
         result = torch.empty_like(buffer) if out is None else out
+        if self.mixes_devices and buffer.device.type != "cpu":
+            on_host = buffer.cpu()
+            return _CopyingBack(self.average_async(on_host, name, out=on_host), (result, on_host))
         return self._post(Operation(name, "average", buffer, result), result)
 
     def average_compressed_async(
@@ -72,10 +75,19 @@ class TorchDistributed(RealCommunicator):
         average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
         if self.size == 1:
             return SingleRankHandle(average.run_alone())
+        if self.mixes_devices and average.device.type != "cpu":
+            values = torch.empty(len(buffer), dtype=buffer.dtype, device="cpu").copy_(buffer)
+            mean = torch.empty(len(out), dtype=out.dtype, device="cpu")
+            handle = self.average_compressed_async(values, name, wire_format, out=mean)
+            return _CopyingBack(handle, (out, mean), (buffer, values))
         return self._post(Operation(name, "compressed average", buffer, out, average), out)
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
-        if buffer.numel() > 0 and self.size > 1:
+        if self.mixes_devices and buffer.device.type != "cpu":
+            on_host = buffer.cpu()
+            self.broadcast(on_host, name)
+            buffer.data.copy_(on_host)
+        elif buffer.numel() > 0 and self.size > 1:
             self._post(Operation(name, "broadcast", buffer, buffer), buffer).wait()
 
     def allgather(self, value: Any) -> list[Any]:
@@ -116,9 +128,12 @@ class TorchDistributed(RealCommunicator):
         in_host = self._ranks.subset([rank for rank, each in enumerate(self._machines) if each == own])
         leaders = self._ranks.subset([self._machines.index(host) for host in hosts])
         assert in_host is not None
+        among_leaders = None if leaders is None else TorchDistributed(leaders, hosts, (0, 1))
+        if among_leaders is not None:
+            among_leaders.mixes_devices = self.mixes_devices
         return HostSplit(
             host=HostMemory(in_host.rank, in_host.size, barrier=in_host.barrier, allgather=in_host.allgather),
-            leaders=None if leaders is None else TorchDistributed(leaders, hosts, (0, 1)),
+            leaders=among_leaders,
             host_of_rank=[hosts.index(each) for each in self._machines],
         )
 
@@ -154,6 +169,26 @@ class _Handle:
                 raise operation.failure
             self._operation = None
             self._communicator._outstanding.discard(operation.name)
+        return self._result
+
+
+class _CopyingBack:
+    """An operation on host copies of a GPU's tensors. It takes each tensor with its copy, the result first."""
+
+    def __init__(self, handle: Handle, *pairs: tuple[torch.Tensor, torch.Tensor]) -> None:
+        self._handle = handle
+        self._pairs = list(pairs)
+        self._result = pairs[0][0]
+
+    def done(self) -> bool:
+        return self._handle.done()
+
+    @torch.inference_mode()  # Only this mode may write to tensors that were created in it.
+    def wait(self) -> torch.Tensor:
+        self._handle.wait()
+        while self._pairs:
+            tensor, copy = self._pairs.pop()
+            tensor.copy_(copy)
         return self._result
 
 

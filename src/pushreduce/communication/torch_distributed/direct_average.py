@@ -1,4 +1,4 @@
-"""Averages CPU tensors with point-to-point messages: a reduce-scatter, and then an all-gather of the means.
+"""Averages tensors in host memory with point-to-point messages: a reduce-scatter, and then an all-gather of the means.
 
 gloo sends a message only after the receiver has said that it is ready. Its own all-reduce says so one step at a time,
 and on a saturated link each of those notices waits behind the data. Here a rank posts all receives of a chunk in a
@@ -43,8 +43,8 @@ start the stages of their chunks in the same order.
 def stages(group: Any, source: torch.Tensor, target: torch.Tensor) -> Stages:
     """Yields the stages that average one chunk [num_elements] into `target`, which may be `source` itself."""
     rank, size = group.rank(), group.size()
-    values = source.to(dtype_of_sum(source.dtype))
-    result = target if target.dtype == values.dtype else values
+    values = source.to("cpu", dtype_of_sum(source.dtype))
+    result = target if (target.dtype, target.device) == (values.dtype, values.device) else values
     is_small = values.nbytes <= _SMALL_BYTES
     parts = [values if is_small else part_of(values, peer, size) for peer in range(size)]
     means = [result if is_small else part_of(result, peer, size) for peer in range(size)]

@@ -31,6 +31,8 @@ _GOODBYE = -1  # This length marks the last frame.
 _SECONDS_FOR_REPORT = 3.0
 
 _news = threading.Event()
+while_waiting: Callable[[], object] | None = None
+"""It is called between the polls of every wait, and may end the rank."""
 
 
 def notify() -> None:
@@ -42,6 +44,8 @@ def wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf)
     """Implements `Communicator.wait_until`. A thread that misses a notification only waits for its next poll."""
 
     def pause_for(seconds: float) -> None:
+        if while_waiting is not None:
+            while_waiting()
         _news.wait(seconds)
         _news.clear()
 

@@ -71,6 +71,7 @@ class Runner:
     def __init__(self, gloo: Any, make_nccl: Callable[[torch.device], Any]) -> None:
         self._gloo, self._make_nccl = gloo, make_nccl
         self._rank, self._size = gloo.rank(), gloo.size()
+        self._has_collectives = not getattr(gloo, "is_point_to_point", False)
         self._nccl: Any = None
         self._has_tried_nccl = False
         self._stream: torch.cuda.Stream | None = None
@@ -126,6 +127,8 @@ class Runner:
 
     def _is_direct(self, tensor: torch.Tensor) -> bool:
         """Returns whether `tensor` is averaged with point-to-point messages instead of the group's collectives."""
+        if not self._has_collectives:
+            return True
         return tensor.device.type == "cpu" and self._size <= direct_average.MAX_RANKS
 
     def _segments_of(self, tensor: torch.Tensor) -> tuple[int, int]:

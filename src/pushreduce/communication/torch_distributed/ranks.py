@@ -12,6 +12,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from pushreduce.communication.torch_distributed.agent_groups import AgentGroups
 from pushreduce.communication.torch_distributed.codec import decode, encode
 from pushreduce.communication.torch_distributed.groups import Groups
 from pushreduce.communication.torch_distributed.links import Links, wait_until
@@ -24,7 +25,7 @@ class Topics:
         groups: creates the job's process groups. It is None if the job has a single rank.
     """
 
-    def __init__(self, groups: Groups | None, rank: int, size: int) -> None:
+    def __init__(self, groups: Groups | AgentGroups | None, rank: int, size: int) -> None:
         self.groups, self.rank, self.size = groups, rank, size
         self.listeners: dict[str, Callable[[int, bytes], object]] = {}
         """The functions that receive a topic's messages as they arrive. Other topics' messages wait in an inbox."""

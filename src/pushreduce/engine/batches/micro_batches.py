@@ -1,11 +1,11 @@
 """Divided batches for a trainer whose ranks all have the micro-batches of each step.
 
-A micro-batch is never cut, so any loss keeps its meaning.
+A whole micro-batch keeps the meaning of any loss. A trainer that knows its loss may cut them by rows instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -45,16 +45,31 @@ class WholeMicroBatches(DividedScript):
             run: Runs the forward and backward pass of the micro-batch with this index.
             factor: The gradient of the batch is this multiple of the sum over all passes, over the number of ranks.
         """
+
+        def run_own(counts: Sequence[int]) -> None:
+            for index in interleave(range(count), dict(enumerate(map(range, counts))))[self.ranks.rank]:
+                run(index)
+
+        self._accumulate(count, run_own, factor)
+
+    def count_rows(self, batch_size: int) -> None:
+        """Announces `accumulate_rows`, before the first step."""
+        self.batch_size = self.shares.typical_rows = batch_size
+
+    def accumulate_rows(self, count: int, run: Callable[[slice], object], factor: float) -> None:
+        """Works like `accumulate`, but `run` gets this rank's part of `count` rows."""
+        self._accumulate(count, lambda counts: run(self.own_rows(counts)), factor)
+
+    def _accumulate(self, count: int, run: Callable[[Sequence[int]], object], factor: float) -> None:
         worker = self.worker
         size = self.ranks.size
         self.give_each(count if self.communicates else self._least)
         counts = self.divide(count)
-        own = interleave(range(count), dict(enumerate(map(range, counts))))[self.ranks.rank]
-        timed = self.clock.computing(lambda seconds: self.shares.add_times(len(own), seconds, 0.0))
+        num_own = counts[self.ranks.rank]
+        timed = self.clock.computing(lambda seconds: self.shares.add_times(num_own, seconds, 0.0))
         with worker.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), timed:
-            for index in own:
-                run(index)
-        if own:
+            run(counts)
+        if num_own:
             self._used = [each for each in worker.parameters if each.grad is not None]
         elif worker.early_average is not None:
             worker.early_average.before_accumulating()  # After an overflow, no step has used the last mean.
@@ -64,9 +79,9 @@ class WholeMicroBatches(DividedScript):
             self._num_samples = max(count // size, 1)
             self._shares_of_step = [1 / size] * size
         else:
-            self._num_samples = len(own)
+            self._num_samples = num_own
             self._shares_of_step = [each / count for each in counts]
-            factor *= count / (size * len(own) or 1)
+            factor *= count / (size * num_own or 1)
         if factor != 1.0 and worker.gradients:
             torch_private.foreach_mul_(worker.gradients, factor)
         worker.average_gradients()

@@ -85,6 +85,11 @@ class ScriptBatches:
     def are_divided(self) -> bool:
         return self.is_announced or isinstance(self.source, DividedScript)
 
+    @property
+    def has_source(self) -> bool:
+        """Whether pushreduce gives the ranks their batches."""
+        return self.are_divided or self._worker.has_sampler
+
     def prepare(
         self, loader: DataLoader[Any], schedulers: Sequence[Any], epochs: int | None
     ) -> tuple[Any, ...]:

@@ -46,7 +46,8 @@ class DriftCheck:
         self._num_updates = self._posted_at = 0
         self._copy: HostCopy | None = None  # A GPU's sample is sent at the next update, when it has arrived.
         self._handle: Handle | None = None
-        self._distance, self._has_warned = 0.0, False
+        self.distance = 0.0
+        self.may_warn = True
 
     def before_update(self) -> None:
         """Starts or evaluates a check if one is due. All ranks must call it equally often.
@@ -78,20 +79,20 @@ class DriftCheck:
         variances, squares = (square - mean.square()).clamp(min=0.0).sum(1), square.sum(1)
         # The floor keeps rounding in a parameter that is still near zero from counting as a large difference.
         distances = (variances / (squares + 1e-4 * squares.mean())).sqrt().nan_to_num(0.0)
-        before, self._distance = self._distance, float(distances.max())
+        before, self.distance = self.distance, float(distances.max())
         what = f"{self._describe(self._sample.parameters[int(distances.argmax())])} differs between ranks"
-        if self._distance - before > _STOP_ABOVE:
+        if self.distance - before > _STOP_ABOVE:
             raise UsageError(
-                f"{what} by {100 * self._distance:.2g} %, and this algorithm averages only gradients: load and change "
+                f"{what} by {100 * self.distance:.2g} %, and this algorithm averages only gradients: load and change "
                 "weights equally on all ranks, use one learning rate, and give DistributedOptimizer every optimizer"
             )
-        if self._distance > _WARN_ABOVE and not self._has_warned and self._communicator.rank == 0:
-            self._has_warned = True
+        if self.distance > _WARN_ABOVE and self.may_warn and self._communicator.rank == 0:
+            self.may_warn = False
             logger.warning(
                 "%s by %.2g %%, although all ranks should hold the same model: check that they change weights and "
                 "learning rates in the same way; consensus() makes them equal again",
                 what,
-                100 * self._distance,
+                100 * self.distance,
             )
 
     def _post(self) -> None:

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 from pushreduce.engine.membership.ledger import Header, Ledger, Version, indices_in, labels_in
 from pushreduce.engine.membership.roster import Membership
 from pushreduce.engine.membership.split import Split
-from pushreduce.settings.error_text import listed
+from pushreduce.settings.error_text import listed, numbered
 
 State = Literal["lost", "joining", "paused", "training"]
 _MAX_NAMED = 8
@@ -108,7 +108,9 @@ class Report:
         """Updates `hosts` after a round."""
         names = {index: name for name, index in indices_in(ledger.labels, labels_in(headers)).items()}
         hosts = []
-        for index, (label, samples) in enumerate(zip(ledger.labels, ledger.samples_by_host, strict=True)):
+        for index, (label, samples) in enumerate(
+            zip(numbered(ledger.labels), ledger.samples_by_host, strict=True)
+        ):
             state: State = "joining" if index in names else "lost"
             if header := headers.get(names.get(index, "")):
                 state = "paused" if header.is_paused else "training"
@@ -118,4 +120,4 @@ class Report:
 
 
 def _some(labels: Sequence[str]) -> str:
-    return listed(sorted(labels), "and") if len(labels) <= _MAX_NAMED else f"{len(labels)} hosts"
+    return listed(numbered(sorted(labels)), "and") if len(labels) <= _MAX_NAMED else f"{len(labels)} hosts"

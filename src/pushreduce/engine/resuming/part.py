@@ -138,6 +138,11 @@ def outline_of(part: Part | None) -> Part | None:
     return {**part, "own": None, "common": {}} if part else None
 
 
+def for_other_hosts(part: Part) -> Part:
+    """Returns a part with which the algorithm starts afresh, so that `auto` chooses for the hosts that load it."""
+    return {name: each for name, each in part.items() if name not in (_CHOSEN, "common")} | {"samples": 0}
+
+
 def is_own(part: Part | None, communicator: Communicator) -> bool:
     """Returns whether this rank can resume exactly from a part."""
     return bool(part and saved_state.own_state_in(part, communicator))

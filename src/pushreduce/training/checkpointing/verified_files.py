@@ -14,6 +14,7 @@ from typing import IO, Any, cast
 
 import torch
 
+from pushreduce.communication.runtime.file_exchange import digest_of_start
 from pushreduce.settings.atomic_file import write_atomically
 
 SEAL = "sha256_of_the_rest"
@@ -107,15 +108,6 @@ def find_file_damage(path: Path, record: dict[str, Any]) -> str | None:
     except OSError as error:
         return f"{path} cannot be read ({error.strerror})"
     return None if digest == record["sha256"] else f"{path} has been altered (SHA-256 differs)"
-
-
-def digest_of_start(path: Path, num_bytes: int) -> str:
-    """Returns the SHA-256 of the first `num_bytes` of a file."""
-    digest = hashlib.sha256()
-    with path.open("rb") as file:
-        while block := file.read(min(1 << 20, num_bytes - file.tell())):
-            digest.update(block)
-    return digest.hexdigest()
 
 
 def write_sealed_json(path: Path, content: dict[str, Any]) -> None:

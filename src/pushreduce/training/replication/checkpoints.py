@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from pushreduce.communication.interface.agreement import agree, agree_with_root, build_on_all
+from pushreduce.communication.runtime.file_exchange import open_first
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.training.checkpointing.checkpoint import Checkpoints, LoadedCheckpoint, refuse_other_model
 from pushreduce.training.checkpointing.draft import (
@@ -32,7 +33,6 @@ from pushreduce.training.checkpointing.draft import (
     checksum_path,
 )
 from pushreduce.training.checkpointing.verified_files import load_state, parse_sealed_json
-from pushreduce.training.replication.file_exchange import open_first
 from pushreduce.training.replication.recovery import (
     HAS_COPIES,
     PREVIOUS,

@@ -13,10 +13,15 @@ from pathlib import Path
 
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime.file_exchange import (
+    FileExchange,
+    Listing,
+    digest_of_start,
+    inside,
+    list_files,
+)
 from pushreduce.settings.atomic_file import atomic_file
-from pushreduce.training.checkpointing.verified_files import digest_of_start
 from pushreduce.training.replication.disks import Disks
-from pushreduce.training.replication.file_exchange import FileExchange, Listing, inside, list_files
 from pushreduce.training.replication.run_identity import SETTINGS
 
 _FOLDERS = (".", "tensorboard", "profile")

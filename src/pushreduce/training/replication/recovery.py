@@ -21,6 +21,7 @@ from typing import Any
 
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime.file_exchange import FileExchange, inside
 from pushreduce.settings.atomic_file import atomic_file, sync_directory
 from pushreduce.training.checkpointing.draft import CONSENSUS, MANIFEST, checksum_path, migrate_manifest
 from pushreduce.training.checkpointing.verified_files import (
@@ -29,7 +30,6 @@ from pushreduce.training.checkpointing.verified_files import (
     write_sealed_json,
 )
 from pushreduce.training.replication.disks import Disks
-from pushreduce.training.replication.file_exchange import FileExchange, inside
 
 logger = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from pushreduce.communication.interface.agreement import AgreedError, agree
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime.file_exchange import FileExchange
 from pushreduce.training.checkpointing.draft import CONSENSUS
 from pushreduce.training.replication.disks import Disks
-from pushreduce.training.replication.file_exchange import FileExchange
 from pushreduce.training.replication.records import Records
 from pushreduce.training.replication.recovery import read_parts
 from pushreduce.training.replication.run_identity import RunIdentity, identity_of_held_run

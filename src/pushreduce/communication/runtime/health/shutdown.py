@@ -44,6 +44,9 @@ _exit_code: object = None
 _exit_barrier: ExitBarrier | None = None
 """The exit barrier of all ranks. It is None before start-up and after shutdown."""
 
+_is_waiting_at_exit = threading.Event()
+_is_left_alone = threading.Event()
+
 _PAUSE_SECONDS = 1e-3
 
 
@@ -148,6 +151,10 @@ def at_end(left_undone: Callable[[], str]) -> None:
 
 def shut_down() -> None:
     """Waits for all ranks, stops the backend and undoes all patches. It is collective and idempotent."""
+    _is_waiting_at_exit.set()
+    if _is_left_alone.is_set():
+        _is_waiting_at_exit.clear()
+        return
     if _exit_barrier is not None:
         _wait_for_all()
     for actions in (_first_at_shut_down, _before_shut_down):
@@ -156,6 +163,15 @@ def shut_down() -> None:
     backend.current().stop()
     heartbeat.announce_exit()
     patches.undo_all()
+    _is_waiting_at_exit.clear()
+
+
+def leave_without_others() -> None:
+    """Keeps the exit from waiting for ranks that may never come. Any thread may call it."""
+    _is_left_alone.set()
+    if _is_waiting_at_exit.is_set():
+        sys.stdout.flush()
+        os._exit(_exit_code if isinstance(_exit_code, int) else has_failed())
 
 
 def _wait_for_all() -> None:

@@ -7,8 +7,8 @@ import random
 import pytest
 from threaded_ranks import MemoryChannel, results_of
 
-from pushreduce.training.replication import file_exchange
-from pushreduce.training.replication.file_exchange import MIN_CHUNK_BYTES, FileExchange
+from pushreduce.communication.runtime import file_exchange
+from pushreduce.communication.runtime.file_exchange import MIN_CHUNK_BYTES, FileExchange
 
 
 @pytest.fixture

@@ -7,19 +7,19 @@ A message is the length of a JSON header, that header, and raw bytes.
 from __future__ import annotations
 
 import errno
+import hashlib
 import itertools
 import json
 import os
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Any, BinaryIO
 
 from pushreduce.communication.interface.side_channel import ByteChannel
-from pushreduce.training.checkpointing.verified_files import digest_of_start
 
 MIN_CHUNK_BYTES, MAX_CHUNK_BYTES = 1 << 16, 1 << 22
 _DELAY_SECONDS, _URGENT_DELAY_SECONDS = 0.01, 0.25
@@ -54,6 +54,15 @@ def list_files(directory: Path, folders: Sequence[str]) -> Listing:
     return listing
 
 
+def digest_of_start(path: Path, num_bytes: int) -> str:
+    """Returns the SHA-256 of the first `num_bytes` of a file."""
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while block := file.read(min(1 << 20, num_bytes - file.tell())):
+            digest.update(block)
+    return digest.hexdigest()
+
+
 def open_first(directory: Path, names: Sequence[str]) -> BinaryIO:
     """Opens the first of the named files that exists, or raises FileNotFoundError."""
     paths = [inside(directory, name) for name in names]
@@ -74,6 +83,7 @@ class FileExchange:
 
     def __init__(self, channel: ByteChannel, directory: Path) -> None:
         self.cancelled = threading.Event()
+        self.while_waiting: Callable[[], object] = lambda: None
         self.is_urgent = True
         """Whether training is paused, so that transfers need not leave room for its messages."""
         self.bytes_sent = 0
@@ -133,7 +143,7 @@ class FileExchange:
             self._channel.send(source, _encode({**request, "number": number}))
         self._has_work.set()
         while not (self._has_reply.wait(_LONGEST_PAUSE_SECONDS) or self.cancelled.is_set()):
-            pass
+            self.while_waiting()
         if self.cancelled.is_set():
             raise CancelledError
         seconds = time.monotonic() - start

@@ -1,0 +1,1 @@
+"""What `pushreduce run` costs, and the model that it gives."""

@@ -1,0 +1,135 @@
+"""Runs a script for one GPU on several machines. Start the same command on each, with the same PUSHREDUCE_SECRET.
+
+    pushreduce run --hosts node0,node1 finetune.py --its --own --options
+    pushreduce run --hosts node0 trl sft --config sft.yaml
+    pushreduce run --hosts node0 -m package.module
+
+A script with the Trainer of Transformers or Lightning needs no change. A plain loop needs the lines of `prepare`.
+One listed host must be reachable, on port 29600 unless its entry names another. All traffic is encrypted.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shlex
+import sys
+from typing import Any
+
+from pushreduce import algorithms
+from pushreduce.cli.entry import fail
+from pushreduce.cluster.run.options import Options, command_of, visible_gpus
+from pushreduce.cluster.run.team import MAX_RANKS
+from pushreduce.communication.encrypted.addresses import parse_hosts
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.interface.peer_messages import MAX_HOSTS
+from pushreduce.communication.runtime.health import outage
+from pushreduce.settings.command_line import Parser
+
+_LIMITS = {"min_hosts": (1, MAX_HOSTS), "processes": (1, MAX_RANKS), "seed": (0, 2**32 - 1)}
+
+
+def build_parser() -> Parser:
+    """Returns the argument parser of the command."""
+    parser = Parser("pushreduce run", description=__doc__)
+    parser.add_argument(
+        "--hosts", required=True, metavar="LIST", help="Names or addresses, as in node0,10.8.0.2:29601."
+    )
+    parser.add_argument(
+        "--min-hosts",
+        type=int,
+        metavar="N",
+        help="The number of hosts to wait for at the start. (default: as many as are listed, but at least 2)",
+    )
+    parser.add_argument(
+        "--processes",
+        type=int,
+        metavar="N",
+        help="The processes on this host. (default: one for each GPU, or 1)",
+    )
+    parser.add_argument(
+        "--script-resumes",
+        action="store_true",
+        help="Restart a plain loop or a Lightning script if a host is lost. It must load its own checkpoints.",
+    )
+    parser.add_argument(
+        "--seed", type=int, default=0, metavar="N", help="The seed of a script that sets none. (default: 0)"
+    )
+    parser.add_argument(
+        "--algorithm",
+        choices=[algorithms.AUTO, *algorithms.names()],
+        default=algorithms.AUTO,
+        metavar="NAME",
+        help="The algorithm of an unchanged script. (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--setting",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="A setting of that algorithm, such as outer=whitened. It may be given several times.",
+    )
+    parser.add_argument(
+        "-m", "--module", action="store_true", help="Run SCRIPT as a module, as `python -m` does."
+    )
+    parser.add_argument(
+        "script",
+        nargs=argparse.REMAINDER,
+        metavar="SCRIPT",
+        help="A file or an installed command, and its options.",
+    )
+    return parser
+
+
+def main() -> int:
+    """Runs this host's part of the job, and returns its exit code."""
+    arguments = build_parser().parse_args()
+    try:
+        options = _options_of(arguments)
+        from pushreduce.cluster.run.agent import Agent  # gRPC is slow to import.
+
+        return Agent(options).run()
+    except UsageError as error:
+        fail(str(error))
+    except OSError as error:
+        fail(f"the script cannot be started ({error}): check the command, and that TMPDIR is a short path")
+
+
+def _options_of(arguments: argparse.Namespace) -> Options:
+    words = arguments.script[1:] if arguments.script[:1] == ["--"] else arguments.script
+    if not words:
+        raise UsageError(
+            "there is nothing to run: add a script, as in `pushreduce run --hosts node0 finetune.py`"
+        )
+    for name, (lowest, highest) in _LIMITS.items():
+        if (value := getattr(arguments, name)) is not None and not lowest <= value <= highest:
+            raise UsageError(
+                f"--{name.replace('_', '-')} is {value}: give a number from {lowest} to {highest}"
+            )
+    if problem := outage.find_problem():
+        raise UsageError(problem)
+    gpus = visible_gpus()
+    own_words = [each for each in sys.argv[1 : -len(words)] if each not in ("-m", "--module")]
+    return Options(
+        hosts=arguments.hosts,
+        words=[sys.executable, "-m", *words] if arguments.module else command_of(words),
+        typed=f"{sys.argv[0]} {shlex.join(own_words)}",
+        gpus=gpus,
+        num_ranks=arguments.processes or len(gpus) or 1,
+        min_hosts=arguments.min_hosts or max(len(parse_hosts(arguments.hosts)), 2),
+        script_resumes=arguments.script_resumes,
+        seed=arguments.seed,
+        algorithm=arguments.algorithm,
+        settings=dict(map(_setting_of, arguments.setting)),
+    )
+
+
+def _setting_of(text: str) -> tuple[str, Any]:
+    name, _, word = text.partition("=")
+    if not (name and word):
+        raise UsageError(f"--setting is {text!r}: write it as NAME=VALUE, such as outer=whitened")
+    try:
+        value = json.loads(word.lower())
+    except ValueError:
+        value = word
+    return name.replace("-", "_"), value

@@ -1,0 +1,11 @@
+"""`pushreduce run`. One agent on each host starts the script, carries its messages, and restarts it on other hosts.
+
+| Module | Subject |
+| --- | --- |
+| `options` | The user's command, and this host's GPUs |
+| `script` | One start of the script's processes |
+| `team` | The hosts' statuses, and the rules by which they form a team |
+| `agent` | What a host does, from its start to its exit |
+
+`integrations/attached` is the side inside the script.
+"""

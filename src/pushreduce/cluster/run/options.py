@@ -1,0 +1,68 @@
+"""What the user has asked of `pushreduce run` on this host."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from pushreduce.communication.interface.errors import UsageError
+
+_SECONDS_TO_LIST_GPUS = 60
+_LAUNCHERS = ("torchrun", "mpirun", "mpiexec", "horovodrun", "deepspeed", "srun")
+
+
+@dataclass(frozen=True)
+class Options:
+    hosts: str
+    words: Sequence[str]
+    """The command of one rank."""
+    typed: str
+    """The user's words before that command."""
+    gpus: Sequence[str]
+    num_ranks: int
+    min_hosts: int
+    script_resumes: bool
+    seed: int
+    algorithm: str
+    settings: dict[str, Any]
+
+
+def command_of(words: Sequence[str]) -> list[str]:
+    """Returns the command that runs a file or an installed program, or raises UsageError."""
+    name, *arguments = words
+    if os.path.basename(name) in _LAUNCHERS:
+        raise UsageError(f"pushreduce run takes the place of {name}: give it the command for one GPU")
+    is_python = name.endswith(".py")
+    if os.path.isfile(name) and (is_python or not os.access(name, os.X_OK)):
+        return ["bash" if name.endswith(".sh") else sys.executable, name, *arguments]
+    # The environment need not be activated.
+    folders = os.pathsep.join([sysconfig.get_path("scripts"), *os.get_exec_path(), os.curdir])
+    if (program := shutil.which(name, path=folders)) is None:
+        kind = "no such file" if is_python else "no such file or command"
+        raise UsageError(
+            f"{name!r} cannot be run ({kind}): correct the name, or copy or install it on this host"
+        )
+    return [program, *arguments]
+
+
+def visible_gpus() -> list[str]:
+    """Returns the values of CUDA_VISIBLE_DEVICES that each select one GPU. Asking torch would take seconds."""
+    if (given := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
+        return [each for each in given.replace(",", " ").split() if not each.startswith("-")]
+    if shutil.which("nvidia-smi") is None:
+        return []
+    try:
+        listing = subprocess.run(
+            ["nvidia-smi", "-L"], capture_output=True, text=True, timeout=_SECONDS_TO_LIST_GPUS
+        )
+    except subprocess.TimeoutExpired:
+        raise UsageError("nvidia-smi does not answer: name the GPUs in CUDA_VISIBLE_DEVICES") from None
+    return [
+        str(index) for index in range(sum(line.startswith("GPU ") for line in listing.stdout.splitlines()))
+    ]

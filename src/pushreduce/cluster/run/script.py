@@ -1,0 +1,194 @@
+"""One start of the script on this host, with a process for each GPU."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import subprocess
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import psutil
+
+from pushreduce.cluster.run.options import Options
+from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE
+from pushreduce.communication.encrypted.network import EncryptedNetwork
+from pushreduce.communication.encrypted.switchboard import Switchboard
+from pushreduce.communication.interface.agent_messages import (
+    Assignment,
+    Ending,
+    Failed,
+    FromRank,
+    Interruption,
+    Progress,
+    Ready,
+    Stopped,
+)
+from pushreduce.communication.runtime import host_facts
+from pushreduce.communication.runtime.launch import AGENT_VARIABLE
+from pushreduce.integrations.attached import STARTUP_FOLDER, UNATTACHED
+from pushreduce.settings.section import BAD_INPUT
+
+_OF_LAUNCHERS = (
+    *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
+    *("PMI_SIZE", "OMPI_COMM_WORLD_SIZE"),
+)
+"""A platform may have set them, but the script must see one process."""
+_SECONDS_FOR_LAST_WORDS = 0.2
+_SECOND_PROCESS = (
+    "error: the command trains in more than one process: give pushreduce run one for a single GPU"
+)
+
+
+def folder_of(options: Options) -> Path:
+    """Returns where this command keeps its states. Other options must not resume from them."""
+    return Path(".pushreduce", host_facts.digest(ascii([options.words, options.seed]).encode())).absolute()
+
+
+@dataclass
+class _Rank:
+    process: subprocess.Popen[bytes]
+    ready: Ready | None = None
+    is_ending: bool = False
+    has_stopped: bool = False
+    exited_at: float = math.inf
+
+    @property
+    def exit_code(self) -> int | None:
+        """It is None for a moment longer, during which the process's last message arrives."""
+        return (
+            self.process.returncode if time.monotonic() > self.exited_at + _SECONDS_FOR_LAST_WORDS else None
+        )
+
+    @property
+    def has_crashed(self) -> bool:
+        """A wrapper such as `accelerate launch` turns its child's death by a signal into an ordinary exit code."""
+        code = self.exit_code or 0
+        return code < 0 or (code > 0 and self.ready is not None and not self.is_ending)
+
+
+class Script:
+    """The constructor starts the processes, and `update` notes what they have said or done."""
+
+    def __init__(self, options: Options, network: EncryptedNetwork, socket: str, *, reports: bool) -> None:
+        self.switchboard = Switchboard(network, socket)
+        self.seconds_left = math.inf
+        self.start_up_seconds = 0.0
+        self.reported_failure: Failed | None = None
+        self._started_at = time.monotonic()
+        self._interruption: Interruption | None = None
+        self._was_terminated = False
+        self._ranks = [
+            _Rank(_start(options, socket, each, reports=reports and each == 0))
+            for each in range(options.num_ranks)
+        ]
+
+    def update(self) -> None:
+        for rank in self._ranks:
+            if rank.process.poll() is not None:
+                rank.exited_at = min(rank.exited_at, time.monotonic())
+        while self.switchboard.inbox:
+            local_rank, message = self.switchboard.inbox.popleft()
+            self._note(self._ranks[local_rank], message)
+
+    def _note(self, rank: _Rank, message: FromRank) -> None:
+        match message:
+            case Ready() if rank.ready is not None:
+                self.reported_failure = Failed(_SECOND_PROCESS, BAD_INPUT, is_printed=False)
+            case Ready():
+                rank.ready = message
+                self.start_up_seconds = time.monotonic() - self._started_at
+            case Progress():
+                self.seconds_left = message.seconds_left
+            case Ending():
+                rank.is_ending = True
+            case Stopped():
+                self._was_terminated |= self._interruption is None
+                rank.has_stopped = True
+            case Failed():
+                rank.has_stopped = True
+                self.reported_failure = self.reported_failure or message
+
+    @property
+    def ready(self) -> Ready | None:
+        """The first rank's message, once all wait for their places."""
+        return self._ranks[0].ready if all(each.ready for each in self._ranks) else None
+
+    @property
+    def failure(self) -> Failed | None:
+        """An error of the script, which another start would only repeat."""
+        if self.reported_failure is not None:
+            return self.reported_failure
+        for rank in self._ranks:
+            if rank.exit_code and not rank.has_crashed:
+                return Failed(
+                    f"error: the script has ended with code {rank.exit_code}", rank.exit_code, False
+                )
+            if rank.exit_code == 0 and rank.ready is None:
+                return Failed(f"error: the script has ended, but {UNATTACHED}", BAD_INPUT, is_printed=False)
+        return None
+
+    @property
+    def has_crashed(self) -> bool:
+        return self._was_terminated or any(each.has_crashed for each in self._ranks)
+
+    @property
+    def has_finished(self) -> bool:
+        return all(each.exit_code == 0 for each in self._ranks)
+
+    @property
+    def has_stopped(self) -> bool:
+        return all(each.has_stopped or each.exit_code is not None for each in self._ranks)
+
+    def interrupt(self, interruption: Interruption) -> None:
+        if interruption != self._interruption:
+            self._interruption = interruption
+            for local_rank in range(len(self._ranks)):
+                self.switchboard.tell(local_rank, interruption)
+
+    def close(self) -> None:
+        """Kills the processes, with their children. Those of a finished script may still be uploading."""
+        for rank in self._ranks:
+            if rank.process.poll() != 0:
+                with suppress(ProcessLookupError):
+                    os.killpg(rank.process.pid, signal.SIGKILL)
+                rank.process.wait()
+        self.switchboard.close()
+
+
+def _start(options: Options, socket: str, local_rank: int, *, reports: bool) -> subprocess.Popen[bytes]:
+    assignment = Assignment(
+        socket,
+        local_rank,
+        reports,
+        options.seed,
+        options.algorithm,
+        options.settings,
+        str(folder_of(options)),
+        options.typed,
+    )
+    variables = {
+        name: value for name, value in os.environ.items() if name not in (SECRET_VARIABLE, *_OF_LAUNCHERS)
+    }
+    variables[AGENT_VARIABLE] = msgspec.json.encode(assignment).decode()
+    variables["PYTHONPATH"] = os.pathsep.join(
+        filter(None, [str(STARTUP_FOLDER), variables.get("PYTHONPATH")])
+    )
+    # A script may number its labels in the order of a set.
+    variables.setdefault("PYTHONHASHSEED", str(options.seed))
+    if options.num_ranks > 1:
+        num_cores = psutil.cpu_count(logical=False) or 1
+        variables.setdefault("OMP_NUM_THREADS", str(max(num_cores // options.num_ranks, 1)))
+    if options.gpus:
+        variables["CUDA_VISIBLE_DEVICES"] = options.gpus[local_rank % len(options.gpus)]
+    if not reports:
+        variables["WANDB_MODE"] = "disabled"
+    terminal = subprocess.DEVNULL if local_rank else None
+    # In a session of its own, it does not get a Ctrl-C before it has saved its state.
+    return subprocess.Popen(
+        options.words, env=variables, stdin=terminal, stdout=terminal, start_new_session=True
+    )

@@ -1,0 +1,90 @@
+"""Connects a host's ranks to each other and to those of other hosts, which all see only this host's one port."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+import msgspec
+
+from pushreduce.communication.encrypted import streams
+from pushreduce.communication.encrypted.messages import Lane
+from pushreduce.communication.encrypted.network import EncryptedNetwork
+from pushreduce.communication.interface.agent_messages import HEADER, OPENING, FromRank, Line, ToRank
+from pushreduce.communication.interface.peer_messages import encode
+
+_LANES: dict[int, Lane] = {Line.SHORT: "rounds", Line.LONG: "model"}
+_BUFFER_BYTES = 4 << 20
+
+
+class Seat(NamedTuple):
+    """Where a rank is."""
+
+    host: str
+    ticket: str
+    local_rank: int
+
+    def address(self, line: int) -> str:
+        return f"{self.ticket} {self.local_rank} {line}"
+
+
+class Switchboard:
+    """Serves the ranks of one start of the script, on a socket at `path`. Call its methods outside the event loop."""
+
+    def __init__(self, network: EncryptedNetwork, path: str) -> None:
+        self.ticket = secrets.token_hex(6)
+        """Identifies this start, so that its ranks get no messages for an earlier one."""
+        self.seats: Sequence[Seat] = ()
+        self.inbox: deque[tuple[int, FromRank]] = deque()
+        """The ranks' messages to the agent, with their local ranks."""
+        self._network = network
+        self._writers: dict[str, asyncio.StreamWriter] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+        self._server = streams.run(asyncio.start_unix_server(self._accept, path, limit=_BUFFER_BYTES))
+        network.deliver = self._deliver
+
+    def tell(self, local_rank: int, message: ToRank) -> None:
+        address = self._own_address(local_rank, Line.CONTROL)
+        streams.event_loop().call_soon_threadsafe(self._deliver, address, encode(message))
+
+    def close(self) -> None:
+        async def end() -> None:
+            self._server.close()
+            for task in self._tasks:
+                task.cancel()
+            for writer in self._writers.values():
+                writer.transport.abort()
+            self._network.blank_channels()
+
+        streams.run(end())
+
+    def _own_address(self, local_rank: int, line: int) -> str:
+        return Seat(self._network.name, self.ticket, local_rank).address(int(line))
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._tasks.append(self._network.spawn(self._serve(reader, writer)))
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(asyncio.IncompleteReadError, ConnectionError):  # The agent sees the process exit.
+            local_rank, line = OPENING.unpack(await reader.readexactly(OPENING.size))
+            self._writers.setdefault(self._own_address(local_rank, line), writer)
+            writer.write(HEADER.pack(0, 0))  # From now on, no message to this rank is dropped.
+            while True:
+                to, length = HEADER.unpack(await reader.readexactly(HEADER.size))
+                data = await reader.readexactly(length)
+                if line == Line.CONTROL:
+                    self.inbox.append((local_rank, msgspec.msgpack.decode(data, type=FromRank)))
+                    self._network.news.set()
+                elif (seat := self.seats[to]).host == self._network.name:
+                    self._deliver(seat.address(line), data)
+                else:
+                    await self._network.channel_to(seat.host, _LANES[line]).send(seat.address(line), data)
+
+    def _deliver(self, address: str, data: bytes) -> None:
+        writer = self._writers.get(address)
+        if writer is not None and not writer.is_closing():
+            writer.write(HEADER.pack(0, len(data)) + data)

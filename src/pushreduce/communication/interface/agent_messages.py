@@ -1,0 +1,88 @@
+"""What a rank and its host's agent, the process of `pushreduce run`, tell each other through a local socket.
+
+A rank has one connection for each `Line`. It begins with `OPENING`, and each message with `HEADER`.
+"""
+
+from __future__ import annotations
+
+import struct
+from enum import IntEnum
+from typing import Any, Literal
+
+from msgspec import Struct
+
+OPENING = struct.Struct("<HB")
+"""The rank's index on its host, and the line."""
+HEADER = struct.Struct("<II")
+"""The rank that is to get the message, if any, and its length."""
+
+Resumption = Literal["none", "checkpoints", "on demand"]
+"""Whether a script can continue after a restart, and if so, whether it can save its state when it is asked to."""
+
+
+class Line(IntEnum):
+    CONTROL = 0
+    SHORT = 1
+    """Short messages to other ranks must not queue behind long ones."""
+    LONG = 2
+
+
+class Assignment(Struct, frozen=True):
+    """What a rank's processes find in their environment."""
+
+    socket: str
+    local_rank: int
+    reports: bool
+    """Whether it is the one rank that reports to W&B and uploads."""
+    seed: int
+    algorithm: str
+    settings: dict[str, Any]
+    folder: str
+    """Where this command keeps the states from which it resumes."""
+    command: str
+    """The words up to the script, for messages."""
+
+
+class Ready(Struct, frozen=True, tag=True):
+    """The rank waits for its `Place`."""
+
+    facts: dict[str, str]
+    """What must be the same on all hosts, by the words that name it in a message."""
+    resumption: Resumption
+
+
+class Progress(Struct, frozen=True, tag=True):
+    seconds_left: float
+
+
+class Ending(Struct, frozen=True, tag=True):
+    """The script has returned, so its exit is no crash."""
+
+
+class Stopped(Struct, frozen=True, tag=True):
+    """After an `Interruption`, the rank has saved what it can, and waits to be killed."""
+
+
+class Failed(Struct, frozen=True, tag=True):
+    message: str
+    exit_code: int
+    is_printed: bool
+
+
+class Place(Struct, frozen=True, tag=True):
+    team: str
+    """Identifies this start of these hosts."""
+    rank: int
+    hosts: list[str]
+    """The label of each rank's host."""
+
+
+class Interruption(Struct, frozen=True, tag=True):
+    is_loss: bool
+    """Whether some rank will not answer any more."""
+    is_final: bool
+    """Whether this host leaves the job, so that even a script that needs no other rank must stop."""
+
+
+FromRank = Ready | Progress | Ending | Stopped | Failed
+ToRank = Place | Interruption

@@ -1,0 +1,146 @@
+"""A rank's side of `pushreduce run`: its connections to the host's agent, and what it does when it is interrupted."""
+
+from __future__ import annotations
+
+import os
+import queue
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from typing import NoReturn
+
+import msgspec
+
+from pushreduce.communication.interface.agent_messages import (
+    HEADER,
+    OPENING,
+    Assignment,
+    FromRank,
+    Interruption,
+    Line,
+    Place,
+    Ready,
+    Resumption,
+    Stopped,
+    ToRank,
+)
+from pushreduce.communication.runtime.launch import AGENT_VARIABLE
+
+_SECONDS_TO_BE_KILLED = 600.0
+"""A rank that exited by itself would make a wrapper such as `accelerate launch` print a traceback."""
+
+
+class Connection:
+    """One line to the agent. Its methods raise ConnectionError if the agent has ended."""
+
+    def __init__(self, assignment: Assignment, line: Line) -> None:
+        self._socket = socket.socket(socket.AF_UNIX)
+        self._socket.settimeout(None)  # The script may have set a default.
+        self._socket.connect(assignment.socket)
+        self._lock = threading.RLock()
+        self._socket.sendall(OPENING.pack(assignment.local_rank, line))
+        self.receive()
+
+    def send(self, to: int, *parts: bytes | memoryview) -> None:
+        with self._lock:
+            self._socket.sendall(b"".join([HEADER.pack(to, sum(map(len, parts))), *parts]))
+
+    def receive(self) -> bytes:
+        _, length = HEADER.unpack(self._read(HEADER.size))
+        return self._read(length)
+
+    def _read(self, length: int) -> bytes:
+        data = b""
+        while len(data) < length:
+            if not (more := self._socket.recv(length - len(data), socket.MSG_WAITALL)):
+                raise ConnectionError("pushreduce run has ended")
+            data += more
+        return data
+
+
+class AgentClient:
+    """It connects only when it has something to say, because any child process of the script may create one."""
+
+    def __init__(self) -> None:
+        self.assignment = msgspec.json.decode(os.environ[AGENT_VARIABLE], type=Assignment)
+        self.facts: dict[str, str] = {}
+        self.resumption: Resumption = "none"
+        self.place: Place | None = None
+        self.save: Callable[[], object] | None = None
+        """Saves the last complete step without communicating. It runs in the main thread, wherever that waits."""
+        self.stop_together: Callable[[], object] | None = None
+        """Makes all ranks save and exit, which needs all of them."""
+        self.at_interruption: Callable[[], object] = lambda: None
+        self._interruption: Interruption | None = None
+        self._is_stopping = False
+        self._control: Connection | None = None
+        self._places: queue.SimpleQueue[Place] = queue.SimpleQueue()
+        self._is_orphan = threading.Event()
+
+    def take_place(self) -> Place:
+        """Waits until this host is in a team."""
+        self.tell(Ready(self.facts, self.resumption))
+        self.place = self._places.get()
+        return self.place
+
+    def tell(self, message: FromRank) -> None:
+        try:
+            if self._control is None:
+                self._control = Connection(self.assignment, Line.CONTROL)
+                threading.Thread(
+                    target=self._listen, args=(self._control,), name="agent", daemon=True
+                ).start()
+            self._control.send(0, msgspec.msgpack.encode(message))
+        except (ConnectionError, FileNotFoundError):
+            self._is_orphan.set()
+
+    def _listen(self, control: Connection) -> None:
+        with suppress(ConnectionError):
+            while True:
+                message = msgspec.msgpack.decode(control.receive(), type=ToRank)
+                if isinstance(message, Place):
+                    self._places.put(message)
+                else:
+                    self.interrupt(message)
+        self._is_orphan.set()
+        self.interrupt(Interruption(is_loss=True, is_final=True))
+
+    def interrupt(self, interruption: Interruption) -> None:
+        """Makes the rank stop when it next needs the others. A script that has finished its training runs on."""
+        if self.stop_together is not None and not interruption.is_loss:
+            if not self._is_stopping:
+                self._is_stopping = True
+                self.stop_together()
+            return
+        self._interruption = interruption
+        self.at_interruption()
+        if interruption.is_final and self.save is None:
+            self.tell(Stopped())
+            if self._is_orphan.is_set():
+                os._exit(1)
+
+    def stop_if_interrupted(self, *, only_for_good: bool = False) -> None:
+        """It does not raise, because the script's handlers might save or upload a model that is half trained."""
+        if self._interruption is None or (only_for_good and not self._interruption.is_final):
+            return
+        if (save := self.save) is not None:
+            if threading.current_thread() is not threading.main_thread():
+                return
+            save()
+        self.end_with(Stopped(), 1)
+
+    def end_with(self, message: FromRank, exit_code: int) -> NoReturn:
+        with suppress(OSError):  # The terminal may have been closed.
+            sys.stdout.flush()
+        self.tell(message)
+        self._is_orphan.wait(_SECONDS_TO_BE_KILLED)
+        os._exit(exit_code)
+
+
+@cache
+def client() -> AgentClient:
+    """Returns this process's client. It must run under `pushreduce run`."""
+    return AgentClient()

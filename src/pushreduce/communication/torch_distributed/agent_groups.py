@@ -1,0 +1,167 @@
+"""Process groups whose messages go through the host's agent. They have those methods of gloo's that the backend uses.
+
+Unlike with gloo, a message leaves without waiting for its receiver, which keeps it until it is asked for.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import queue
+import struct
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+import torch
+
+from pushreduce.communication.interface.agent_messages import Line, Place
+from pushreduce.communication.runtime.agent import Connection
+
+_PIECE = struct.Struct("<12sQQ")
+"""A piece begins with its stream, the number of its message in that stream, and that message's length."""
+_PIECE_BYTES = 1 << 18
+"""A relay passes on only whole pieces, so long ones would leave its second link idle."""
+_SHORT_BYTES = 1 << 13
+_BROADCAST_TAG = -1
+
+
+class _Work(NamedTuple):
+    complete: Callable[[], object]
+
+    def wait(self, _timeout: object = None) -> None:
+        self.complete()
+
+
+class _Arrival:
+    def __init__(self) -> None:
+        self.pieces: list[memoryview] = []
+        self.num_bytes = 0
+        self.is_complete = threading.Event()
+
+
+class AgentGroups:
+    """Takes the place of `Groups`. If the agent ends, transfers never complete, and the rank is interrupted."""
+
+    def __init__(self, place: Place, connections: dict[Line, Connection]) -> None:
+        self.place = place
+        self.bytes_to_other_hosts = 0
+        self._connections = connections
+        self._lock = threading.RLock()
+        self._numbers: defaultdict[bytes, Iterator[int]] = defaultdict(itertools.count)
+        self._arrivals: defaultdict[tuple[bytes, int], _Arrival] = defaultdict(_Arrival)
+        self._long: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        threading.Thread(target=self._send_long_messages, name="to the agent", daemon=True).start()
+        for each in connections.values():
+            threading.Thread(target=self._collect, args=(each,), name="from the agent", daemon=True).start()
+
+    def gloo(self, name: str, members: Sequence[int]) -> AgentGroup:
+        return AgentGroup(self, name, members)
+
+    def nccl(self, name: str, members: Sequence[int], device: torch.device) -> None:
+        """NCCL would open ports of its own, without encryption."""
+
+    def _next_in(self, topic: str, sender: int, receiver: int) -> tuple[bytes, int]:
+        stream = hashlib.blake2s(
+            f"{self.place.team} {topic} {sender} {receiver}".encode(), digest_size=12
+        ).digest()
+        with self._lock:
+            return stream, next(self._numbers[stream])
+
+    def send(self, topic: str, to: int, tensor: torch.Tensor) -> _Work:
+        data = _memory_of(tensor)
+        header = _PIECE.pack(*self._next_in(topic, self.place.rank, to), len(data))
+        line = Line.SHORT if len(data) <= _SHORT_BYTES else Line.LONG
+        is_sent = threading.Event()
+
+        def write() -> None:
+            with suppress(ConnectionError):
+                for start in range(0, len(data) or 1, _PIECE_BYTES):
+                    self._connections[line].send(to, header, data[start : start + _PIECE_BYTES])
+                is_sent.set()
+
+        if self.place.hosts[to] != self.place.hosts[self.place.rank]:
+            self.bytes_to_other_hosts += len(data)
+        if line is Line.SHORT:
+            write()
+        else:
+            self._long.put(write)
+        return _Work(is_sent.wait)
+
+    def receive(self, topic: str, source: int, tensor: torch.Tensor) -> _Work:
+        """The message may be shorter than the tensor, which is written only in `wait`."""
+        key = self._next_in(topic, source, self.place.rank)
+
+        def complete() -> None:
+            with self._lock:
+                arrival = self._arrivals[key]
+            arrival.is_complete.wait()
+            del self._arrivals[key]
+            rest = _memory_of(tensor)
+            for piece in arrival.pieces:
+                rest[: len(piece)] = piece
+                rest = rest[len(piece) :]
+
+        return _Work(complete)
+
+    def _send_long_messages(self) -> None:
+        while True:
+            self._long.get()()
+
+    def _collect(self, connection: Connection) -> None:
+        with suppress(ConnectionError):
+            while True:
+                self._add_piece(connection.receive())
+
+    def _add_piece(self, data: bytes) -> None:
+        stream, number, length = _PIECE.unpack_from(data)
+        with self._lock:
+            arrival = self._arrivals[stream, number]
+        arrival.pieces.append(memoryview(data)[_PIECE.size :])
+        arrival.num_bytes += len(data) - _PIECE.size
+        if arrival.num_bytes == length:
+            arrival.is_complete.set()
+
+
+class AgentGroup:
+    """It sends only from host memory, and has no collectives other than the broadcast."""
+
+    is_point_to_point = True
+
+    def __init__(self, groups: AgentGroups, name: str, members: Sequence[int]) -> None:
+        self._groups = groups
+        self._name = name
+        self._members = list(members)
+
+    def rank(self) -> int:
+        return self._members.index(self._groups.place.rank)
+
+    def size(self) -> int:
+        return len(self._members)
+
+    def send(self, tensors: Sequence[torch.Tensor], to: int, tag: int) -> _Work:
+        return self._groups.send(f"{self._name} {tag}", self._members[to], tensors[0])
+
+    def recv(self, tensors: Sequence[torch.Tensor], source: int, tag: int) -> _Work:
+        return self._groups.receive(f"{self._name} {tag}", self._members[source], tensors[0])
+
+    def broadcast(self, data: torch.Tensor, root: int) -> _Work:
+        """Passes the bytes from rank to rank, so that they cross each host's link once."""
+        rank, size = self.rank(), self.size()
+
+        def pass_on() -> None:
+            for piece in data.split(_PIECE_BYTES):
+                on_host = piece.cpu()
+                if rank != root:
+                    self.recv([on_host], (rank - 1) % size, _BROADCAST_TAG).wait()
+                    piece.copy_(on_host)
+                if (rank + 1) % size != root:
+                    self.send([on_host], (rank + 1) % size, _BROADCAST_TAG).wait()
+
+        return _Work(pass_on)
+
+
+def _memory_of(tensor: torch.Tensor) -> memoryview:
+    return tensor.detach().view(-1).view(torch.uint8).numpy().data

@@ -1,0 +1,85 @@
+"""Implements `runtime.backend.Backend` under `pushreduce run`, whose agents compare, watch and end the ranks."""
+
+from __future__ import annotations
+
+import atexit
+import sys
+from collections.abc import Mapping
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from pushreduce.communication.interface.agent_messages import Ending, Failed, Line
+from pushreduce.communication.runtime import agent, host_facts
+from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.launch import StartupError
+
+if TYPE_CHECKING:
+    from pushreduce.communication.interface.communicator import Communicator
+
+
+def connect(problem: str, worker: str, settings: Mapping[str, str]) -> Communicator:
+    if problem:
+        raise StartupError(problem)
+    agent.client().facts.update({"the script": digest_of_script(), **settings})
+    return _start()
+
+
+def digest_of_script() -> str:
+    """An installed library's own script has none, because hosts may have different versions of it."""
+    path = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
+    is_installed = path.suffix != ".py" or any(each.endswith("-packages") for each in path.parts)
+    if is_installed or not path.is_file():
+        return ""
+    lines = path.read_bytes().removeprefix(b"\xef\xbb\xbf").rstrip().splitlines()
+    return host_facts.digest(b"\n".join(lines))
+
+
+@cache
+def _start() -> Communicator:
+    from pushreduce.communication.torch_distributed import links
+    from pushreduce.communication.torch_distributed.agent_groups import AgentGroups
+    from pushreduce.communication.torch_distributed.communicator import TorchDistributed
+    from pushreduce.communication.torch_distributed.ranks import Ranks, Topics
+
+    client = agent.client()
+    try:
+        connections = {line: agent.Connection(client.assignment, line) for line in (Line.SHORT, Line.LONG)}
+    except OSError as error:
+        raise StartupError("pushreduce run has ended before its script: start it again") from error
+    client.at_interruption = shutdown.leave_without_others
+    links.while_waiting = client.stop_if_interrupted
+    shutdown.register_exit_handler()
+    atexit.register(client.tell, Ending())
+    place = client.take_place()
+    size = len(place.hosts)
+    groups = AgentGroups(place, connections)
+    world = Ranks(Topics(groups if size > 1 else None, place.rank, size), "world", range(size))
+    shutdown.install_exit_barrier(world)
+    local = client.assignment.local_rank, place.hosts.count(place.hosts[place.rank])
+    communicator = TorchDistributed(world.Dup(), place.hosts, local)
+    communicator.can_mix_devices = True
+    account_of(communicator).bytes_by_process = lambda: groups.bytes_to_other_hosts
+    return communicator
+
+
+def rank() -> int:
+    client = agent.client()
+    return client.assignment.local_rank if client.place is None else client.place.rank
+
+
+def report_together(message: str, exit_code: int) -> None:
+    agent.client().end_with(Failed(message, exit_code, is_printed=False), exit_code)
+
+
+def abort(message: str, exit_code: int) -> NoReturn:
+    agent.client().end_with(Failed(message, exit_code, is_printed=True), exit_code)
+
+
+def stop() -> None:
+    """Does nothing, because the waits of other ranks notice an exiting rank."""
+
+
+def describe() -> dict[str, Any]:
+    return {"all_reduce": "through the encrypted port of each host", "settings_made": {}}

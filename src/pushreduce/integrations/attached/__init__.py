@@ -1,0 +1,27 @@
+"""What `pushreduce run` does inside a script that was written for one GPU.
+
+| Module | Subject |
+| --- | --- |
+| `startup/sitecustomize` | Python imports it in the script's process and in all its children |
+| `hooks` | Seeds, uploads, and the refusal of a script that would train alone |
+| `trainer` | Connects a Transformers `Trainer` when it starts to train |
+| `unaware_trainer` | Divides its batches and evaluations, while it sees only one process |
+| `rows` | Cuts its micro-batches |
+| `facts` | What the hosts compare before the first step |
+| `last_step` | Saves and restores its last complete step |
+| `state_file` | The file with that state, and its way to other hosts |
+| `lightning`, `lightning_strategy` | The same for Lightning's `Trainer`, without restarts |
+"""
+
+from pathlib import Path
+
+STARTUP_FOLDER = Path(__file__).with_name("startup")
+UNATTACHED = (
+    "pushreduce run found no Trainer of transformers or lightning.pytorch in it, so each host would get its own model. "
+    "Add these lines before the training loop:\n"
+    "    import pushreduce\n"
+    "    pushreduce.init()\n"
+    '    optimizer = pushreduce.DistributedOptimizer(optimizer, model, algorithm="auto")\n'
+    "    loader, scheduler = optimizer.prepare(loader, scheduler)\n"
+    "Then evaluate and save inside `with optimizer.consensus():`"
+)

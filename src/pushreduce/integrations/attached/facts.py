@@ -1,0 +1,75 @@
+"""Describes a trainer's job in a few words and digests, which the hosts compare before they connect."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sized
+from typing import Any
+
+from torch import nn
+from torch.utils.data import IterableDataset
+
+from pushreduce.algorithms.base.differing import is_plain
+from pushreduce.communication.runtime.host_facts import digest
+from pushreduce.engine.membership.description import describe_samples, describe_split, short_hash
+
+_ARGUMENTS = (
+    "per_device_train_batch_size gradient_accumulation_steps per_device_eval_batch_size num_train_epochs max_steps "
+    "learning_rate lr_scheduler_type warmup_steps weight_decay adam_beta1 adam_beta2 adam_epsilon max_grad_norm "
+    "label_smoothing_factor seed data_seed dataloader_drop_last fp16 max_length beta loss_type logging_strategy "
+    "logging_steps eval_strategy eval_steps save_strategy save_steps load_best_model_at_end"
+).split()
+_MAX_ROWS = 10_000
+_VALUES_PER_WEIGHT = 64
+
+
+def of_trainer(trainer: Any) -> dict[str, str]:
+    values = {name: getattr(trainer.args, name, None) for name in _ARGUMENTS}
+    # A sample may open a file that the loader's processes must not share.
+    may_read = not trainer.args.dataloader_num_workers
+    return {
+        **{name: str(getattr(value, "value", value)) for name, value in values.items()},
+        "the model": _describe_model(trainer.model),
+        "the training set": _describe_data(trainer.train_dataset, may_read=may_read),
+        "the evaluation set": _describe_data(trainer.eval_dataset, may_read=may_read),
+    }
+
+
+def _describe_model(model: nn.Module) -> str:
+    """The weights' values count only in a pretrained model. Otherwise all hosts start from those of the first."""
+    parameters = list(model.parameters())
+    parts = [repr([(list(each.shape), each.dtype, each.requires_grad) for each in parameters]).encode()]
+    if getattr(model, "name_or_path", ""):
+        matrices = [
+            each for each in parameters if each.dim() > 1 and each.is_floating_point() and is_plain(each)
+        ]
+        frozen = [each for each in matrices if not each.requires_grad]
+        # The last layers may be new, and their random values depend on the device.
+        for each in (frozen or matrices)[: len(frozen or matrices) // 2]:
+            parts.append(each.detach().flatten()[:_VALUES_PER_WEIGHT].float().cpu().numpy().tobytes())
+    num_weights = sum(each.numel() for each in parameters)
+    dtype = str(parameters[0].dtype).removeprefix("torch.")
+    return f"{num_weights:,} weights in {dtype} (digest {digest(b''.join(parts))[:8]})"
+
+
+def _describe_data(dataset: Any, *, may_read: bool) -> str:
+    if isinstance(dataset, Mapping):
+        return ", ".join(_describe_data(each, may_read=may_read) for each in dataset.values())
+    if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
+        return "missing" if dataset is None else "a stream"
+    samples = describe_samples(dataset) if may_read and len(dataset) else {}
+    content = [describe_split(dataset), samples, _digests_of_tokens(dataset)]
+    return f"{len(dataset):,} samples (digest {short_hash(content)})"
+
+
+def _digests_of_tokens(dataset: Any) -> list[str]:
+    """Covers the columns of whole numbers in a table of `datasets`, which can be read far faster than its samples."""
+    if not type(dataset).__module__.startswith("datasets."):
+        return []
+    digests = []
+    for column in dataset.with_format("arrow")[:: len(dataset) // _MAX_ROWS + 1].columns:
+        if re.fullmatch(r"((large_)?list<\w+: )?u?int\d+>?", str(column.type)):
+            values = column.combine_chunks()
+            flat = values.flatten() if "list" in str(column.type) else values
+            digests.append(digest(flat.fill_null(0).to_numpy().astype("int64").tobytes()))
+    return sorted(digests)

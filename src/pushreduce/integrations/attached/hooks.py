@@ -1,0 +1,95 @@
+"""Prepares a process before its script starts. It imports no large library, but acts when the script does."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable
+from functools import cache, partial
+from importlib import import_module
+from typing import Any
+
+from pushreduce import patches
+from pushreduce.communication.interface.agent_messages import Failed
+from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.integrations.attached import UNATTACHED
+from pushreduce.settings.section import BAD_INPUT
+
+_TRAINERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning"}
+_UPLOADS = (
+    "transformers.utils.hub:PushToHubMixin.push_to_hub",
+    "huggingface_hub.hf_api:HfApi.create_commit",
+    "huggingface_hub.hf_api:HfApi.upload_folder",
+)
+_MAX_LONE_PASSES = 100
+"""Some scripts initialise their adapters from gradients, and some loops update the weights without an optimizer."""
+
+
+def install() -> None:
+    if not has_agent():
+        return
+    # Without a seed, each host and each restart would split the data and initialise the model differently.
+    seed = client().assignment.seed
+    random.seed(seed)
+    patches.after_import("numpy.random", lambda: sys.modules["numpy.random"].seed(seed))
+    patches.after_import("torch", lambda: sys.modules["torch"].manual_seed(seed))
+    patches.after_import("torch", _LoneTraining)
+    for library, module in _TRAINERS.items():
+        patches.after_import(library, partial(_attach, module))
+    for target in _UPLOADS:
+        patches.after_import(target.partition(":")[0], partial(patches.install, target, _if_reporting))
+
+
+def _attach(module: str) -> None:
+    import_module(f"pushreduce.integrations.attached.{module}").install()
+
+
+def _if_reporting(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    return original(*arguments, **keywords) if client().assignment.reports else None
+
+
+class _LoneTraining:
+    """Notices steps in which the other hosts have no part."""
+
+    def __init__(self) -> None:
+        self._num_passes = 0
+        self._has_trained_together = False
+        import_module("torch.optim.optimizer").register_optimizer_step_pre_hook(self._before_step)
+        patches.install("torch.autograd:backward", self._backward, in_all_modules=False, layer="run")
+
+    def _backward(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        self._num_passes += 1
+        if self._num_passes > _MAX_LONE_PASSES and client().place is None:
+            _refuse()
+        return original(*arguments, **keywords)
+
+    def _before_step(self, *_: object) -> None:
+        if client().place is None:
+            _refuse()
+        from pushreduce.engine import process, trainers
+
+        if not process.is_initialised():  # This is `pushreduce train`.
+            return
+        optimizers: list[Any] = list(trainers.optimizers)
+        if running := [each for each in optimizers if not each.is_closed]:
+            self._has_trained_together = True
+            if process.size() > 1 and not any(each.batches.has_source for each in running):
+                _warn(
+                    "the loader has not been through optimizer.prepare(), so each rank must load its own data"
+                )
+        elif self._has_trained_together:  # Ending the script might lose the model that it has trained.
+            _warn("the script takes further steps outside its trainer, which each host computes by itself")
+        else:
+            _refuse()
+
+
+def _refuse() -> None:
+    client().end_with(
+        Failed(f"error: the script trains, but {UNATTACHED}", BAD_INPUT, is_printed=False), BAD_INPUT
+    )
+
+
+@cache
+def _warn(text: str) -> None:
+    print(f"pushreduce: warning: {text}", file=sys.stderr, flush=True)

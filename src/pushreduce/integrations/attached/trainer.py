@@ -1,0 +1,142 @@
+"""Connects a Transformers `Trainer` to the other hosts when it starts to train.
+
+Until then it has loaded its model and data as on one machine, so no other host has had to wait for it. It never learns
+of the others, and so keeps its batch size, its schedule and its ways of saving.
+"""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial, wraps
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from pushreduce import patches
+from pushreduce.communication.interface.agreement import agree
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime import host_facts
+from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.health import shutdown
+from pushreduce.engine import process
+from pushreduce.integrations.attached import facts
+from pushreduce.integrations.overrides import overriding, wrapping
+
+_LOCAL_REPORTERS = ("TensorBoardCallback", "CodeCarbonCallback")
+_calls = itertools.count()
+
+
+def install() -> None:
+    patches.install("transformers.trainer:Trainer.train", _train, layer="run")
+    for name in ("init_hf_repo", "push_to_hub", "_push_from_checkpoint"):
+        patches.install(f"transformers.trainer:Trainer.{name}", _uploading_once)
+
+
+def _uploading_once(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
+    with overriding(self, is_world_process_zero=lambda: client().assignment.reports):
+        return original(self, *arguments, **keywords)
+
+
+def _train(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
+    if (
+        process.is_initialised() and client().resumption == "none"
+    ):  # The script has its own lines for pushreduce.
+        return original(self, *arguments, **keywords)
+    loop = self._inner_training_loop
+    with overriding(self, _inner_training_loop=wraps(loop)(partial(_train_together, self, loop))):
+        return original(self, *arguments, **keywords)
+
+
+def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    # These import the trainer's module, whose own import has only just ended when this module is loaded.
+    from pushreduce.integrations.attached.last_step import LastStep
+    from pushreduce.integrations.attached.unaware_trainer import UnawareTrainer, check
+
+    shutdown.install_exception_hook(usage_errors_in_one_line=True)
+    check(trainer)
+    ranks, name = _connect(trainer)
+    _share_outputs(trainer, ranks)
+    last_step = LastStep(trainer, ranks, Path(client().assignment.folder, name))
+    with (
+        last_step.restoring(keywords.get("resume_from_checkpoint")) as checkpoint,
+        _distributed(trainer, ranks),
+    ):
+        divided = UnawareTrainer(trainer, checkpoint, ranks)
+        with divided.installed(), last_step.watching(divided):
+            return loop(*arguments, **{**keywords, "resume_from_checkpoint": checkpoint})
+
+
+def _connect(trainer: Any) -> tuple[Communicator, str]:
+    """Returns the ranks, and a name that only the same call of `train()` in the same job has."""
+    own = facts.of_trainer(trainer)
+    if not process.is_initialised():
+        client().facts.update(own)
+        client().resumption = "on demand"
+        process.init(worker="host", process_group=False)
+    ranks = process.own_communicator()
+    for subject, values in zip(own, zip(*ranks.allgather(list(own.values())), strict=True), strict=True):
+        if len(set(values)) > 1:
+            raise UsageError(
+                f"{subject} differs between the processes: give all hosts the same model and data"
+            )
+    return ranks, host_facts.digest(ascii([client().facts, own, next(_calls)]).encode())
+
+
+def _share_outputs(trainer: Any, ranks: Communicator) -> None:
+    """Leaves the trainer's files to one process on each disk, and its reports to one in the job."""
+    writes = _is_first_on_disk(Path(trainer.args.output_dir), ranks)
+    for state in (trainer.args.distributed_state, trainer.accelerator.state):
+        state.process_index = state.local_process_index = int(not writes)
+    for callback in list(trainer.callback_handler.callbacks):
+        kind = type(callback)
+        is_reporter = any(each.__module__.startswith("transformers.integrations") for each in kind.__mro__)
+        if is_reporter and kind.__name__ not in _LOCAL_REPORTERS and not client().assignment.reports:
+            trainer.remove_callback(callback)
+
+
+def _is_first_on_disk(folder: Path, ranks: Communicator) -> bool:
+    stem = f".tmp-{ranks.allgather(secrets.randbits(64))[0]:x}-"
+    own = folder / f"{stem}{ranks.rank}"
+    folder.mkdir(parents=True, exist_ok=True)
+    agree(ranks, own.touch)
+    is_first = not any((folder / f"{stem}{rank}").exists() for rank in range(ranks.rank))
+    ranks.barrier()
+    own.unlink()
+    return is_first
+
+
+@contextmanager
+def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
+    """Returns a context in which the trainer has a `DistributedOptimizer`, and evaluates and saves the consensus."""
+    from pushreduce.engine.optimizer import DistributedOptimizer
+    from pushreduce.integrations.accelerate import distributed_optimizer_in, with_own_data
+    from pushreduce.integrations.transformers import PushReduceCallback, check_trainer
+
+    def create_optimizer(original: Callable[..., Any], *arguments: Any) -> torch.optim.Optimizer:
+        original(*arguments)
+        given = client().assignment
+        divides = ranks.size > 1
+        optimizer = DistributedOptimizer(
+            trainer.optimizer, trainer.model, given.algorithm, divide_batches=divides, **given.settings
+        )
+        if divides:
+            optimizer.batches.divide_micro_batches(trainer.args.gradient_accumulation_steps)
+        trainer.optimizer = optimizer
+        return optimizer
+
+    with_own_data.add(trainer.accelerator)
+    check_trainer(trainer)
+    callback = PushReduceCallback()
+    callback.closes_optimizer = True
+    trainer.add_callback(callback)
+    callback.attach(trainer)
+    with wrapping(trainer, create_optimizer=create_optimizer):
+        yield
+    trainer.remove_callback(callback)
+    if (closed := distributed_optimizer_in(trainer.optimizer)) is not None:
+        trainer.optimizer = closed.wrapped

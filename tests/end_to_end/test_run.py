@@ -1,0 +1,192 @@
+"""`pushreduce run` on loopback, where each host has a folder of its own. The reference is the script alone."""
+
+import json
+import re
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from launch import Job, python, run_command
+from safetensors.torch import load_file
+from test_torch_backend import free_port
+from tiny_pretrained import save_model, save_rows
+
+SCRIPTS = Path(__file__).with_name("unchanged")
+FINETUNE = str(SCRIPTS / "finetune.py")
+EXACT = ("--algorithm", "allreduce")
+SECONDS = 600
+WITHOUT_COST = """
+from pushreduce.cli.main import main
+from pushreduce.cluster.run import team
+team._SECONDS_TO_REGROUP = -1e9
+main()
+"""
+"""The command, for jobs that are too short to repay any restart."""
+
+
+class Hosts:
+    def __init__(self, folder):
+        self._folder = folder
+        self._list = ",".join(f"127.0.0.1:{free_port()}" for _ in range(2))
+        self.jobs = []
+
+    def disk(self, host):
+        (folder := self._folder / str(host)).mkdir(exist_ok=True)
+        return folder
+
+    def start(self, host, *words):
+        command = [sys.executable, "-c", WITHOUT_COST, "run", "--hosts", self._list, *words]
+        variables = {"PUSHREDUCE_SECRET": "a secret of these tests", "OMP_NUM_THREADS": "1"}
+        variables["PUSHREDUCE_PORT"] = self._list.split(",")[host].partition(":")[2]
+        self.jobs.append(Job(command, self.disk(host), variables, self._folder / f"{len(self.jobs)}.log"))
+        return self.jobs[-1]
+
+    def start_both(self, *words):
+        return [self.start(host, *words) for host in range(2)]
+
+    def assert_as_alone(self, words, file="out/model.safetensors", tolerance=1e-5):
+        done = run_command(python(*words), cwd=self.disk("alone"), timeout_seconds=SECONDS)
+        assert done.exit_code == 0, done.output
+        load = torch.load if file.endswith(".pt") else load_file
+        for host in range(2):
+            own, alone = (load(self.disk(each) / file) for each in (host, "alone"))
+            torch.testing.assert_close(own, alone, atol=tolerance, rtol=0)
+
+    def logged(self, host, name):
+        history = json.loads((self.disk(host) / "out" / "trainer_state.json").read_text())["log_history"]
+        return {each["step"]: each[name] for each in history if name in each}
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    yield (hosts := Hosts(tmp_path))
+    for each in hosts.jobs:
+        each.kill()
+
+
+def finish(jobs, exit_code=0):
+    results = [each.finish(SECONDS) for each in jobs]
+    assert {each.exit_code for each in results} == {exit_code}, "\n=====\n".join(
+        each.output for each in results
+    )
+    return [each.output for each in results]
+
+
+def await_text(job, text):
+    job.wait_until(lambda: text in job.output, SECONDS)
+
+
+@pytest.mark.slow
+def test_a_trainer_on_three_processes_gives_one_machines_model_and_logs(hosts):
+    jobs = [hosts.start(host, *EXACT, "--processes", str(host + 1), FINETUNE) for host in range(2)]
+    assert "warning" not in "".join(finish(jobs)).lower()
+    hosts.assert_as_alone([FINETUNE])
+    for name in ("loss", "eval_loss"):
+        assert hosts.logged(1, name) == pytest.approx(hosts.logged("alone", name), rel=1e-4)
+    assert [each.name for each in hosts.disk(0).iterdir()] == ["out"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "own_options"),
+    [(EXACT, ()), (("--algorithm", "pipesgd", "--setting", "forecast=true"), ("--same-rows",))],
+    ids=["waiting", "forecast"],
+)
+def test_the_first_host_is_killed_and_comes_back(hosts, options, own_options):
+    script = [FINETUNE, *own_options]
+    (first_hold := hosts.disk(0) / "hold4").touch()
+    (second_hold := hosts.disk(1) / "hold9").touch()
+    first, second = hosts.start_both(*options, *script)
+    await_text(first, "step 4 done")
+    first.kill()
+    first_hold.unlink()
+    await_text(second, "step 9 done")
+    first = hosts.start(0, *options, *script)
+    await_text(second, "is ready to join")
+    second_hold.unlink()
+    _, output = finish([first, second])
+    after_loss, after_return = map(int, re.findall(r"resuming after step (\d+)", output))
+    assert after_loss in (3, 4)
+    assert after_return in (9, 10)
+    hosts.assert_as_alone(script)
+    assert hosts.logged(0, "eval_loss") == pytest.approx(hosts.logged("alone", "eval_loss"), rel=1e-4)
+
+
+@pytest.mark.slow
+def test_an_error_ends_all_hosts_and_the_same_command_resumes(hosts):
+    script = [FINETUNE, "--arguments", '{"gradient_accumulation_steps": 2}']
+    (mistake := hosts.disk(1) / "fail7").touch()
+    for output in finish(hosts.start_both(*EXACT, *script), 1):
+        assert output.count('KeyError: "the script\'s own mistake"') == 1
+        assert output.count("step 1 done") == 1
+    mistake.unlink()
+    for output in finish(hosts.start_both(*EXACT, *script)):
+        assert re.search("resuming after step [67]", output)
+    hosts.assert_as_alone(script)
+
+
+@pytest.mark.slow
+def test_other_data_is_named_before_the_first_step(hosts):
+    for output in finish([hosts.start(0, FINETUNE), hosts.start(1, FINETUNE, "--same-rows")], 2):
+        assert "error: the training set is 50 samples (digest" in output
+        assert "step 1 done" not in output
+
+
+def test_a_prepared_loop_gives_one_machines_model(hosts):
+    script = [str(SCRIPTS / "loop.py")]
+    finish(hosts.start_both(*script, "prepared"))
+    hosts.assert_as_alone(script, "model.pt")
+
+
+@pytest.mark.slow
+def test_a_loop_without_the_lines_ends_at_its_first_step(hosts):
+    for output in finish(hosts.start_both(str(SCRIPTS / "loop.py")), 2):
+        assert output.count("optimizer.prepare(loader, scheduler)") == 1
+    assert not list(hosts.disk(0).iterdir())
+
+
+@pytest.mark.slow
+def test_lightning_finds_one_machines_checkpoint_on_every_host(hosts):
+    script = [str(SCRIPTS / "fit.py")]
+    finish(hosts.start_both(*EXACT, *script))
+    hosts.assert_as_alone(script, "model.pt")
+
+
+@pytest.mark.slow
+def test_train_goes_on_without_a_host_that_is_stopped(hosts):
+    options = "--algorithm sgp --model mlp --epochs 12 --emulated-step-seconds 0.03 --run-dir run"
+    first, second = hosts.start_both("-m", "pushreduce", "train", *options.split())
+    await_text(first, "epoch 1.")
+    first.terminate()
+    finish([first], 143)
+    assert "resum" in finish([second])[0]
+    assert json.loads((hosts.disk(1) / "run" / "summary.json").read_text())["top1_percent"] > 90
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["sft", "dpo"])
+def test_the_commands_of_trl_give_one_machines_adapters(hosts, method, tmp_path):
+    answers = [f" {each * each}" + " indeed" * (each % 4) for each in range(24)]
+    columns = (
+        {"completion": each} if method == "sft" else {"chosen": each, "rejected": " no"} for each in answers
+    )
+    (tmp_path / "data").mkdir()
+    save_rows(
+        tmp_path / "data" / "train.jsonl",
+        [{"prompt": f"square {i}", **each} for i, each in enumerate(columns)],
+    )
+    options = (
+        f"{method} --model_name_or_path {save_model(tmp_path / 'model')} --dataset_name {tmp_path / 'data'}"
+    )
+    options += (
+        " --use_peft --lora_dropout 0 --use_cpu --bf16 false --optim sgd --learning_rate 0.5 --output_dir out"
+    )
+    assert "pushreduce: warning" not in "".join(finish(hosts.start_both(*EXACT, "trl", *options.split())))
+    script = [str(Path(sys.executable).with_name("trl")), *options.split()]
+    hosts.assert_as_alone(script, "out/adapter_model.safetensors")
+
+
+@pytest.mark.slow
+def test_a_gpu_and_a_cpu_train_together(hosts):
+    finish(hosts.start_both(str(SCRIPTS / "mixed_devices.py")))

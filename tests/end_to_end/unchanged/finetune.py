@@ -1,0 +1,53 @@
+"""A script for one machine. The tests hold it at a step by a file, or make it fail there."""
+
+import argparse
+import json
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--arguments", type=json.loads, default={})
+parser.add_argument("--same-rows", action="store_true", help="Gives all hosts the same gradient.")
+options = parser.parse_args()
+
+
+class Model(nn.Sequential):
+    def forward(self, inputs, labels):
+        return {"loss": nn.functional.cross_entropy(super().forward(inputs), labels)}
+
+
+class Pace(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        print(f"step {state.global_step} done", flush=True)
+        if Path(f"fail{state.global_step}").exists():
+            raise KeyError("the script's own mistake")
+        while Path(f"hold{state.global_step}").exists():
+            time.sleep(0.05)
+
+
+torch.manual_seed(1)
+inputs = torch.randn(1, 8).expand(70, 8) if options.same_rows else torch.randn(70, 8)
+rows = [{"inputs": each, "labels": int(each[:3].argmax())} for each in inputs]
+arguments = {
+    "per_device_train_batch_size": 6,
+    "learning_rate": 0.01,
+    "num_train_epochs": 2,
+    "eval_strategy": "epoch",
+    "logging_steps": 3,
+    "disable_tqdm": True,
+    "use_cpu": True,
+}
+trainer = Trainer(
+    Model(nn.Linear(8, 64), nn.Tanh(), nn.Linear(64, 3)),
+    TrainingArguments("out", **arguments | options.arguments),
+    train_dataset=rows[:50],
+    eval_dataset=rows[50:],
+    callbacks=[Pace()],
+)
+trainer.train()
+trainer.save_model()
+trainer.save_state()
