@@ -62,7 +62,7 @@ def _alone(command: str, folder: Path) -> list[torch.Tensor]:
         processes[name] = subprocess.Popen(
             words, cwd=folder / name, env=os.environ | {"OMP_NUM_THREADS": "1"}
         )
-    if any([each.wait() for each in processes.values()]):
+    if {each.wait() for each in processes.values()} != {0}:
         raise RuntimeError("a run on one machine has failed")
     return [_adapters_in(folder / name) for name in processes]
 

@@ -114,8 +114,8 @@ def test_the_first_host_is_killed_and_comes_back(hosts, options, own_options):
 
 
 @pytest.mark.slow
-def test_an_error_ends_all_hosts_and_the_same_command_resumes(hosts):
-    script = [FINETUNE, "--arguments", '{"gradient_accumulation_steps": 2}']
+def test_an_error_ends_all_hosts_and_the_same_command_resumes_in_the_second_pass_of_a_stream(hosts):
+    script = [FINETUNE, "--stream", "--arguments", '{"gradient_accumulation_steps": 2, "max_steps": 10}']
     (mistake := hosts.disk(1) / "fail7").touch()
     for output in finish(hosts.start_both(*EXACT, *script), 1):
         assert output.count('KeyError: "the script\'s own mistake"') == 1

@@ -7,7 +7,6 @@ signal's number, and a checkpoint has been saved. Any other failure gives a trac
 from __future__ import annotations
 
 import os
-import signal
 import socket
 import sys
 from dataclasses import replace
@@ -55,7 +54,7 @@ def main(argv: list[str] | None = None) -> None:
     except (SettingsError, UsageError) as error:
         problem = str(error)
     if has_agent():
-        _save_on_demand()
+        agent.client().resumption = "on demand"
     with importing():
         communicator = connection.connect(
             problem, worker=settings.worker, settings=compared, backend=settings.training.backend
@@ -70,13 +69,6 @@ def main(argv: list[str] | None = None) -> None:
         shutdown.exit_with_bad_input(str(error))
     shutdown.shut_down()
     sys.exit(exit_code)
-
-
-def _save_on_demand() -> None:
-    """Lets `pushreduce run` stop the ranks at a checkpoint, and restart them on other hosts."""
-    client = agent.client()
-    client.resumption = "on demand"
-    client.stop_together = lambda: os.kill(os.getpid(), signal.SIGTERM)
 
 
 def _check_paths(settings: Settings) -> None:

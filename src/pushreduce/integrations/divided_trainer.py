@@ -351,7 +351,10 @@ class DividedTrainer:
             ExitStack() as stack,
         ):
             # Dropout on a CPU would otherwise make the next epoch's order depend on the ranks' speeds.
-            torch.default_generator.manual_seed(hash((trainer.args.seed, trainer.state.global_step, index)))
+            seed = hash((trainer.args.seed, trainer.state.global_step, index))
+            torch.default_generator.manual_seed(seed)
+            if trainer.args.device.type == "cuda":  # Equal GPUs would draw the same masks.
+                torch.cuda.manual_seed(seed)
             if self._has_local_metrics:
                 stack.enter_context(
                     overriding(

@@ -12,12 +12,18 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 parser = argparse.ArgumentParser()
 parser.add_argument("--arguments", type=json.loads, default={})
 parser.add_argument("--same-rows", action="store_true", help="Gives all hosts the same gradient.")
+parser.add_argument("--stream", action="store_true")
 options = parser.parse_args()
 
 
 class Model(nn.Sequential):
     def forward(self, inputs, labels):
         return {"loss": nn.functional.cross_entropy(super().forward(inputs), labels)}
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(rows[:48])
 
 
 class Pace(TrainerCallback):
@@ -44,10 +50,11 @@ arguments = {
 trainer = Trainer(
     Model(nn.Linear(8, 64), nn.Tanh(), nn.Linear(64, 3)),
     TrainingArguments("out", **arguments | options.arguments),
-    train_dataset=rows[:50],
+    train_dataset=Stream() if options.stream else rows[:50],
     eval_dataset=rows[50:],
     callbacks=[Pace()],
 )
 trainer.train()
 trainer.save_model()
+assert Path("out/training_args.bin").exists()
 trainer.save_state()

@@ -15,8 +15,8 @@ from fake_device import CUDA, run_on_fake_gpus
 
 def train(device, **settings):
     torch.manual_seed(0)
-    model = torch.nn.Linear(64, 64, bias=False).to(device)
-    first = model.weight.detach().cpu().clone()
+    model = torch.nn.Sequential(torch.nn.Linear(64, 63), torch.nn.Linear(63, 64)).to(device)
+    first = model[0].weight.detach().cpu().clone()
     loader = DataLoader(torch.randn(96, 64), 8)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     if settings:
@@ -27,9 +27,9 @@ def train(device, **settings):
         model(inputs.to(device)).square().mean().backward()
         optimizer.step()
     if not settings:
-        return model.weight.detach() - first
+        return model[0].weight.detach() - first
     with optimizer.consensus():
-        change = model.weight.detach().cpu() - first
+        change = model[0].weight.detach().cpu() - first
     optimizer.close()
     return change
 
@@ -39,6 +39,17 @@ def changes_on(device):
         train(device, algorithm="allreduce"),
         train(device, algorithm="auto"),
         train(device, algorithm="pipesgd", forecast=True, compression="3bit:hadamard"),
+        train(device, algorithm="allreduce", compression="4bit:hadamard"),
+        train(
+            device,
+            algorithm="localsgd",
+            outer="scaled",
+            local_steps=3,
+            num_fragments=3,
+            staleness=1,
+            compression="4bit",
+        ),
+        train(device, algorithm="lasgd"),
     ]
 
 
@@ -48,5 +59,5 @@ if pushreduce.rank() == 0:
 else:
     changes = changes_on("cpu")
 alone = train("cpu")
-for change, limit in zip(changes, (1e-4, 0.5, 0.2), strict=True):
+for change, limit in zip(changes, (1e-4, 0.5, 0.2, 0.2, 0.5, 0.5), strict=True):
     assert change.dist(alone) < limit * alone.norm()

@@ -31,6 +31,14 @@ def test_a_trial_finds_what_the_loss_is_a_mean_over(loss, divisor):
     assert (found and found.divisor) == divisor
 
 
+@pytest.mark.parametrize(
+    ("labels", "found"),
+    [([0] * 6, {}), ([0, 1, 0, 1, 0, 1], {"labels": False}), ([0] * 5 + [1], {"labels": True})],
+)
+def test_a_trial_says_nothing_about_class_weights_until_its_pieces_have_other_classes(labels, found):
+    assert rows.uneven_properties(rows.Cutter(1), {"labels": torch.tensor(labels)}) == found
+
+
 def test_a_piece_keeps_its_pairs_together():
     piece, weight = rows.Cutter(2).piece({"both": torch.arange(8), "one": torch.arange(4)}, range(1, 2))
     assert (piece["both"].tolist(), piece["one"].tolist(), weight) == ([1, 5], [1], 0.25)

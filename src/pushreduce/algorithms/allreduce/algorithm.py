@@ -134,7 +134,7 @@ class AllReduceSGD(Algorithm):
         self.is_averaged = self._mean_is_outdated = self._have_diverged = False
         self._placed: list[tuple[int, int]] = []
         self._placed_sample = torch.empty(0, device="cpu")
-        self._votes_late = self.parameters.device.type == "cuda"
+        self._votes_late = self.parameters.device.type == "cuda" or self.communicator.mixes_devices
         self._own_vote = Vote()
         self._previous_sample: HostCopy | None = None
         self._hooks: list[RemovableHandle] = []

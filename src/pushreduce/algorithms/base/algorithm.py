@@ -109,7 +109,8 @@ class Algorithm(ABC):
         self.model, self.optimizer, self.communicator = model, optimizer, communicator
         local = rank_local_tensors(model)
         self.parameters = FlatParameters(
-            each for each in shared.get("parameters") or model.parameters() if each not in local
+            (each for each in shared.get("parameters") or model.parameters() if each not in local),
+            as_on_gpu=communicator.mixes_devices,
         )
         self.updater = LocalUpdater(
             optimizer,

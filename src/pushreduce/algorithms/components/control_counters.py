@@ -81,7 +81,7 @@ class CountedMessage:
     ) -> Handle:
         """Starts averaging the values and the counters. If `compressed` is given, it sends the values."""
         sender = compressed or communicator
-        if not self._is_split:
+        if not (self._is_split or (communicator.mixes_devices and len(self.counters))):
             return sender.average_async(self._message, name, out=self._result)
         # The counters go first, so that they are not queued behind values that the GPU has yet to compute.
         handles = [communicator.average_async(self.counters, f"{name}.counters", out=self.mean_counters)]

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from pushreduce.cluster.run import team as rules
 from pushreduce.cluster.run.options import Options
-from pushreduce.cluster.run.script import Script, folder_of
+from pushreduce.cluster.run.script import Script
 from pushreduce.cluster.run.team import MAX_FAILURES, Member, Status, Team
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 from pushreduce.communication.encrypted.switchboard import Seat
@@ -35,6 +35,7 @@ _SECONDS_TO_RECONNECT = 8.0
 _OUTAGE_SECONDS_IF_RESUMABLE = 10
 """A host without power looks like an outage, so the others go on without it, and take it in again if it answers."""
 _SECONDS_TO_TELL_OTHERS = 5.0
+_SECONDS_TO_EXPLAIN = 10.0
 _SECONDS_TO_FORGIVE = 3600.0
 _MAX_ERROR_LENGTH = 20_000
 _CANNOT_RESUME = (
@@ -164,7 +165,7 @@ class Agent:
             return script.has_finished
 
     def _join_team(self, script: Script) -> bool:
-        """Returns False if the script has crashed before."""
+        """Returns False if the script has to start again instead."""
         for others in self._ticks(script):
             self._leave_if_signalled()
             has_begun = any(each.num_teams for each in (self._own, *others.values()))
@@ -185,13 +186,30 @@ class Agent:
                 )
             if not is_newcomer:
                 self._compare_with(others, has_begun=has_begun)
-            self._publish(team=rules.proposal(self._own, others.values(), self._options.min_hosts))
+            wanted = self._proposal(others)
+            if wanted and (wanted[0] == self._own.member) != self._own.reports:
+                self._say("the script starts again, because another host reports now")
+                break
+            self._publish(team=wanted)
             if team := rules.agreed_team(self._own, others):
                 self._seat(script, team)
                 return True
-            if not self._lacks_hosts(others) and not self._own.team:
+            if not self._lacks_hosts(others) and not wanted and script.seconds_ready > _SECONDS_TO_EXPLAIN:
                 self._say("this host is ready, and waits for the others")
         return False
+
+    def _proposal(self, others: Statuses) -> Team:
+        """There is none until the newcomers that this host refuses have left."""
+        for each in others.values():
+            is_newcomer = not each.num_teams and each.phase == "ready"
+            if is_newcomer and (reason := rules.unreliability(self._recent_failures(each.identity))):
+                self._refuse(each, reason)
+                return ()
+        return rules.proposal(self._own, others.values(), self._options.min_hosts)
+
+    def _refuse(self, other: Status, reason: str) -> None:
+        self._say(f"{other.member.label} is left out, because {reason}")
+        self._publish(refusals={**self._own.refusals, other.member.ticket: reason})
 
     def _facts(self) -> dict[str, str]:
         options = self._options
@@ -251,7 +269,7 @@ class Agent:
             loss = "the script has crashed on this host" if script.has_crashed else self._lost_member(others)
             is_loss = is_loss or bool(loss or error)
             if not (cause or error) and (cause := self._planned_stop(script, others) or loss):
-                self._publish(phase="stopping")
+                self._publish(phase="stopping", is_leaving=bool(self._signals))
                 self._say(cause)
             if cause or error:
                 script.interrupt(Interruption(is_loss, is_final=bool(self._signals or error)))
@@ -302,6 +320,8 @@ class Agent:
         if team[0] != self._own.member:
             return ""
         for each in others.values():
+            if rules.has_to_leave(self._own, each):
+                raise _refusal(f"this host is left out, because {each.refusals[self._own.member.ticket]}")
             if rules.wants_to_join(each, team) and self._admits(each, script):
                 return f"{each.member.label} is ready to join"
         return ""
@@ -314,8 +334,7 @@ class Agent:
             self._own, newcomer, num_failures, script.seconds_left, script.start_up_seconds
         )
         if reason:
-            self._say(f"{newcomer.member.label} is left out, because {reason}")
-            self._publish(refusals={**self._own.refusals, newcomer.member.ticket: reason})
+            self._refuse(newcomer, reason)
         return not reason
 
     def _recent_failures(self, identity: str) -> int:
@@ -333,7 +352,7 @@ class Agent:
 
     def _leave_if_signalled(self) -> None:
         if self._signals:
-            line = "pushreduce: stopped" + ". The same command resumes" * folder_of(self._options).is_dir()
+            line = "pushreduce: stopped" + ". The same command resumes" * self._options.folder.is_dir()
             raise _ExitError(Failed(line, 128 + self._signals[0], is_printed=False), ends_job=False)
 
     def _finish(self) -> None:
@@ -342,7 +361,7 @@ class Agent:
         for others in self._ticks():
             if self._signals or all(each.team != self._own.team for each in rules.active(others.values())):
                 break
-        folder = folder_of(self._options)
+        folder = self._options.folder
         shutil.rmtree(folder, ignore_errors=True)  # Hosts may share it.
         with suppress(OSError):  # Other commands may have their folders there.
             folder.parent.rmdir()

@@ -9,11 +9,16 @@ import sys
 import sysconfig
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.host_facts import digest
 
 _SECONDS_TO_LIST_GPUS = 60
+_OF_OPTIONS = (".yaml", ".yml", ".toml", ".json", ".sh")
+_MAX_BYTES_OF_OPTIONS = 1 << 20
 _LAUNCHERS = ("torchrun", "mpirun", "mpiexec", "horovodrun", "deepspeed", "srun")
 
 
@@ -31,6 +36,14 @@ class Options:
     seed: int
     algorithm: str
     settings: dict[str, Any]
+
+    @cached_property
+    def folder(self) -> Path:
+        """Where the command keeps its states. Other options must not resume from them, even if they are in a file."""
+        names = (each.rpartition("=")[2] for each in self.words)
+        files = [Path(each) for each in names if each.endswith(_OF_OPTIONS) and os.path.isfile(each)]
+        contents = [each.read_bytes() for each in files if each.stat().st_size <= _MAX_BYTES_OF_OPTIONS]
+        return Path(".pushreduce", digest(ascii([self.words, self.seed, contents]).encode())).absolute()
 
 
 def command_of(words: Sequence[str]) -> list[str]:

@@ -9,7 +9,6 @@ import subprocess
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 import msgspec
 import psutil
@@ -28,7 +27,6 @@ from pushreduce.communication.interface.agent_messages import (
     Ready,
     Stopped,
 )
-from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.launch import AGENT_VARIABLE
 from pushreduce.integrations.attached import STARTUP_FOLDER, UNATTACHED
 from pushreduce.settings.section import BAD_INPUT
@@ -42,11 +40,6 @@ _SECONDS_FOR_LAST_WORDS = 0.2
 _SECOND_PROCESS = (
     "error: the command trains in more than one process: give pushreduce run one for a single GPU"
 )
-
-
-def folder_of(options: Options) -> Path:
-    """Returns where this command keeps its states. Other options must not resume from them."""
-    return Path(".pushreduce", host_facts.digest(ascii([options.words, options.seed]).encode())).absolute()
 
 
 @dataclass
@@ -119,6 +112,10 @@ class Script:
         return self._ranks[0].ready if all(each.ready for each in self._ranks) else None
 
     @property
+    def seconds_ready(self) -> float:
+        return time.monotonic() - self._started_at - self.start_up_seconds
+
+    @property
     def failure(self) -> Failed | None:
         """An error of the script, which another start would only repeat."""
         if self.reported_failure is not None:
@@ -168,7 +165,7 @@ def _start(options: Options, socket: str, local_rank: int, *, reports: bool) -> 
         options.seed,
         options.algorithm,
         options.settings,
-        str(folder_of(options)),
+        str(options.folder),
         options.typed,
     )
     variables = {

@@ -43,6 +43,7 @@ class Status(Struct, frozen=True):
     num_teams: Count = 0
     """The teams in which the host has trained. If there are none, it is a newcomer."""
     reports: bool = False
+    is_leaving: bool = False
     facts: dict[str, str] = {}
     resumption: Resumption = "none"
     team: Team = ()
@@ -52,13 +53,13 @@ class Status(Struct, frozen=True):
     exit_code: Annotated[int, Meta(ge=0, le=255)] = 0
 
     @property
-    def precedence(self) -> tuple[bool, int, int, str]:
+    def precedence(self) -> tuple[bool, bool, int, int, str]:
         """The first host has rank 0. It should be the one that reports, and has all of the trainer's checkpoints."""
-        return not self.reports, -self.num_teams, self.position, self.member.name
+        return not self.num_teams, not self.reports, -self.num_teams, self.position, self.member.name
 
 
 def active(statuses: Collection[Status]) -> list[Status]:
-    return [each for each in statuses if each.phase not in ("finished", "failed")]
+    return [each for each in statuses if each.phase not in ("finished", "failed") and not each.is_leaving]
 
 
 def proposal(own: Status, others: Collection[Status], min_hosts: int) -> Team:
@@ -101,6 +102,12 @@ def difference(first: Status, second: Status) -> str:
     return ""
 
 
+def unreliability(num_failures: int) -> str:
+    if num_failures < MAX_FAILURES:
+        return ""
+    return f"it has been lost {num_failures} times within an hour: repair it or its link"
+
+
 def obstacle(
     own: Status, newcomer: Status, num_failures: int, seconds_left: float, start_up_seconds: float
 ) -> str:
@@ -111,8 +118,8 @@ def obstacle(
         return (
             "the job has begun, and its script cannot hand over its state: start all hosts with --min-hosts"
         )
-    if num_failures >= MAX_FAILURES:
-        return f"it has been lost {num_failures} times within an hour: repair it or its link"
+    if found := unreliability(num_failures):
+        return found
     num_new = newcomer.member.num_ranks
     saved_seconds = seconds_left * num_new / (num_new + sum(each.num_ranks for each in own.team))
     if saved_seconds < (cost := start_up_seconds + _SECONDS_TO_REGROUP):
@@ -129,6 +136,12 @@ def wants_to_join(other: Status, team: Team) -> bool:
         are_apart = {each.name for each in team}.isdisjoint(each.name for each in other.team)
         return are_apart and other.team[:1] == (other.member,)
     return other.phase == "ready" and other.member not in team
+
+
+def has_to_leave(own: Status, other: Status) -> bool:
+    """Of two teams that have trained apart and will not join, only the larger or earlier one goes on."""
+    is_mutual = own.member.ticket in other.refusals and other.member.ticket in own.refusals
+    return is_mutual and (-len(other.team), other.precedence) < (-len(own.team), own.precedence)
 
 
 def labels_of(members: Sequence[Member]) -> list[str]:

@@ -64,7 +64,15 @@ class FlatParameters:
             is not floating point, or if two distinct parameters share memory.
     """
 
-    def __init__(self, parameters: Iterable[nn.Parameter], *, allocate: _Allocate | None = None) -> None:
+    def __init__(
+        self,
+        parameters: Iterable[nn.Parameter],
+        *,
+        allocate: _Allocate | None = None,
+        as_on_gpu: bool = False,
+    ) -> None:
+        self._as_on_gpu = as_on_gpu
+        """Whether a CPU has the buffers of a GPU, because it exchanges them with one."""
         self.parameters = list(dict.fromkeys(p for p in parameters if p.requires_grad))
         if not self.parameters:
             raise ValueError("the model has no trainable parameters: set requires_grad on some")
@@ -104,7 +112,11 @@ class FlatParameters:
         runs: list[list[nn.Parameter]] = [[]]
         num_bytes = 0
         for each in (each for each in self.parameters if each.dtype == dtype):
-            if num_bytes % _ALIGNMENT_BYTES and each.numel() > 0 and self.device.type != "cpu":
+            if (
+                num_bytes % _ALIGNMENT_BYTES
+                and each.numel() > 0
+                and (self._as_on_gpu or self.device.type != "cpu")
+            ):
                 runs.append([])
                 num_bytes = 0
             runs[-1].append(each)

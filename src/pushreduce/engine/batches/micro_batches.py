@@ -53,7 +53,7 @@ class WholeMicroBatches(DividedScript):
         self._accumulate(count, run_own, factor)
 
     def count_rows(self, batch_size: int) -> None:
-        """Announces `accumulate_rows`, before the first step."""
+        """Changes the size of a typical batch, when the trainer begins or ceases to cut by rows."""
         self.batch_size = self.shares.typical_rows = batch_size
 
     def accumulate_rows(self, count: int, run: Callable[[slice], object], factor: float) -> None:

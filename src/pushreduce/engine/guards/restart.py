@@ -179,7 +179,11 @@ def broadcast_optimizer_state(
 
     def take_out(tensor: torch.Tensor) -> _Placeholder:
         tensors.append(tensor.contiguous())
-        return _Placeholder(tuple(tensor.shape), tensor.dtype, tensor.device.type == "cpu")
+        is_on_cpu = tensor.device.type == "cpu"
+        if communicator.mixes_devices and parameters[0].device.type == "cpu":
+            # A GPU keeps only the step counts on the host, and a fused optimizer not even those.
+            is_on_cpu = tensor.dim() == 0 and not optimizer.param_groups[0].get("fused")
+        return _Placeholder(tuple(tensor.shape), tensor.dtype, is_on_cpu)
 
     def allocate(placeholder: _Placeholder) -> torch.Tensor:
         device = "cpu" if placeholder.is_on_cpu else parameters[0].device

@@ -7,6 +7,7 @@
 | `trainer` | Connects a Transformers `Trainer` when it starts to train |
 | `unaware_trainer` | Divides its batches and evaluations, while it sees only one process |
 | `rows` | Cuts its micro-batches |
+| `outputs` | Which process writes its files and reports |
 | `facts` | What the hosts compare before the first step |
 | `last_step` | Saves and restores its last complete step |
 | `state_file` | The file with that state, and its way to other hosts |

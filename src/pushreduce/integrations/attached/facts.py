@@ -17,18 +17,24 @@ _ARGUMENTS = (
     "per_device_train_batch_size gradient_accumulation_steps per_device_eval_batch_size num_train_epochs max_steps "
     "learning_rate lr_scheduler_type warmup_steps weight_decay adam_beta1 adam_beta2 adam_epsilon max_grad_norm "
     "label_smoothing_factor seed data_seed dataloader_drop_last fp16 max_length beta loss_type logging_strategy "
-    "logging_steps eval_strategy eval_steps save_strategy save_steps load_best_model_at_end"
+    "logging_steps eval_strategy eval_steps save_strategy save_steps load_best_model_at_end "
+    "optim_args lr_scheduler_kwargs neftune_noise_alpha train_sampling_strategy packing"
 ).split()
+_OF_ADAPTERS = ("lora_alpha", "lora_dropout", "use_rslora")
 _MAX_ROWS = 10_000
 _VALUES_PER_WEIGHT = 64
 
 
 def of_trainer(trainer: Any) -> dict[str, str]:
     values = {name: getattr(trainer.args, name, None) for name in _ARGUMENTS}
+    adapters = getattr(trainer.model, "peft_config", {}).values()
     # A sample may open a file that the loader's processes must not share.
     may_read = not trainer.args.dataloader_num_workers
     return {
         **{name: str(getattr(value, "value", value)) for name, value in values.items()},
+        # Transformers' default depends on the version of torch.
+        "optim": str(getattr(trainer.args.optim, "value", trainer.args.optim)).removesuffix("_fused"),
+        **{name: str([getattr(each, name, None) for each in adapters]) for name in _OF_ADAPTERS},
         "the model": _describe_model(trainer.model),
         "the training set": _describe_data(trainer.train_dataset, may_read=may_read),
         "the evaluation set": _describe_data(trainer.eval_dataset, may_read=may_read),

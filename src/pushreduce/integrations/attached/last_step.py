@@ -48,7 +48,8 @@ _FLAGS = ("should_evaluate", "should_save", "should_training_stop")
 class LastStep:
     """One rank's side during one `train()`. A method that takes `original` wraps one of the trainer's."""
 
-    def __init__(self, trainer: Any, ranks: Communicator, path: Path) -> None:
+    def __init__(self, trainer: Any, ranks: Communicator, path: Path, ignored_keys: list[str] | None) -> None:
+        self._ignored_keys = ignored_keys
         self._trainer = trainer
         self._ranks = ranks
         self._path = path
@@ -107,6 +108,7 @@ class LastStep:
                 trainer, _load_optimizer_and_scheduler=self._load_optimizer, _load_rng_state=lambda _: None
             ),
             overriding(trainer, _load_callback_state=self._load_callbacks),
+            wrapping(trainer, _init_training_state=self._place_in_data),
             overriding(trainer.args, eval_on_start=False, ignore_data_skip=False),
         ):
             self._trainer_state().save_to_json(f"{folder}/{TRAINER_STATE_NAME}")
@@ -121,10 +123,22 @@ class LastStep:
             state.best_model_checkpoint = os.path.join(self._trainer.args.output_dir, name)
         return state
 
+    @property
+    def _is_stream(self) -> bool:
+        """The trainer's epoch then counts the passes, plus the share of all steps that the present one has had."""
+        return bool(self._trainer.state.num_train_epochs == sys.maxsize)
+
+    def _place_in_data(self, original: Callable[..., tuple[int, int]], *arguments: Any) -> tuple[int, int]:
+        """Returns the epoch and its used micro-batches. The trainer would take a stream to be in its first pass."""
+        place = original(*arguments)
+        if not self._is_stream:
+            return place
+        state = self._trainer.state
+        num_steps = round(state.epoch % 1 * state.max_steps)
+        return int(state.epoch), num_steps * self._trainer.args.gradient_accumulation_steps
+
     def _load_optimizer(self, _: str) -> None:
         trainer, state = self._trainer, self._restored.pop("optimizer")
-        for group, own in zip(state["param_groups"], trainer.optimizer.param_groups, strict=True):
-            group.update({name: own[name] for name in ("fused", "foreach", "capturable") if name in own})
         trainer.optimizer.load_state_dict(state)
         trainer.lr_scheduler.load_state_dict(self._restored["scheduler"])
         if trainer.accelerator.scaler is not None and self._restored["scaler"]:
@@ -140,7 +154,7 @@ class LastStep:
 
         def act() -> None:
             trainer._maybe_log_save_evaluate(
-                trainer._tr_loss, None, trainer.model, None, None, None, time.time()
+                trainer._tr_loss, None, trainer.model, None, None, self._ignored_keys, time.time()
             )
 
         vars(trainer.control).update(note["control"])
@@ -152,8 +166,6 @@ class LastStep:
                 trainer.args, trainer.state, trainer.control
             )
             act()
-        if trainer.control.should_training_stop:
-            self._changes.enter_context(overriding(trainer, _run_epoch=lambda **_: None))
 
     # -- noting ----------------------------------------------------------------------------------------------------
 
@@ -165,6 +177,7 @@ class LastStep:
         with (
             wrapping(trainer, _maybe_log_save_evaluate=self._after_step, _finalize_training=self._finalize),
             wrapping(trainer.callback_handler, on_train_begin=self._begin, on_epoch_end=self._end_epoch),
+            wrapping(trainer, _run_epoch=self._run_epoch),
             overriding(client(), save=self._save),
             self._changes,
         ):
@@ -189,6 +202,11 @@ class LastStep:
         if self._restored:
             self._catch_up()
         return trainer.control
+
+    def _run_epoch(self, original: Callable[..., None], **keywords: Any) -> None:
+        self._epoch: int = keywords["epoch"]
+        if not self._trainer.control.should_training_stop:  # A restored step may have been the last.
+            original(**keywords)
 
     def _count_update(self, *_: object) -> None:
         self._num_applied += 1
@@ -273,7 +291,8 @@ class LastStep:
         trainer, state = self._trainer, self._trainer.state
         if "metrics" not in inspect.signature(trainer.lr_scheduler.step).parameters:
             trainer.lr_scheduler.step()
-        state.epoch = round(state.epoch * (state.global_step + 1) / state.global_step, 9)
+        share = 1 / state.max_steps if self._is_stream else state.epoch / state.global_step
+        state.epoch = round(max(state.epoch, self._epoch) + share, 9)
         state.global_step += 1
         DefaultFlowCallback().on_step_end(trainer.args, state, trainer.control)
         self._note()

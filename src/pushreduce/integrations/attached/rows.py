@@ -1,7 +1,8 @@
 """Cuts a trainer's micro-batches by rows, for steps that have too few of them to keep all hosts busy.
 
 A piece's loss needs a weight, which depends on what the loss is a mean over. A trial on the first micro-batch finds it,
-and also shows whether the loss couples the rows, as a contrastive one does.
+and also shows whether the loss couples the rows, as a contrastive one does. It shows nothing about a property that all
+of its rows share, such as their class, so it is repeated when they first differ in one.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 _IGNORED_LABEL = -100
+_OF_WEIGHTS = ("label", "mask", "weight")
 
 
 class Cutter(NamedTuple):
@@ -51,11 +53,32 @@ class Cutter(NamedTuple):
         return int(labels.ne(_IGNORED_LABEL).sum())
 
 
+def _parts_of_trial(count: int) -> tuple[range, range]:
+    return range(count // 3 or 1), range(count // 3 or 1, count)
+
+
+def uneven_properties(cutter: Cutter, inputs: Any) -> dict[str, bool]:
+    """Returns the labels and masks in which the rows differ, and whether the pieces of a trial differ in each."""
+    if (count := cutter.num_rows(inputs)) == 1:
+        return {}
+    found = {}
+    for name, each in inputs.items():
+        if torch.is_tensor(each) and (
+            not each.is_floating_point() or any(map(name.__contains__, _OF_WEIGHTS))
+        ):
+            for subject, values in {name: each, f"ignored {name}": each == _IGNORED_LABEL}.items():
+                sums = values.reshape(len(each) // count, count, -1).sum((0, 2), dtype=torch.float64)
+                if sums.min() != sums.max():
+                    first, second = (sums[part.start : part.stop].mean() for part in _parts_of_trial(count))
+                    found[subject] = bool(first != second)
+    return found
+
+
 def trial(cutter: Cutter, inputs: Any, loss_of: Callable[[Any], float], tolerance: float) -> Cutter | None:
     """Returns a cutter whose weighted pieces have the loss of the whole inputs, if there is one."""
     if (count := cutter.num_rows(inputs)) == 1:
         return None
-    parts = range(count // 3 or 1), range(count // 3 or 1, count)
+    parts = _parts_of_trial(count)
     whole = loss_of(inputs)
     losses = [loss_of(cutter.piece(inputs, each)[0]) for each in parts]
     labels = inputs.get("labels")

@@ -7,7 +7,6 @@ of the others, and so keeps its batch size, its schedule and its ways of saving.
 from __future__ import annotations
 
 import itertools
-import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
@@ -17,17 +16,15 @@ from typing import Any
 import torch
 
 from pushreduce import patches
-from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.engine import process
-from pushreduce.integrations.attached import facts
+from pushreduce.integrations.attached import facts, outputs
 from pushreduce.integrations.overrides import overriding, wrapping
 
-_LOCAL_REPORTERS = ("TensorBoardCallback", "CodeCarbonCallback")
 _calls = itertools.count()
 
 
@@ -60,8 +57,10 @@ def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **k
     shutdown.install_exception_hook(usage_errors_in_one_line=True)
     check(trainer)
     ranks, name = _connect(trainer)
-    _share_outputs(trainer, ranks)
-    last_step = LastStep(trainer, ranks, Path(client().assignment.folder, name))
+    outputs.share(trainer, ranks)
+    last_step = LastStep(
+        trainer, ranks, Path(client().assignment.folder, name), keywords.get("ignore_keys_for_eval")
+    )
     with (
         last_step.restoring(keywords.get("resume_from_checkpoint")) as checkpoint,
         _distributed(trainer, ranks),
@@ -85,29 +84,6 @@ def _connect(trainer: Any) -> tuple[Communicator, str]:
                 f"{subject} differs between the processes: give all hosts the same model and data"
             )
     return ranks, host_facts.digest(ascii([client().facts, own, next(_calls)]).encode())
-
-
-def _share_outputs(trainer: Any, ranks: Communicator) -> None:
-    """Leaves the trainer's files to one process on each disk, and its reports to one in the job."""
-    writes = _is_first_on_disk(Path(trainer.args.output_dir), ranks)
-    for state in (trainer.args.distributed_state, trainer.accelerator.state):
-        state.process_index = state.local_process_index = int(not writes)
-    for callback in list(trainer.callback_handler.callbacks):
-        kind = type(callback)
-        is_reporter = any(each.__module__.startswith("transformers.integrations") for each in kind.__mro__)
-        if is_reporter and kind.__name__ not in _LOCAL_REPORTERS and not client().assignment.reports:
-            trainer.remove_callback(callback)
-
-
-def _is_first_on_disk(folder: Path, ranks: Communicator) -> bool:
-    stem = f".tmp-{ranks.allgather(secrets.randbits(64))[0]:x}-"
-    own = folder / f"{stem}{ranks.rank}"
-    folder.mkdir(parents=True, exist_ok=True)
-    agree(ranks, own.touch)
-    is_first = not any((folder / f"{stem}{rank}").exists() for rank in range(ranks.rank))
-    ranks.barrier()
-    own.unlink()
-    return is_first
 
 
 @contextmanager

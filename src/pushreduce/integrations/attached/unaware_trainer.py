@@ -52,6 +52,7 @@ class UnawareTrainer(DividedTrainer):
         self._num_ranks = ranks.size
         self._meet = coordinator_of(ranks).meet
         self._cutter: rows.Cutter | None = None
+        self._tried: set[str] = set()
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -86,48 +87,74 @@ class UnawareTrainer(DividedTrainer):
         source = self._source
         if source.communicates is None:
             source.communicates = False
-            self._try_cutting()
+            self._begin_cutting()
+        for each in () if self._is_librarys_loss else self._collected:
+            if self._cutter and rows.uneven_properties(self._cutter, each.inputs).keys() - self._tried:
+                self._try(self._cutter, each)
         return super()._micro_batches_of_step()
 
-    def _try_cutting(self) -> None:
-        trainer, first = self._trainer, self._collected[0]
+    def _begin_cutting(self) -> None:
+        trainer = self._trainer
         if self._job_accumulation >= _ENOUGH_MICRO_BATCHES * self._num_ranks or self._reason_for_equal_parts:
             return
+        config = getattr(trainer.model, "config", None)
+        balances_experts = getattr(config, "output_router_logits", False) or getattr(
+            trainer, "aux_loss_enabled", False
+        )
+        if balances_experts or has_batch_statistics(trainer.model):
+            self._keep_whole()
+            return
         is_paired = any(each.__name__ == "DPOTrainer" for each in type(trainer).__mro__)
-        own = None
-        if not has_batch_statistics(trainer.model):
-            own = rows.trial(
-                rows.Cutter(1 + is_paired), first.inputs, partial(self._loss_of, first), self._tolerance
-            )
-        found = self._meet("the trial of a cut", own)
-        if all(found):
-            self._cutter = found[0]
-            self._source.count_rows(self._job_accumulation * found[0].num_rows(first.inputs))
-        elif self._job_accumulation < self._num_ranks and self._rank == 0:
+        self._try(rows.Cutter(1 + is_paired), self._collected[0])
+
+    def _try(self, cutter: rows.Cutter, micro_batch: MicroBatch) -> None:
+        inputs = micro_batch.inputs
+        own = rows.trial(cutter, inputs, partial(self._loss_of, micro_batch), self._tolerance)
+        if not all(found := self._meet("the trial of a cut", own)):
+            self._keep_whole()
+            return
+        if self._cutter is None:
+            self._source.count_rows(self._job_accumulation * cutter.num_rows(inputs))
+        self._cutter = found[0]
+        self._tried.update(
+            name for name, is_shown in rows.uneven_properties(cutter, inputs).items() if is_shown
+        )
+
+    def _keep_whole(self) -> None:
+        self._cutter = None
+        self._source.count_rows(self._job_accumulation)
+        if self._job_accumulation < self._num_ranks and self._rank == 0:
             say(
                 f"pushreduce: warning: only {self._job_accumulation} of the {self._num_ranks} processes can compute, "
                 "because this loss or these inputs cannot be cut by rows: raise gradient_accumulation_steps"
             )
 
     @property
+    def _is_librarys_loss(self) -> bool:
+        trainer = self._trainer
+        model = getattr(trainer.model, "get_base_model", lambda: trainer.model)()
+        is_known = self._has_known_loss and not trainer.compute_loss_func
+        return is_known and type(model).__module__.startswith("transformers.")
+
+    @property
     def _tolerance(self) -> float:
         """Rounding to 16 bits would hide a weak coupling of the rows, so only the libraries' own losses may have it."""
-        trainer = self._trainer
-        is_rounded = (
-            trainer.args.bf16 or trainer.args.fp16 or next(trainer.model.parameters()).element_size() < 4
-        )
-        model = getattr(trainer.model, "get_base_model", lambda: trainer.model)()
-        is_known = self._has_known_loss and type(model).__module__.startswith("transformers.")
-        return (
-            _TOLERANCE_IN_16_BITS if is_rounded and is_known and not trainer.compute_loss_func else _TOLERANCE
-        )
+        args, weight = self._trainer.args, next(self._trainer.model.parameters())
+        is_rounded = args.bf16 or args.fp16 or weight.element_size() < 4
+        return _TOLERANCE_IN_16_BITS if is_rounded and self._is_librarys_loss else _TOLERANCE
 
     @torch.no_grad()
     def _loss_of(self, micro_batch: MicroBatch, inputs: Any) -> float:
         trainer = self._trainer
         trainer.model.eval()  # Dropout would differ between the pieces and the whole.
+        trainer.model.training = (
+            not self._is_librarys_loss
+        )  # A script's loss may have further terms in training.
         metrics = deepcopy(getattr(trainer, "_metrics", None))
-        with overriding(trainer, _metrics=metrics), trainer.compute_loss_context_manager():
+        with (
+            overriding(trainer, _metrics=metrics, _total_train_tokens=0),
+            trainer.compute_loss_context_manager(),
+        ):
             prepared = trainer._prepare_inputs(copy(inputs))
             loss = trainer.compute_loss(trainer.model, prepared, num_items_in_batch=micro_batch.num_items)
         trainer.model.train()

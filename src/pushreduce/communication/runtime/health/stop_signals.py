@@ -12,8 +12,9 @@ from types import FrameType
 from typing import Any, NoReturn, TextIO
 
 from pushreduce.communication.runtime import backend
+from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.communication.runtime.launch import this_launch
+from pushreduce.communication.runtime.launch import has_agent, this_launch
 
 
 class _Output:
@@ -83,6 +84,8 @@ def install_signal_flag(
         signal.signal(signal_number, handle_signal)
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # Under nohup, the run goes on.
         signal.signal(signal.SIGHUP, handle_signal)
+    if has_agent():
+        client().stop_together = lambda: os.kill(os.getpid(), signal.SIGTERM)
     sys.stdout, sys.stderr = _Output(sys.stdout), _Output(sys.stderr)
 
     def first_signal() -> int | None:

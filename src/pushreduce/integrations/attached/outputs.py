@@ -1,0 +1,66 @@
+"""Leaves a trainer's files to one process on each disk, and its reports to one in the job."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from pushreduce.communication.interface.agreement import agree
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime.agent import client
+
+_LOCAL_REPORTERS = ("TensorBoardCallback", "CodeCarbonCallback")
+
+
+def share(trainer: Any, ranks: Communicator) -> None:
+    """It is collective, and its changes outlast `train()`."""
+    writers = _writers_of(Path(trainer.args.output_dir), ranks)
+    if writers[ranks.rank] != ranks.rank:
+        # Accelerate's own state must stay that of one process, or its loaders would wait for another's batches.
+        shared = trainer.args.distributed_state
+        trainer.args.distributed_state = own = object.__new__(type(shared))
+        vars(own).update(vars(shared), process_index=1, local_process_index=1)
+    if len(set(writers)) < ranks.size:
+        trainer.save_model = partial(_Saves(ranks, writers).save, trainer.save_model)
+    for callback in list(trainer.callback_handler.callbacks):
+        kind = type(callback)
+        is_reporter = any(each.__module__.startswith("transformers.integrations") for each in kind.__mro__)
+        if is_reporter and kind.__name__ not in _LOCAL_REPORTERS and not client().assignment.reports:
+            trainer.remove_callback(callback)
+
+
+def _writers_of(folder: Path, ranks: Communicator) -> list[int]:
+    """Returns for each rank the first one that sees the same folder."""
+    token = ranks.allgather(secrets.randbits(64))[0]
+    marks = [folder / f".tmp-{token:x}-{rank}" for rank in range(ranks.size)]
+    folder.mkdir(parents=True, exist_ok=True)
+    agree(ranks, marks[ranks.rank].touch)
+    writers = ranks.allgather(next(rank for rank, each in enumerate(marks) if each.exists()))
+    marks[ranks.rank].unlink()
+    return writers
+
+
+class _Saves:
+    """Holds a rank until its writer has saved, since the script may read the files next. A writer never waits."""
+
+    def __init__(self, ranks: Communicator, writers: list[int]) -> None:
+        self._ranks = ranks
+        self._is_writer = writers[ranks.rank] == ranks.rank
+        self._readers = [rank for rank, writer in enumerate(writers) if writer == ranks.rank != rank]
+        self._channel = ranks.open_byte_channel()
+        self._num_awaited = 0
+
+    def save(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        original(*arguments, **keywords)
+        if not self._is_writer:
+            self._num_awaited += 1
+            self._ranks.wait_until(self._is_saved)
+        for each in self._readers:
+            self._channel.send(each, b"")
+
+    def _is_saved(self) -> bool:
+        self._num_awaited -= len(self._channel.receive())
+        return self._num_awaited <= 0
