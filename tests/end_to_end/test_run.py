@@ -190,3 +190,34 @@ def test_the_commands_of_trl_give_one_machines_adapters(hosts, method, tmp_path)
 @pytest.mark.slow
 def test_a_gpu_and_a_cpu_train_together(hosts):
     finish(hosts.start_both(str(SCRIPTS / "mixed_devices.py")))
+
+
+@pytest.mark.slow
+def test_all_hosts_stop_in_a_second_training_and_the_first_keeps_its_result(hosts):
+    best = {
+        "load_best_model_at_end": True,
+        "greater_is_better": True,
+        "save_strategy": "epoch",
+        "save_total_limit": 1,
+    }
+    script = [FINETUNE, "--twice", "--arguments", json.dumps(best)]
+    (hold := hosts.disk(0) / "hold21").touch()
+    jobs = hosts.start_both(*EXACT, *script)
+    await_text(jobs[0], "step 21 done")
+    for job in jobs:
+        job.terminate()
+    await_text(jobs[0], "pushreduce: stopping")
+    hold.unlink()
+    output = "".join(finish(jobs, 143) + finish(hosts.start_both(*EXACT, *script)))
+    assert len(set(re.findall("the first stage ends with .*", output))) == 1
+    assert "resuming after step 21" in output
+    assert "Warning" not in output
+    hosts.assert_as_alone(script)
+
+
+@pytest.mark.slow
+def test_a_script_that_fails_at_once_ends_a_host_that_has_just_started(hosts):
+    first = hosts.start(0, "false")
+    await_text(first, "waiting for 2 hosts")
+    for output in finish([first, hosts.start(1, "false")], 1):
+        assert "the script has ended with code 1" in output

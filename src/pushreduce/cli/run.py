@@ -32,6 +32,9 @@ _LIMITS = {"min_hosts": (1, MAX_HOSTS), "processes": (1, MAX_RANKS), "seed": (0,
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
     parser = Parser("pushreduce run", description=__doc__)
+    parser.advice = {
+        f"--{name}": f"write --setting {name}=VALUE" for name in ("outer", "compression", "staleness")
+    }
     parser.add_argument(
         "--hosts", required=True, metavar="LIST", help="Names or addresses, as in node0,10.8.0.2:29601."
     )
@@ -120,8 +123,23 @@ def _options_of(arguments: argparse.Namespace) -> Options:
         script_resumes=arguments.script_resumes,
         seed=arguments.seed,
         algorithm=arguments.algorithm,
-        settings=dict(map(_setting_of, arguments.setting)),
+        settings=_checked(arguments.algorithm, dict(map(_setting_of, arguments.setting))),
     )
+
+
+def _checked(algorithm: str, settings: dict[str, Any]) -> dict[str, Any]:
+    """Spares the user the wait for the other hosts and the model."""
+    if settings:
+        from pushreduce.engine.keywords import check_automatic, settings_of
+
+        try:
+            if algorithm == algorithms.AUTO:
+                check_automatic(settings, "process")
+            else:
+                settings_of(algorithm, settings)
+        except ValueError as error:
+            raise UsageError(f"--setting: {error}") from error
+    return settings
 
 
 def _setting_of(text: str) -> tuple[str, Any]:

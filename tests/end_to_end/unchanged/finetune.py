@@ -13,6 +13,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--arguments", type=json.loads, default={})
 parser.add_argument("--same-rows", action="store_true", help="Gives all hosts the same gradient.")
 parser.add_argument("--stream", action="store_true")
+parser.add_argument("--twice", action="store_true")
 options = parser.parse_args()
 
 
@@ -54,7 +55,11 @@ trainer = Trainer(
     eval_dataset=rows[50:],
     callbacks=[Pace()],
 )
-trainer.train()
+loss = trainer.train().training_loss
+if options.twice:
+    print(f"the first stage ends with {loss} and {trainer.model[0].weight.sum()}")
+    trainer.args.num_train_epochs = 3
+    trainer.train()
 trainer.save_model()
 assert Path("out/training_args.bin").exists()
 trainer.save_state()

@@ -91,7 +91,8 @@ def test_the_whitened_outer_step_moves_farther_and_says_so(capsys):
     moved, _ = Job(lambda _: 5, rate=1e-5, outer="whitened").compared_on(2)
     assert moved > 1.5
     assert (
-        "you get a different model from one machine's, which may move much farther" in capsys.readouterr().err
+        "you get a different model from one machine's (its weights may move much farther)"
+        in capsys.readouterr().err
     )
 
 

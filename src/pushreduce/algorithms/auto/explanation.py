@@ -48,15 +48,15 @@ def reason_for(option: Option, facts: Facts) -> str:
         because += (
             f". Every rank sends its own messages instead of one per host, because {facts.obstacle_to_hosts}"
         )
+    if facts.outer == WHITENED and option.candidate.settings.get("outer") != WHITENED:
+        because += ". The whitened outer step is not used, because it belongs to local steps"
     return f"you get {model}{_promise(option, facts)}. auto chose `{option.candidate.options}`, because {because}"
 
 
 def different_model(candidate: Candidate, reference: str) -> str:
     """Describes the result of local steps."""
-    distance = (
-        "may move much farther" if candidate.settings["outer"] == WHITENED else "takes steps of similar size"
-    )
-    return f"a different model from {reference}, which {distance}"
+    distance = "may move much farther" if candidate.settings["outer"] == WHITENED else "move about as far"
+    return f"a different model from {reference} (its weights {distance})"
 
 
 def _promise(option: Option, facts: Facts) -> str:
@@ -74,7 +74,10 @@ def _promise(option: Option, facts: Facts) -> str:
             f"after {duration(facts.start_up_seconds)} of measuring and waiting"
         )
     speed_up = facts.batch.alone / (option.seconds + facts.start_up_seconds / job.num_steps)
-    return f", and the job trains {speed_up:.2f} times as fast as on the fastest host alone{condition}"
+    return (
+        f", and the job trains {speed_up:.2f} times as fast as on the fastest host alone{condition}, counting these "
+        "measurements but no evaluations or checkpoints"
+    )
 
 
 def _speed_up(option: Option, facts: Facts) -> float:

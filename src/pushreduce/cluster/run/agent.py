@@ -126,6 +126,7 @@ class Agent:
         self._publish()
         for others in self._ticks():
             self._leave_if_signalled()
+            self._end_with_failed_host(others)
             if (position := [*network.listed, ""].index(network.entry)) != self._own.position:
                 self._publish(position=position)
             if time.monotonic() < began_at + _SECONDS_TO_LOOK_AROUND:
@@ -175,7 +176,8 @@ class Agent:
             if script.has_crashed:
                 self._count_crash()
                 break
-            self._leave_if_unwanted(others, has_begun=has_begun)
+            self._end_with_failed_host(others)
+            self._leave_if_unwanted(others)
             if (ready := script.ready) is None:
                 continue
             if self._own.phase == "loading":
@@ -228,10 +230,14 @@ class Agent:
                 if found := rules.difference(*pair):
                     raise _refusal(found, ends_job=True)
 
-    def _leave_if_unwanted(self, others: Statuses, *, has_begun: bool) -> None:
+    def _end_with_failed_host(self, others: Statuses) -> None:
+        has_begun = any(each.num_teams for each in (self._own, *others.values()))
         for each in others.values():
             if each.phase == "failed" and (each.num_teams or not has_begun):
                 raise _failure_of(each)
+
+    def _leave_if_unwanted(self, others: Statuses) -> None:
+        for each in others.values():
             if reason := each.refusals.get(self._own.member.ticket):
                 raise _refusal(f"this host is left out, because {reason}")
             if each.phase == "finished" and not self._own.num_teams:

@@ -123,7 +123,9 @@ class Script:
         for rank in self._ranks:
             if rank.exit_code and not rank.has_crashed:
                 return Failed(
-                    f"error: the script has ended with code {rank.exit_code}", rank.exit_code, False
+                    f"error: the script has ended with code {rank.exit_code}: see its output",
+                    rank.exit_code,
+                    False,
                 )
             if rank.exit_code == 0 and rank.ready is None:
                 return Failed(f"error: the script has ended, but {UNATTACHED}", BAD_INPUT, is_printed=False)

@@ -23,6 +23,7 @@ from typing import Any
 import torch
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import DefaultFlowCallback, ExportableState, TrainerState
+from transformers.trainer_utils import TrainOutput
 
 from pushreduce.communication.interface.agent_messages import Interruption, Progress
 from pushreduce.communication.interface.communicator import Communicator
@@ -94,11 +95,14 @@ class LastStep:
         if not step or (own_steps == {own} and own > step):
             yield own_checkpoint
             return
-        if self._ranks.local_rank == 0:
-            say(
-                f"pushreduce: resuming after step {step}. To start afresh, delete {self._path.parent} on all hosts"
-            )
         self._restored = state_file.read(self._path)
+        if self._ranks.local_rank == 0:
+            action = (
+                "this call of train() is complete"
+                if "result" in self._restored
+                else f"resuming after step {step}"
+            )
+            say(f"pushreduce: {action}. To start afresh, delete {self._path.parent} on all hosts")
         tensors = dict([*trainer.model.named_parameters(), *trainer.model.named_buffers()])
         for name, values in self._restored.pop("weights").items():
             tensors[name].data.copy_(values)
@@ -234,14 +238,30 @@ class LastStep:
             )
 
     def _finalize(self, original: Callable[..., Any], *arguments: Any) -> Any:
-        """If a later `train()` of the script is restarted, this one then takes no time."""
-        self._trainer.control.should_training_stop = True
-        with self._optimizer.consensus():
-            self._note()
-            self._save()
-        self._notes.clear()  # The trainer may load other weights now.
+        """Saves the result, so that this call returns the same at once if the script is restarted later."""
+        trainer = self._trainer
         client().tell(Progress(0.0))
-        return original(*arguments)
+        if "result" in self._restored:
+            # A later `train()` may have replaced the checkpoints with its own.
+            with overriding(trainer.args, load_best_model_at_end=False, save_total_limit=None):
+                original(*arguments)
+            vars(trainer.state).update(vars(self._trainer_state()))
+            return TrainOutput(*self._restored["result"])
+        with self._optimizer.consensus():
+            if trainer.args.load_best_model_at_end:
+                self._save()
+        note = self._notes.get(trainer.state.global_step, self._restored)
+        if trainer.args.load_best_model_at_end:  # Those weights belong to no note.
+            self._notes = {}
+        result = original(*arguments)
+        if note:
+            ended = {
+                "control": {"should_training_stop": True},
+                "ends_epoch": False,
+                "trainer": vars(trainer.state),
+            }
+            self._write(trainer.state.global_step + 1, {**note, **ended, "result": list(result)})
+        return result
 
     def _note(self) -> None:
         trainer, algorithm = self._trainer, self._optimizer.algorithm
@@ -257,7 +277,10 @@ class LastStep:
             "control": {name: getattr(control, name) for name in _FLAGS},
             "ends_epoch": is_last and step != self._last_step_of_epoch,
             "callbacks": [each.state().get("attributes", {}) for each in self._stateful_callbacks],
-            "groups": [dict(each) for each in self._optimizer.param_groups],
+            "groups": [
+                {name: value for name, value in group.items() if name != "params"}
+                for group in self._optimizer.param_groups
+            ],
             "scheduler": deepcopy(trainer.lr_scheduler.state_dict()),
             "generators": self._divided.order.states(),
         }
@@ -265,15 +288,19 @@ class LastStep:
     # -- saving ----------------------------------------------------------------------------------------------------
 
     def _save(self) -> None:
-        if not self._notes or self._ranks.local_rank > 0 or not self._has_whole_state():
+        if not self._notes or not self._has_whole_state():
             return
         if self._num_applied > self._trainer.state.global_step:
             self._complete_step()
-        if (note := self._notes.get(self._num_applied)) is None:
+        if (note := self._notes.get(self._num_applied)) is not None:
+            self._write(self._num_applied, note)
+
+    def _write(self, progress: int, note: dict[str, Any]) -> None:
+        if self._ranks.local_rank > 0:
             return
         try:
             with self._optimizer.algorithm.without_forecast():
-                state_file.write(self._path, self._num_applied, self._state_with(dict(note)))
+                state_file.write(self._path, progress, self._state_with(note))
         except (OSError, UsageError) as error:
             say(
                 f"pushreduce: warning: a restart may repeat many steps, because {self._path} cannot be saved ({error})"
@@ -302,8 +329,8 @@ class LastStep:
         model, scaler = self._trainer.model, self._trainer.accelerator.scaler
         of_optimizer = self._optimizer.consensus_state_dict()
         of_optimizer[STATE_KEY] = for_other_hosts(of_optimizer[STATE_KEY])
-        for group, noted in zip(of_optimizer["param_groups"], note.pop("groups"), strict=True):
-            group.update({name: value for name, value in noted.items() if name != "params"})
+        for group, noted in zip(of_optimizer["param_groups"], note["groups"], strict=True):
+            group.update(noted)
         trained = {*self._optimizer.algorithm.parameters.parameters}
         stored = model.state_dict().keys()
         weights = {name: each for name, each in model.named_parameters() if each in trained}

@@ -30,6 +30,8 @@ def share(trainer: Any, ranks: Communicator) -> None:
         is_reporter = any(each.__module__.startswith("transformers.integrations") for each in kind.__mro__)
         if is_reporter and kind.__name__ not in _LOCAL_REPORTERS and not client().assignment.reports:
             trainer.remove_callback(callback)
+            if (wandb := getattr(callback, "_wandb", None)) and wandb.run is None:
+                wandb.init(mode="disabled")  # The script may log to the run that the callback would start.
 
 
 def _writers_of(folder: Path, ranks: Communicator) -> list[int]:

@@ -38,7 +38,7 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def step_of(path: Path) -> int:
-    """Returns the number of complete steps, which is 0 if there is no file."""
+    """Returns the number of complete steps, or 0 without a file. The end of training counts as a further one."""
     if not path.exists():
         return 0
     with path.open("rb") as file:

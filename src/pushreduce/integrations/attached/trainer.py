@@ -22,6 +22,8 @@ from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.engine import process
+from pushreduce.engine.resuming import plain_optimizer
+from pushreduce.engine.resuming.part import for_other_hosts
 from pushreduce.integrations.attached import facts, outputs
 from pushreduce.integrations.overrides import overriding, wrapping
 
@@ -116,3 +118,5 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
     trainer.remove_callback(callback)
     if (closed := distributed_optimizer_in(trainer.optimizer)) is not None:
         trainer.optimizer = closed.wrapped
+        # A further `train()` would otherwise warn that the algorithm's state has been lost.
+        plain_optimizer.load_part(closed.wrapped, for_other_hosts(closed.part_keeper.save(with_own=False)))
