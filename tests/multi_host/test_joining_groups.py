@@ -29,5 +29,6 @@ def test_hosts_with_several_ranks_form_a_group_and_end_with_one_model(own, tmp_p
         assert done.returncode == 0, done.stdout + done.stderr
     assert "node0 and node1 also average among themselves" in results[0].stdout + results[0].stderr
     summaries = [json.loads((own.disk(each) / "run" / "summary.json").read_text()) for each in range(3)]
-    assert len({each["validation_loss"] for each in summaries}) == 1
+    losses = [each["validation_loss"] for each in summaries]
+    assert losses == pytest.approx([losses[0]] * 3)  # Other ranks add them up in another order.
     assert summaries[0]["top1_percent"] > 50

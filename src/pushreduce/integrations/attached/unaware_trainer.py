@@ -45,6 +45,12 @@ def check(trainer: Any) -> None:
         )
 
 
+def _metrics_of(trainer: Any) -> dict[str, dict[str, Any]]:
+    """Returns the attributes in which TRL's trainers collect metrics between two logs."""
+    found = {name: getattr(trainer, name, None) for name in ("_stored_metrics", "_metrics")}
+    return {name: each for name, each in found.items() if isinstance(each, dict)}
+
+
 class UnawareTrainer(DividedTrainer):
     def __init__(self, trainer: Any, checkpoint: str | None, ranks: Communicator) -> None:
         super().__init__(trainer, checkpoint)
@@ -150,9 +156,9 @@ class UnawareTrainer(DividedTrainer):
         trainer.model.training = (
             not self._is_librarys_loss
         )  # A script's loss may have further terms in training.
-        metrics = deepcopy(getattr(trainer, "_metrics", None))
+        metrics = {name: deepcopy(each) for name, each in _metrics_of(trainer).items()}
         with (
-            overriding(trainer, _metrics=metrics, _total_train_tokens=0),
+            overriding(trainer, **metrics, _total_train_tokens=0),
             trainer.compute_loss_context_manager(),
         ):
             prepared = trainer._prepare_inputs(copy(inputs))
@@ -200,9 +206,9 @@ class UnawareTrainer(DividedTrainer):
 
     def _gather_with_metrics(self, mode: str, value: Any) -> list[Any]:
         """Returns all ranks' values, and gives a trainer of TRL the metrics of all their passes."""
-        metrics = getattr(self._trainer, "_metrics", None)
-        own = metrics.get(mode) if isinstance(metrics, dict) else None
-        own = own if isinstance(own, defaultdict) else defaultdict(list)
+        tables = _metrics_of(self._trainer).values()
+        lists = (each[mode] for each in tables if mode in each or isinstance(each, defaultdict))
+        own = next((each for each in lists if isinstance(each, defaultdict)), defaultdict(list))
         told = self._meet("the trainer's log", [value, dict(own)])
         own.clear()
         for _, its in told:
