@@ -1,11 +1,14 @@
 """The parts of `pushreduce run` that work inside a script without any other host."""
 
+import subprocess
+import venv
+
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.integrations.attached import rows, state_file
+from pushreduce.integrations.attached import STARTUP_FOLDER, rows, state_file
 
 
 def of_labels(inputs, first=0, **keywords):
@@ -37,6 +40,17 @@ def test_a_trial_finds_what_the_loss_is_a_mean_over(loss, divisor):
 )
 def test_a_trial_says_nothing_about_class_weights_until_its_pieces_have_other_classes(labels, found):
     assert rows.uneven_properties(rows.Cutter(1), {"labels": torch.tensor(labels)}) == found
+
+
+def test_a_python_without_pushreduce_may_help_but_not_train(tmp_path):
+    venv.create(tmp_path / "other", symlinks=True)
+    (tmp_path / "torch" / "optim").mkdir(parents=True)
+    command = [tmp_path / "other" / "bin" / "python", "-c", "print('helped'); import torch.optim"]
+    done = subprocess.run(
+        command, cwd=tmp_path, env={"PYTHONPATH": STARTUP_FOLDER}, capture_output=True, text=True, timeout=60
+    )
+    assert (done.returncode, done.stdout) == (2, "helped\n")
+    assert "lacks pushreduce" in done.stderr
 
 
 def test_a_piece_keeps_its_pairs_together():

@@ -14,9 +14,21 @@ def _run_hidden_module() -> None:
         spec.loader.exec_module(module_from_spec(spec))
 
 
+class _RefusalOfTorch:
+    """A helper may run in another environment, but a script would train alone there."""
+
+    def find_spec(self, name: str, *_: object, **__: object) -> None:
+        if name == "torch.optim":
+            sys.stderr.write(
+                f"error: the command uses {sys.executable}, which lacks pushreduce: install it there\n"
+            )
+            sys.exit(2)
+
+
 if __name__ == "sitecustomize":
-    # The script may start a helper with another Python.
-    if find_spec("pushreduce") is not None:
+    if find_spec("pushreduce") is None:
+        sys.meta_path.insert(0, _RefusalOfTorch())
+    else:
         from pushreduce.integrations.attached import hooks
 
         hooks.install()
