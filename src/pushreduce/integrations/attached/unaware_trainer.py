@@ -208,7 +208,7 @@ class UnawareTrainer(DividedTrainer):
         """Returns all ranks' values, and gives a trainer of TRL the metrics of all their passes."""
         tables = _metrics_of(self._trainer).values()
         lists = (each[mode] for each in tables if mode in each or isinstance(each, defaultdict))
-        own = next((each for each in lists if isinstance(each, defaultdict)), defaultdict(list))
+        own: Any = next((each for each in lists if isinstance(each, defaultdict)), defaultdict(list))
         told = self._meet("the trainer's log", [value, dict(own)])
         own.clear()
         for _, its in told:
