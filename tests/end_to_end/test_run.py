@@ -12,6 +12,8 @@ from safetensors.torch import load_file
 from test_torch_backend import free_port
 from tiny_pretrained import save_model, save_rows
 
+from pushreduce.integrations.attached import state_file
+
 SCRIPTS = Path(__file__).with_name("unchanged")
 FINETUNE = str(SCRIPTS / "finetune.py")
 EXACT = ("--algorithm", "allreduce")
@@ -23,6 +25,22 @@ team._SECONDS_TO_REGROUP = -1e9
 main()
 """
 """The command, for jobs that are too short to repay any restart."""
+UPLOAD = """
+import os, runpy, sys
+os.environ["HF_HUB_OFFLINE"] = "1"
+import huggingface_hub, transformers
+
+trainer = runpy.run_path(sys.argv.pop())["trainer"]
+for upload in (
+    trainer.push_to_hub,
+    lambda: transformers.GPT2Config().push_to_hub("some/model"),
+    lambda: huggingface_hub.upload_folder(repo_id="some/model", folder_path="out"),
+):
+    try:
+        upload()
+    except huggingface_hub.errors.OfflineModeIsEnabled:
+        print("a request for the Hub")
+"""
 
 
 class Hosts:
@@ -128,7 +146,8 @@ def test_an_error_ends_all_hosts_and_the_same_command_resumes_in_the_second_pass
 
 @pytest.mark.slow
 def test_other_data_is_named_before_the_first_step(hosts):
-    for output in finish([hosts.start(0, FINETUNE), hosts.start(1, FINETUNE, "--same-rows")], 2):
+    script = [FINETUNE, "--arguments", '{"dataloader_num_workers": 1}']
+    for output in finish([hosts.start(0, *script), hosts.start(1, *script, "--same-rows")], 2):
         assert "error: the training set is 50 samples (digest" in output
         assert "step 1 done" not in output
 
@@ -221,3 +240,38 @@ def test_a_script_that_fails_at_once_ends_a_host_that_has_just_started(hosts):
     await_text(first, "waiting for 2 hosts")
     for output in finish([first, hosts.start(1, "false")], 1):
         assert "the script has ended with code 1" in output
+
+
+@pytest.mark.slow
+def test_an_algorithm_that_the_program_would_ignore_is_refused(hosts):
+    for output in finish(hosts.start_both("--algorithm", "auto", "-m", "pushreduce", "train"), 2):
+        assert output.count("this program chooses its own algorithm") == 1
+
+
+@pytest.mark.slow
+def test_the_outer_momentum_outlasts_a_lost_host(hosts):
+    options = (
+        "--algorithm localsgd --setting outer=whitened --setting local_steps=4 --setting outer_momentum=0.5"
+    )
+
+    def momentum():
+        (path,) = hosts.disk(0).glob(".pushreduce/*/*")
+        return state_file.read(path)["optimizer"]["pushreduce"]["common"]
+
+    (hosts.disk(1) / "hold10").touch()
+    first, second = hosts.start_both(*options.split(), FINETUNE)
+    await_text(second, "step 10 done")
+    second.kill()
+    await_text(first, "alone")
+    assert all(each.any() for each in momentum().values())
+    (output,) = finish([first])
+    assert "resuming after step" in output
+    assert "warning" not in output.lower()
+
+
+@pytest.mark.slow
+def test_only_one_host_uploads(hosts, tmp_path):
+    script = tmp_path / "upload.py"
+    script.write_text(UPLOAD)
+    outputs = finish(hosts.start_both(*EXACT, str(script), FINETUNE))
+    assert [each.count("a request for the Hub") for each in outputs] == [3, 0]

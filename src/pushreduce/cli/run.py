@@ -61,9 +61,8 @@ def build_parser() -> Parser:
     parser.add_argument(
         "--algorithm",
         choices=[algorithms.AUTO, *algorithms.names()],
-        default=algorithms.AUTO,
         metavar="NAME",
-        help="The algorithm of an unchanged script. (default: %(default)s)",
+        help="The algorithm of an unchanged script. (default: auto)",
     )
     parser.add_argument(
         "--setting",
@@ -123,7 +122,7 @@ def _options_of(arguments: argparse.Namespace) -> Options:
         script_resumes=arguments.script_resumes,
         seed=arguments.seed,
         algorithm=arguments.algorithm,
-        settings=_checked(arguments.algorithm, dict(map(_setting_of, arguments.setting))),
+        settings=_checked(arguments.algorithm or algorithms.AUTO, dict(map(_setting_of, arguments.setting))),
     )
 
 

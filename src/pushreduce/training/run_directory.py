@@ -10,9 +10,7 @@ import errno
 import fcntl
 import hashlib
 import itertools
-import os
 import re
-import secrets
 import socket
 import sys
 import time
@@ -25,6 +23,7 @@ from typing import Any, TextIO
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.file_exchange import inside
+from pushreduce.communication.runtime.shared_folder import first_ranks_of
 from pushreduce.settings import yaml_text
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.error_text import listed
@@ -48,9 +47,7 @@ of a dead host for 90 s.
 """
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 """The errors from file systems without locks, such as NFS 3 without its lock daemon or Lustre without `flock`."""
-_TOKEN, _COMMAND = ".tmp-shared-", ".command"
-_VISIBLE_SECONDS = 90.0
-"""How long a rank waits for a file of another host to appear. NFS remembers for up to 60 s that a file was missing."""
+_COMMAND = ".command"
 _locks: list[TextIO] = []  # The lock files stay open, because closing one releases its lock.
 
 
@@ -167,67 +164,17 @@ def _as_known_to(run: RunDirectory, settings: Settings) -> dict[str, Any]:
 
 
 def _find_disks(path: Path, communicator: Communicator, made: list[Path]) -> Disks:
-    """Creates the directory on every disk, and finds out which ranks see the same one.
-
-    One rank of each disk writes its number into a token file. Rank 0 does so first, and the ranks that cannot read that
-    file try to create it. A network file system may go on reporting a new file as missing, but it never lets a second
-    host create it.
-    """
-    rank = communicator.rank
-    token = inside(path, agree_with_root(communicator, lambda: _TOKEN + secrets.token_hex(8)))
-    agree_with_root(communicator, partial(_write_token, token, rank, made))
-    agree(communicator, lambda: _write_token(token, rank, made) if _read_token(token) is None else None)
-    writers, hosts = zip(
-        *agree(communicator, lambda: (_await_token(token), socket.gethostname())), strict=True
-    )
-    return Disks([writers.index(writer) for writer in writers], hosts)
-
-
-def _write_token(token: Path, rank: int, made: list[Path]) -> None:
-    """Creates the run directory and the token file, unless another rank has done so."""
-    try:
-        made += [each for each in reversed(token.parents) if not each.exists()]
-        token.parent.mkdir(parents=True, exist_ok=True)
-        with suppress(FileExistsError), token.open("xb", buffering=0) as file:
-            made.append(token)
-            file.write(f"{rank}\n".encode())
-            os.fsync(file.fileno())
-    except OSError as error:
-        raise _unwritable(token.parent, error, rank) from error
-
-
-def _read_token(token: Path) -> int | None:
-    """Returns the rank that has written the token file, or None if this rank cannot read all of it yet."""
-    try:
-        text = token.read_text()
-    except OSError:
-        return None
-    return int(text) if text.endswith("\n") else None
-
-
-def _await_token(token: Path) -> int:
-    """Returns the rank that has written a token file that is known to exist."""
-    deadline = time.monotonic() + _VISIBLE_SECONDS
-    while (writer := _read_token(token)) is None:
-        if time.monotonic() >= deadline:
-            raise ValueError(
-                f"{socket.gethostname()} shares {token.parent} with another host but cannot read its new files: "
-                "check their permissions, or choose a --run-dir on each host's own disk"
-            )
-        time.sleep(0.1)
-    return writer
+    first_ranks = first_ranks_of(path, communicator, made, partial(_unwritable, path, rank=communicator.rank))
+    return Disks(first_ranks, tuple(communicator.allgather(socket.gethostname())))
 
 
 def _check_and_lock(
     path: Path, is_resumed: bool, communicator: Communicator, disks: Disks, made: list[Path]
 ) -> list[RunIdentity]:
-    """Removes the tokens and locks the directory on every disk. Returns the identities of the run's copies."""
+    """Locks the directory on every disk. Returns the identities of the run's copies."""
     rank = communicator.rank
 
     def look() -> tuple[RunIdentity | None, str]:
-        for token in made:
-            if token.name.startswith(_TOKEN):
-                token.unlink()
         is_asked = rank in disks.leaders and (disks.are_several or (path / SETTINGS).exists())
         where = f"{path} on {disks.host_of_rank[rank]}" if disks.are_several else str(path)
         return identity_of_held_run(path) if is_asked else None, where

@@ -158,7 +158,7 @@ def test_a_shared_disk_that_never_shows_new_files_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hide_new_files_from_rank_1(monkeypatch, 3)
-    monkeypatch.setattr(run_directory, "_VISIBLE_SECONDS", 0.0)
+    monkeypatch.setattr("pushreduce.communication.runtime.shared_folder._VISIBLE_SECONDS", 0.0)
     assert "cannot read its new files" in refusal(2, replace(run_settings(), run_dir=str(tmp_path / "run")))
     assert not list(tmp_path.iterdir())
 

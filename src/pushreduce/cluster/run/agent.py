@@ -17,6 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pushreduce.algorithms import AUTO
 from pushreduce.cluster.run import team as rules
 from pushreduce.cluster.run.options import Options
 from pushreduce.cluster.run.script import Script
@@ -136,7 +137,7 @@ class Agent:
 
     def _lacks_hosts(self, others: Statuses) -> bool:
         hosts = rules.active([self._own, *others.values()])
-        if len(hosts) >= self._options.min_hosts or any(each.num_teams for each in hosts):
+        if len(hosts) >= self._options.min_hosts or rules.has_begun(hosts):
             return False
         self._say(
             f"waiting for {self._options.min_hosts} hosts (--min-hosts), of which {len(hosts)} can be reached. "
@@ -169,7 +170,7 @@ class Agent:
         """Returns False if the script has to start again instead."""
         for others in self._ticks(script):
             self._leave_if_signalled()
-            has_begun = any(each.num_teams for each in (self._own, *others.values()))
+            has_begun = rules.has_begun([self._own, *others.values()])
             is_newcomer = has_begun and not self._own.num_teams
             if failure := script.failure:
                 raise _ExitError(failure, ends_job=not is_newcomer)
@@ -217,7 +218,7 @@ class Agent:
         options = self._options
         return {
             "the code of pushreduce": host_facts.digest(ascii(sorted(host_facts.code().items())).encode()),
-            "--algorithm": options.algorithm,
+            "--algorithm": options.algorithm or AUTO,
             "--setting": ascii(sorted(options.settings.items())),
             "the --seed of pushreduce run": str(options.seed),
             "--script-resumes": str(options.script_resumes),
@@ -231,7 +232,7 @@ class Agent:
                     raise _refusal(found, ends_job=True)
 
     def _end_with_failed_host(self, others: Statuses) -> None:
-        has_begun = any(each.num_teams for each in (self._own, *others.values()))
+        has_begun = rules.has_begun([self._own, *others.values()])
         for each in others.values():
             if each.phase == "failed" and (each.num_teams or not has_begun):
                 raise _failure_of(each)

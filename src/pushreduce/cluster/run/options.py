@@ -34,7 +34,7 @@ class Options:
     min_hosts: int
     script_resumes: bool
     seed: int
-    algorithm: str
+    algorithm: str | None
     settings: dict[str, Any]
 
     @cached_property

@@ -23,7 +23,7 @@ _SECONDS_TO_REGROUP = 10.0
 Phase = Literal["waiting", "loading", "ready", "training", "stopping", "finished", "failed"]
 
 
-class Member(Struct, frozen=True, array_like=True, order=True):
+class Member(Struct, frozen=True, array_like=True):
     name: Name
     ticket: Name
     label: Label
@@ -62,13 +62,17 @@ def active(statuses: Collection[Status]) -> list[Status]:
     return [each for each in statuses if each.phase not in ("finished", "failed") and not each.is_leaving]
 
 
+def has_begun(statuses: Collection[Status]) -> bool:
+    return any(each.num_teams for each in statuses)
+
+
 def proposal(own: Status, others: Collection[Status], min_hosts: int) -> Team:
     """Returns the team that a ready host wants, or none while it has to wait."""
     hosts = active([own, *others])
-    has_begun = any(each.num_teams for each in hosts)
+    is_first_team = not has_begun(hosts)
     # Hosts that have trained do not wait while a newcomer loads its model.
-    needed = [each for each in hosts if each.num_teams or not has_begun]
-    if any(each.phase != "ready" for each in needed) or (not has_begun and len(hosts) < min_hosts):
+    needed = [each for each in hosts if each.num_teams or is_first_team]
+    if any(each.phase != "ready" for each in needed) or (is_first_team and len(hosts) < min_hosts):
         return ()
     first = min(needed, key=lambda each: each.precedence)
     candidates = hosts if first.resumption == "on demand" else needed
@@ -91,7 +95,7 @@ def agreed_team(own: Status, others: Mapping[str, Status]) -> Team:
 
 def difference(first: Status, second: Status) -> str:
     """Returns why two hosts whose scripts are ready cannot train together, or ""."""
-    for subject in sorted(first.facts.keys() | second.facts.keys(), key=[*first.facts, *second.facts].index):
+    for subject in first.facts | second.facts:
         values = [each.facts.get(subject, "unknown") for each in (first, second)]
         if values[0] != values[1]:
             labels = labels_of([first.member, second.member])

@@ -35,7 +35,8 @@ class Assignment(Struct, frozen=True):
     reports: bool
     """Whether it is the one rank that reports to W&B and uploads."""
     seed: int
-    algorithm: str
+    algorithm: str | None
+    """It is None if the user has named none."""
     settings: dict[str, Any]
     folder: str
     """Where this command keeps the states from which it resumes."""

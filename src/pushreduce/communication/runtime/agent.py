@@ -68,6 +68,8 @@ class AgentClient:
         self.assignment = msgspec.json.decode(os.environ[AGENT_VARIABLE], type=Assignment)
         self.facts: dict[str, str] = {}
         self.resumption: Resumption = "none"
+        self.is_attached = False
+        """Whether `pushreduce run` has given the script its algorithm. Otherwise the script names its own."""
         self.place: Place | None = None
         self.save: Callable[[], object] | None = None
         """Saves the last complete step without communicating. It runs in the main thread, wherever that waits."""

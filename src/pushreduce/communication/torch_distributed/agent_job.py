@@ -22,7 +22,13 @@ if TYPE_CHECKING:
 def connect(problem: str, worker: str, settings: Mapping[str, str]) -> Communicator:
     if problem:
         raise StartupError(problem)
-    agent.client().facts.update({"the script": digest_of_script(), **settings})
+    client = agent.client()
+    if (client.assignment.algorithm or client.assignment.settings) and not client.is_attached:
+        raise StartupError(
+            "this program chooses its own algorithm: remove --algorithm and --setting from the options of "
+            "pushreduce run, and give them to the program"
+        )
+    client.facts.update({"the script": digest_of_script(), **settings})
     return _start()
 
 

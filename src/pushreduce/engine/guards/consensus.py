@@ -237,9 +237,7 @@ def _make_replicas_equal(worker: ScriptWorker) -> None:
     flat, communicator = algorithm.parameters, algorithm.communicator
     if worker.drift is not None and len(set(communicator.allgather(flat.checksum()))) > 1:
         worker.drift.check_now()
-        payload = flat.new_payload()
-        flat.copy_to(payload)
-        flat.copy_from(communicator.average(payload, f"replicas.{algorithm.number}", out=payload))
+        worker.drift.repair()
         worker.drift.check_now()
 
 

@@ -1,7 +1,7 @@
 """Detects replicas that have diverged under algorithms that average only gradients, and so cannot correct that.
 
 At intervals, all ranks asynchronously average a sample of their parameters and of its squares. Every rank thus gets
-the same variance over ranks, so all of them stop or warn at the same update.
+the same variance over ranks, so all of them stop, warn or average their parameters at the same update.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ logger = logging.getLogger(__name__)
 
 _EVERY_UPDATES = 32
 _READ_AFTER_UPDATES = 4
+_UPDATES_BETWEEN_REPAIRS = 4 * _EVERY_UPDATES
 _WARN_ABOVE = 1e-4
 _STOP_ABOVE = 2e-2
 """The limit on the growth between two checks. Different CPUs or GPUs round differently, but that adds up slowly."""
@@ -42,12 +43,15 @@ class DriftCheck:
         describe: Callable[[torch.Tensor], str],
     ) -> None:
         self._communicator, self._name, self._describe = communicator, name, describe
+        self._flat = flat
         self._sample = ParameterSample(flat)
         self._num_updates = self._posted_at = 0
         self._copy: HostCopy | None = None  # A GPU's sample is sent at the next update, when it has arrived.
         self._handle: Handle | None = None
-        self.distance = 0.0
-        self.may_warn = True
+        self._distance = 0.0
+        self._repairs = communicator.can_mix_devices
+        """Hosts with other devices or versions round an update differently, which is no mistake of the script."""
+        self._may_warn = not self._repairs
 
     def before_update(self) -> None:
         """Starts or evaluates a check if one is due. All ranks must call it equally often.
@@ -58,10 +62,22 @@ class DriftCheck:
         self._send_sample()
         if self._num_updates - self._posted_at >= _READ_AFTER_UPDATES:
             self.settle()
+        if (
+            self._repairs
+            and self._num_updates % _UPDATES_BETWEEN_REPAIRS == 0
+            and self._distance > _WARN_ABOVE
+        ):
+            self.repair()
         is_early = self._num_updates < _EVERY_UPDATES and self._num_updates % _READ_AFTER_UPDATES == 0
         if is_early or self._num_updates % _EVERY_UPDATES == 0:
             self._post()
         self._num_updates += 1
+
+    def repair(self) -> None:
+        """Gives all ranks the mean of their parameters. It is collective."""
+        payload = self._flat.new_payload()
+        self._flat.copy_to(payload)
+        self._flat.copy_from(self._communicator.average(payload, f"{self._name}.replicas", out=payload))
 
     def check_now(self) -> None:
         """Checks the current parameters, and returns to frequent checks for the next updates. It is collective."""
@@ -79,20 +95,20 @@ class DriftCheck:
         variances, squares = (square - mean.square()).clamp(min=0.0).sum(1), square.sum(1)
         # The floor keeps rounding in a parameter that is still near zero from counting as a large difference.
         distances = (variances / (squares + 1e-4 * squares.mean())).sqrt().nan_to_num(0.0)
-        before, self.distance = self.distance, float(distances.max())
+        before, self._distance = self._distance, float(distances.max())
         what = f"{self._describe(self._sample.parameters[int(distances.argmax())])} differs between ranks"
-        if self.distance - before > _STOP_ABOVE:
+        if self._distance - before > _STOP_ABOVE:
             raise UsageError(
-                f"{what} by {100 * self.distance:.2g} %, and this algorithm averages only gradients: load and change "
+                f"{what} by {100 * self._distance:.2g} %, and this algorithm averages only gradients: load and change "
                 "weights equally on all ranks, use one learning rate, and give DistributedOptimizer every optimizer"
             )
-        if self.distance > _WARN_ABOVE and self.may_warn and self._communicator.rank == 0:
-            self.may_warn = False
+        if self._distance > _WARN_ABOVE and self._may_warn and self._communicator.rank == 0:
+            self._may_warn = False
             logger.warning(
                 "%s by %.2g %%, although all ranks should hold the same model: check that they change weights and "
                 "learning rates in the same way; consensus() makes them equal again",
                 what,
-                100 * self.distance,
+                100 * self._distance,
             )
 
     def _post(self) -> None:

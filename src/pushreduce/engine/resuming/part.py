@@ -139,6 +139,11 @@ def outline_of(part: Part | None) -> Part | None:
 
 
 def for_other_hosts(part: Part) -> Part:
+    """Returns a part with which other hosts continue. An outer momentum needs the choice under which it has grown."""
+    return part if part.get("common") else starting_afresh(part)
+
+
+def starting_afresh(part: Part) -> Part:
     """Returns a part with which the algorithm starts afresh, so that `auto` chooses for the hosts that load it."""
     return {name: each for name, each in part.items() if name not in (_CHOSEN, "common")} | {"samples": 0}
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sized
+from collections.abc import Callable, Mapping, Sized
 from typing import Any
 
-from torch import nn
-from torch.utils.data import IterableDataset
+from torch import Generator, nn
+from torch.utils.data import DataLoader, IterableDataset
 
 from pushreduce.algorithms.base.differing import is_plain
 from pushreduce.communication.runtime.host_facts import digest
@@ -28,16 +28,15 @@ _VALUES_PER_WEIGHT = 64
 def of_trainer(trainer: Any) -> dict[str, str]:
     values = {name: getattr(trainer.args, name, None) for name in _ARGUMENTS}
     adapters = getattr(trainer.model, "peft_config", {}).values()
-    # A sample may open a file that the loader's processes must not share.
-    may_read = not trainer.args.dataloader_num_workers
+    read = _describe_in_worker if trainer.args.dataloader_num_workers else describe_samples
     return {
         **{name: str(getattr(value, "value", value)) for name, value in values.items()},
         # Transformers' default depends on the version of torch.
         "optim": str(getattr(trainer.args.optim, "value", trainer.args.optim)).removesuffix("_fused"),
         **{name: str([getattr(each, name, None) for each in adapters]) for name in _OF_ADAPTERS},
         "the model": _describe_model(trainer.model),
-        "the training set": _describe_data(trainer.train_dataset, may_read=may_read),
-        "the evaluation set": _describe_data(trainer.eval_dataset, may_read=may_read),
+        "the training set": _describe_data(trainer.train_dataset, read),
+        "the evaluation set": _describe_data(trainer.eval_dataset, read),
     }
 
 
@@ -58,14 +57,24 @@ def _describe_model(model: nn.Module) -> str:
     return f"{num_weights:,} weights in {dtype} (digest {digest(b''.join(parts))[:8]})"
 
 
-def _describe_data(dataset: Any, *, may_read: bool) -> str:
+def _describe_data(dataset: Any, read: Callable[[Any], dict[str, str]]) -> str:
     if isinstance(dataset, Mapping):
-        return ", ".join(_describe_data(each, may_read=may_read) for each in dataset.values())
+        return ", ".join(_describe_data(each, read) for each in dataset.values())
     if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
         return "missing" if dataset is None else "a stream"
-    samples = describe_samples(dataset) if may_read and len(dataset) else {}
+    samples = read(dataset) if len(dataset) else {}
     content = [describe_split(dataset), samples, _digests_of_tokens(dataset)]
     return f"{len(dataset):,} samples (digest {short_hash(content)})"
+
+
+def _describe_in_worker(dataset: Any) -> dict[str, str]:
+    """A sample may open a file that the loader's processes must not inherit."""
+    only_item: Any = [dataset]
+    # Without a generator, the loader would draw from the script's.
+    (description,) = DataLoader(
+        only_item, batch_size=None, num_workers=1, collate_fn=describe_samples, generator=Generator()
+    )
+    return dict(description)
 
 
 def _digests_of_tokens(dataset: Any) -> list[str]:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pushreduce import patches
+from pushreduce.algorithms import AUTO
 from pushreduce.communication.runtime.agent import client
 
 
@@ -19,9 +20,10 @@ def _with_strategy(original: Callable[..., None], self: Any, *arguments: Any, **
     from pushreduce.integrations.lightning import PushReduceStrategy
 
     if not isinstance(keywords.get("strategy"), PushReduceStrategy):
+        client().is_attached = True
         given = client().assignment
         keywords["strategy"] = EveryHostSaves(
-            algorithm=given.algorithm, divide_batches=True, **given.settings
+            algorithm=given.algorithm or AUTO, divide_batches=True, **given.settings
         )
         # Each host validates on all data, because a script for one device does not reduce its metrics.
         keywords["use_distributed_sampler"] = False

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.shared_folder import first_ranks_of
 
 _LOCAL_REPORTERS = ("TensorBoardCallback", "CodeCarbonCallback")
 
 
 def share(trainer: Any, ranks: Communicator) -> None:
     """It is collective, and its changes outlast `train()`."""
-    writers = _writers_of(Path(trainer.args.output_dir), ranks)
+    writers = first_ranks_of(Path(trainer.args.output_dir).absolute(), ranks, [], _unwritable)
     if writers[ranks.rank] != ranks.rank:
         # Accelerate's own state must stay that of one process, or its loaders would wait for another's batches.
         shared = trainer.args.distributed_state
@@ -34,15 +34,8 @@ def share(trainer: Any, ranks: Communicator) -> None:
                 wandb.init(mode="disabled")  # The script may log to the run that the callback would start.
 
 
-def _writers_of(folder: Path, ranks: Communicator) -> list[int]:
-    """Returns for each rank the first one that sees the same folder."""
-    token = ranks.allgather(secrets.randbits(64))[0]
-    marks = [folder / f".tmp-{token:x}-{rank}" for rank in range(ranks.size)]
-    folder.mkdir(parents=True, exist_ok=True)
-    agree(ranks, marks[ranks.rank].touch)
-    writers = ranks.allgather(next(rank for rank, each in enumerate(marks) if each.exists()))
-    marks[ranks.rank].unlink()
-    return writers
+def _unwritable(error: OSError) -> UsageError:
+    return UsageError(f"the trainer's output_dir cannot be written ({error}): choose another")
 
 
 class _Saves:

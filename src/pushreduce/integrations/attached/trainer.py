@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 from pushreduce import patches
+from pushreduce.algorithms import AUTO
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import host_facts
@@ -23,7 +24,7 @@ from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.engine import process
 from pushreduce.engine.resuming import plain_optimizer
-from pushreduce.engine.resuming.part import for_other_hosts
+from pushreduce.engine.resuming.part import starting_afresh
 from pushreduce.integrations.attached import facts, outputs
 from pushreduce.integrations.overrides import overriding, wrapping
 
@@ -42,9 +43,7 @@ def _uploading_once(original: Callable[..., Any], self: Any, *arguments: Any, **
 
 
 def _train(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
-    if (
-        process.is_initialised() and client().resumption == "none"
-    ):  # The script has its own lines for pushreduce.
+    if process.is_initialised() and not client().is_attached:  # The script has its own lines for pushreduce.
         return original(self, *arguments, **keywords)
     loop = self._inner_training_loop
     with overriding(self, _inner_training_loop=wraps(loop)(partial(_train_together, self, loop))):
@@ -77,6 +76,7 @@ def _connect(trainer: Any) -> tuple[Communicator, str]:
     own = facts.of_trainer(trainer)
     if not process.is_initialised():
         client().facts.update(own)
+        client().is_attached = True
         client().resumption = "on demand"
         process.init(worker="host", process_group=False)
     ranks = process.own_communicator()
@@ -100,7 +100,11 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
         given = client().assignment
         divides = ranks.size > 1
         optimizer = DistributedOptimizer(
-            trainer.optimizer, trainer.model, given.algorithm, divide_batches=divides, **given.settings
+            trainer.optimizer,
+            trainer.model,
+            given.algorithm or AUTO,
+            divide_batches=divides,
+            **given.settings,
         )
         if divides:
             optimizer.batches.divide_micro_batches(trainer.args.gradient_accumulation_steps)
@@ -119,4 +123,4 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
     if (closed := distributed_optimizer_in(trainer.optimizer)) is not None:
         trainer.optimizer = closed.wrapped
         # A further `train()` would otherwise warn that the algorithm's state has been lost.
-        plain_optimizer.load_part(closed.wrapped, for_other_hosts(closed.part_keeper.save(with_own=False)))
+        plain_optimizer.load_part(closed.wrapped, starting_afresh(closed.part_keeper.save(with_own=False)))

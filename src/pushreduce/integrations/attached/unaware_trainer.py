@@ -28,7 +28,6 @@ _ENOUGH_MICRO_BATCHES = 4
 """With this many for each rank, cutting them would balance the ranks little better."""
 _TOLERANCE, _TOLERANCE_IN_16_BITS = 1e-5, 1e-2
 _GOLDEN_RATIO = 0.618034
-_MAX_DRIFT, _STEPS_BETWEEN_REPAIRS = 1e-4, 100
 
 
 def check(trainer: Any) -> None:
@@ -188,21 +187,7 @@ class UnawareTrainer(DividedTrainer):
     ) -> None:
         if self._trainer.control.should_log:
             loss.fill_(fmean(self._gather_with_metrics("train", float(loss))))
-        self._repair_drift()
         original(loss, *arguments, **keywords)
-
-    def _repair_drift(self) -> None:
-        """Other devices and versions round an update differently, and gradients alone never undo that."""
-        worker = self._source.worker
-        if worker.drift is None:
-            return
-        worker.drift.may_warn = False
-        if (
-            self._trainer.state.global_step % _STEPS_BETWEEN_REPAIRS == 0
-            and worker.drift.distance > _MAX_DRIFT
-        ):
-            with worker.consensus():
-                pass
 
     def _gather_with_metrics(self, mode: str, value: Any) -> list[Any]:
         """Returns all ranks' values, and gives a trainer of TRL the metrics of all their passes."""
