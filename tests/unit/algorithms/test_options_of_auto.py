@@ -22,7 +22,8 @@ def facts(link_bits, latency=0.0, **others):
         (50, Kind.WAITING, 4, "nearly the same model"),
         (20, Kind.FORECAST, 16, "nearly the same model"),
         (9, Kind.FORECAST, 8, "nearly the same model"),
-        (3.8, Kind.FORECAST, 3, "nearly the same model"),
+        (4.3, Kind.FORECAST, 4, "nearly the same model"),
+        (4.0, Kind.FORECAST, 3, "nearly the same model"),
         (2.4, Kind.FORECAST, 3, "nearly the same model"),
         (1.5, Kind.LOCAL_STEPS, 4, "a different model"),
         (0.01, Kind.ONE_HOST, 4, "nearly the same model"),
@@ -64,7 +65,7 @@ def test_only_a_named_outer_step_moves_farther():
 
 
 def test_the_promise_for_a_short_job_includes_its_start_and_its_last_drain():
-    given = facts(4, job=Job(16, 100), start_up_seconds=23.0)
+    given = facts(4.2, job=Job(16, 100), start_up_seconds=23.0)
     assert "the job trains 1.60 times as fast" in reason_for(best_option(given), given)
 
 

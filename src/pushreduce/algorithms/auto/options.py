@@ -46,6 +46,8 @@ _GAIN_OVER_ONE_HOST = 1.1
 _BITS_OF_WAITING = (32, 16, 8, 4)
 _BITS_OF_FORECAST = (16, 8, 4, 3)
 """With 2 bits, Adam's steps shrink by up to a quarter, and the model is no nearer than after local steps."""
+_HEADROOM = 1.05
+"""A forecast's bits must suit an average that takes this much longer, as it does on a link that never rests."""
 _MIN_OWN_STEPS = 200
 """Whole batches give the weights fewer updates, which a shorter run cannot make up for."""
 _MIN_USEFUL_SHARE = 0.8
@@ -126,24 +128,28 @@ def _waiting(facts: Facts, job: Job) -> Option:
         )
         if not job.sending_rows and divided > _IDLE_SECONDS:
             seconds[bits] += link.restart_seconds(facts.num_elements * bits / 8)
-    return _with_most_bits(Kind.WAITING, ALL_REDUCE, seconds, divided)
+    bits = _most_bits(seconds, divided)
+    candidate = ALL_REDUCE if bits == 32 else ALL_REDUCE.with_settings(compression=FORMATS[bits])
+    return Option(Kind.WAITING, candidate, seconds[bits])
 
 
 def _forecast(facts: Facts, job: Job) -> Option:
     # The provisional step and its copies take about as long as the arithmetic of an outer step.
     computing = facts.batch.divided + facts.arithmetic_seconds
-    seconds = {}
-    for bits in _BITS_OF_FORECAST:
-        average = gradient_seconds(facts, bits)
-        seconds[bits] = max(computing, average) + 2 * average / job.num_steps  # A drain takes two averages.
-    return _with_most_bits(Kind.FORECAST, FORECAST, seconds, facts.batch.divided)
+
+    def seconds_with(bits: int, factor: float = 1.0) -> float:
+        average = factor * gradient_seconds(facts, bits)
+        return max(computing, average) + 2 * average / job.num_steps  # A drain takes two averages.
+
+    bits = _most_bits(
+        {each: seconds_with(each, _HEADROOM) for each in _BITS_OF_FORECAST}, facts.batch.divided
+    )
+    return Option(Kind.FORECAST, FORECAST.with_settings(compression=FORMATS[bits]), seconds_with(bits))
 
 
-def _with_most_bits(kind: Kind, plain: Candidate, seconds: dict[int, float], divided: float) -> Option:
+def _most_bits(seconds: dict[int, float], divided: float) -> int:
     longest = max(TOLERANCE * min(seconds.values()), divided + NEGLIGIBLE_SECONDS)
-    bits = max(each for each in seconds if seconds[each] <= longest)
-    candidate = plain if bits == 32 else plain.with_settings(compression=FORMATS[bits])
-    return Option(kind, candidate, seconds[bits])
+    return max(each for each in seconds if seconds[each] <= longest)
 
 
 def gradient_seconds(facts: Facts, bits: int) -> float:
