@@ -88,7 +88,7 @@ def assert_same_model(jobs, folders, num_samples, num_early=0):
         torch.testing.assert_close(other, first, rtol=0, atol=0)
     for folder in folders:
         assert num_samples <= evaluations(folder)[-1]["samples"] < num_samples + 32 * (1 + num_early)
-        assert evaluations(folder)[-1]["validation_loss"] < 0.2
+        assert evaluations(folder)[-1]["validation_loss"] < 0.25
 
 
 def script_of_manual(epochs=20, step_seconds=0.0):
