@@ -78,7 +78,7 @@ def evaluations(folder):
     return [each for each in read_records(folder / "metrics.rank0.jsonl") if each["kind"] == "evaluation"]
 
 
-def assert_same_model(jobs, folders, num_samples, num_early=0):
+def assert_same_model(jobs, folders, num_samples, num_early=0, max_loss=0.2):
     """A rank of a sharded host may take a batch from beyond the end, so that another can use its last one."""
     for job in jobs:
         finished = job.finish()
@@ -88,7 +88,7 @@ def assert_same_model(jobs, folders, num_samples, num_early=0):
         torch.testing.assert_close(other, first, rtol=0, atol=0)
     for folder in folders:
         assert num_samples <= evaluations(folder)[-1]["samples"] < num_samples + 32 * (1 + num_early)
-        assert evaluations(folder)[-1]["validation_loss"] < 0.25
+        assert evaluations(folder)[-1]["validation_loss"] < max_loss
 
 
 def script_of_manual(epochs=20, step_seconds=0.0):
@@ -171,7 +171,10 @@ def test_a_sharded_host_of_train_is_lost_and_returns(hosts):
     a = hosts.train("a", *options, "--fsdp", num_ranks=2)
     until_shown(a, "this host joins")
     process_of(b).resume()
-    assert_same_model([a, b], [hosts.folder / name for name in "ab"], 30 * NUM_IMAGES, num_early=1)
+    # The hosts have different learning rates, so this model's loss of about 0.2 depends on their shares of the steps.
+    assert_same_model(
+        [a, b], [hosts.folder / name for name in "ab"], 30 * NUM_IMAGES, num_early=1, max_loss=0.25
+    )
     assert "resumed at epoch" in a.output
 
 

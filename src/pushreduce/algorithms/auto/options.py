@@ -47,7 +47,7 @@ _BITS_OF_WAITING = (32, 16, 8, 4)
 _BITS_OF_FORECAST = (16, 8, 4, 3)
 """With 2 bits, Adam's steps shrink by up to a quarter, and the model is no nearer than after local steps."""
 _HEADROOM = 1.05
-"""A forecast's bits must suit an average that takes this much longer, as it does on a link that never rests."""
+"""The factor on an average's measured time when a forecast's bits are chosen, because a saturated link is slower."""
 _MIN_OWN_STEPS = 200
 """Whole batches give the weights fewer updates, which a shorter run cannot make up for."""
 _MIN_USEFUL_SHARE = 0.8

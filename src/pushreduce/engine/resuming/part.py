@@ -139,7 +139,7 @@ def outline_of(part: Part | None) -> Part | None:
 
 
 def for_other_hosts(part: Part) -> Part:
-    """Returns a part with which other hosts continue. An outer momentum needs the choice under which it has grown."""
+    """Returns the part to load after a restart. It keeps `auto`'s choice only if there is an outer momentum to keep."""
     return part if part.get("common") else starting_afresh(part)
 
 
