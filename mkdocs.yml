@@ -11,21 +11,17 @@ nav:
       - Glossary: docs/glossary.md
   - Guides:
       - An unchanged script: docs/run.md
-      - Fine-tuning: docs/fine_tuning.md
-      - Your own script: docs/your_own_loop.md
-      - Several hosts: docs/torchrun.md
+      - Your own loop: docs/your_own_loop.md
+      - Your machines: docs/your_machines.md
       - What auto chooses: docs/automatic_choice.md
-      - Unequal hosts: docs/unequal_hosts.md
-      - Forecasts: docs/forecast.md
-      - Hosts that come and go: docs/joining.md
-      - Sharding with FSDP2: docs/sharding.md
-      - GPUs: docs/gpus.md
-      - Runs and checkpoints: docs/training.md
-      - Images and text: docs/own_data.md
+      - Fine-tuning: docs/fine_tuning.md
+      - Joining without restarts: docs/joining.md
+      - Sharding: docs/sharding.md
       - Troubleshooting: docs/troubleshooting.md
   - Research:
       - Comparing algorithms: docs/comparing.md
       - Algorithms: docs/algorithms.md
+      - Forecasts: docs/forecast.md
       - Compression: docs/compression.md
       - MPI and Slurm: docs/several_hosts.md
       - Simulating and planning: docs/simulate_and_plan.md
@@ -37,6 +33,11 @@ nav:
       - Commands: docs/commands.md
       - Python API: docs/api.md
       - What a script may do: docs/script_reference.md
+      - Divided batches and own pace: docs/unequal_hosts.md
+      - Runs and checkpoints: docs/training.md
+      - Data formats: docs/own_data.md
+      - torchrun and backends: docs/torchrun.md
+      - GPUs: docs/gpus.md
       - DDP's settings: docs/ddp.md
       - Combinations: docs/combinations.md
       - Patches: docs/patches.md

@@ -1,6 +1,6 @@
 """Trains a classifier of handwritten digits in the plain PyTorch loop of one machine.
 
-Run it with `torchrun --nproc-per-node 2 examples/plain_loop.py`. For hosts that come and go, set `PUSHREDUCE_SECRET`
+README.md shows how to start it on several hosts. For hosts that join without restarts, set `PUSHREDUCE_SECRET`
 and run `JOIN=node0,node1 python examples/plain_loop.py` on each.
 """
 

@@ -1,6 +1,6 @@
-"""Runs the examples and the other programs of docs/your_own_loop.md unchanged on real ranks.
+"""Runs the examples and the other programs of the manual unchanged on real ranks.
 
-`trainers/from_NAME.py` runs a program and then checks the guarantees for its trainer. The page shows only the changed
+`trainers/from_NAME.py` runs a program and then checks the guarantees for its trainer. The manual shows only the changed
 lines, and the tests at the end compare those with the programs.
 """
 
@@ -14,8 +14,8 @@ import torch
 from launch import ROOT, launched, python, run_command
 from slow_cases import slow
 
-GUIDE = (ROOT / "docs" / "your_own_loop.md").read_text()
-CHANGES = dict(re.findall(r"<!-- tested: (\w+) -->\n```diff\n(.*?)```", GUIDE, flags=re.DOTALL))
+PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("your_own_loop.md", "script_reference.md"))
+CHANGES = dict(re.findall(r"<!-- tested: (\w+) -->\n```diff\n(.*?)```", PAGES, flags=re.DOTALL))
 CHECKS = Path(__file__).parent / "trainers"
 PROGRAMS = {
     "one_machine": ROOT / "examples" / "plain_loop.py",
@@ -123,11 +123,10 @@ def test_every_example_is_tested_and_linked():
     examples = set(ROOT.glob("examples/*.py"))
     assert examples <= set(PROGRAMS.values())
     assert all(f"]({path.name})" in (ROOT / "examples" / "README.md").read_text() for path in examples)
-    pages = GUIDE + (ROOT / "docs" / "script_reference.md").read_text()
-    assert all(f"](../{path.relative_to(ROOT)})" in pages for path in PROGRAMS.values())
+    assert all(f"](../{path.relative_to(ROOT)})" in PAGES for path in PROGRAMS.values())
     # The changes of the plain loop and of SFTTrainer stand for these.
     assert CHANGES.keys() == PROGRAMS.keys() - {"ddp", "transformers", "trl_dpo"}
-    assert GUIDE.count("```diff") == len(CHANGES)
+    assert PAGES.count("```diff") == len(CHANGES)
 
 
 @pytest.mark.slow

@@ -31,7 +31,6 @@ from experiments.time_to_loss import report as time_to_loss
 
 _WITH_REPORT = (
     "changing_hosts.behind_nat",
-    "changing_hosts.run",
     "fashion_mnist.consensus_distance",
     "fine_tuning.one_rank",
     "fine_tuning.whole_job",
@@ -43,12 +42,12 @@ _WITH_REPORT = (
     "reliability.checkpoints",
     "reliability.provoke",
     "reliability.slowed",
+    "second_machine.calculate",
     "speed.simulator.against_simgrid",
     "speed.simulator.fair_links",
     "speed.simulator.overlap",
     "time_to_loss.whole_job",
     "unequal_hosts.divided",
-    "unequal_hosts.run",
 )
 """The modules whose `report(folder)` writes their tables from the rows in that folder."""
 

@@ -102,8 +102,6 @@ def command(monkeypatch, capsys):
     [
         ("many_ranks.simulated defaults --ranks 50 --only lasgd", "train", "many_ranks/simulated.csv"),
         ("many_ranks.real_ranks lasgd-8", "measure", "many_ranks/real_ranks.csv"),
-        ("unequal_hosts.run --jobs outage --seeds 0", "measure", "unequal_hosts/results.csv"),
-        ("changing_hosts.run undisturbed", "measure", "changing_hosts/results.csv"),
         ("fine_tuning.one_rank steps --num-seeds 1 --recipes lora", "measure_steps", "fine_tuning/steps.csv"),
     ],
 )

@@ -1,0 +1,1 @@
+"""Whether a second machine helps, according to the rule of `auto`."""
