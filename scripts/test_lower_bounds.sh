@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the oldest versions of PyTorch and the trainers that pyproject.toml allows.
+# Tests the oldest version of every dependency that pyproject.toml allows, on the oldest Python.
 #
 #   scripts/test_lower_bounds.sh [--install-only] [NAME==VERSION ...]
 #
@@ -7,14 +7,14 @@
 # --install-only  creates or updates the environment, and runs no tests
 #
 # The tests use the torch.distributed backend, so they need neither Horovod nor MPI. The environment is .venv-lower-bounds.
-# It needs Python 3.11 or newer (set PYTHON to choose one) and about 8 GB of disk space, and it is kept for the next run.
+# It needs Python 3.10 (set PYTHON to its path) and about 8 GB of disk space, and it is kept for the next run.
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=scripts/environment.sh
 source "$root/scripts/environment.sh"
 cd "$root"
 
-venv=$root/.venv-lower-bounds python=${PYTHON:-python3} install_only='' chosen=()
+venv=$root/.venv-lower-bounds python=${PYTHON:-python3.10} install_only='' chosen=()
 for argument in "$@"; do
   case $argument in
     --install-only) install_only=yes ;;
@@ -24,25 +24,22 @@ for argument in "$@"; do
   esac
 done
 PATH=$(path_without_environments)
-"$python" -c 'import tomllib' 2>/dev/null || refuse "$python is not Python 3.11 or newer; set PYTHON to one that is"
-[ -x "$venv/bin/pip" ] || "$python" -m venv "$venv"
+"$python" --version >/dev/null 2>&1 || refuse "$python cannot be run; set PYTHON to the path of a Python 3.10"
+if [ ! -x "$venv/bin/pip" ] || [ "$("$venv/bin/python" --version)" != "$("$python" --version)" ]; then
+  "$python" -m venv --clear "$venv"
+fi
 enter_environment "$venv"
 export PYTHONPATH=$root/src OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1
 
 python - "${chosen[@]}" >"$venv/requirements.txt" <<'PYTHON'
-import re, sys, tomllib
+import re, sys
 from pathlib import Path
 
-project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
-declared = sum(project["optional-dependencies"].values(), project["dependencies"])
-lower_bounds = dict(re.match(r"(.+?)>=([^,]+)", each).groups() for each in declared)
+project = Path("pyproject.toml").read_text().partition("[project]")[2].partition("[project.scripts]")[0]
+# A resolver that merely prefers low versions would pass over a bound that cannot be installed.
+versions = dict(re.findall(r'"([\w\[\]-]+)>=([\d.]+)', project))
 pins = dict(re.findall(r"^([\w-]+)==(\S+)", Path("requirements.txt").read_text(), re.MULTILINE))
-
-# The other dependencies keep their usual pins, so that a failure points to one of the old packages.
-others = [each.partition(">=")[0] for each in project["dependencies"]]
-versions = {name: pins[name] for name in [*others, "pytest", "pytest-timeout", "hypothesis"]}
-for name in ("torch", "torchvision", "lightning", "transformers", "accelerate", "peft", "trl", "datasets", "bitsandbytes"):
-    versions[name] = lower_bounds[name]
+versions |= {name: pins[name] for name in ("pytest", "pytest-timeout", "hypothesis")}
 versions.update(each.split("==") for each in sys.argv[1:])
 print(*(f"{name}=={version}" for name, version in versions.items()), sep="\n")
 PYTHON
@@ -52,7 +49,7 @@ python -m pip install --quiet --no-compile -r "$venv/requirements.txt"
 
 # pip has compiled nothing, so Python should keep what it compiles.
 unset PYTHONDONTWRITEBYTECODE
-# Without this, Transformers 5.6 cannot resume on several CPU ranks, not even under DDP.
+# Without this, older Transformers cannot resume on several CPU ranks, not even under DDP.
 export ACCELERATE_TORCH_DEVICE=cpu CUDA_VISIBLE_DEVICES=''
 
 failed=()
@@ -65,14 +62,21 @@ pytest=(python -m pytest -q --tb=short)
 on_two_ranks=(torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2)
 
 part "the algorithms against their oracles" "${on_two_ranks[@]}" -m pushreduce self-test
-part "fine-tuning, Muon and compression" "${pytest[@]}" \
-  tests/unit/training/test_muon.py tests/unit/workloads/fine_tuning tests/unit/compression/test_compressors.py
+# The test of templates compares with those of a recent TRL.
+part "fine-tuning" "${pytest[@]}" tests/unit/workloads/fine_tuning --ignore tests/unit/workloads/fine_tuning/test_templates.py
+part "the other workloads, compression, settings, reports and the encrypted network" "${pytest[@]}" -m "not slow" \
+  tests/unit/{workloads,settings,training/reporting} --ignore tests/unit/workloads/fine_tuning \
+  tests/unit/compression/test_compressors.py tests/unit/communication/test_encrypted_network.py
+part "the manual" mkdocs build --quiet --site-dir "$venv/site"
 part "the comparisons with DDP" "${pytest[@]}" tests/conformance -k torch-2
 # The conftest.py of that folder skips all tests if there is no mpirun.
 part "the examples" "${pytest[@]}" --noconftest tests/end_to_end/test_examples.py -k torchrun
+part "pushreduce run" "${pytest[@]}" --noconftest tests/end_to_end/test_run.py -k "trl or lightning or three_processes"
 if [ -x .venv/bin/python ]; then
   PUSHREDUCE_TEST_OTHER_PYTHON=$root/.venv/bin/python part "hosts with two versions of torch" "${pytest[@]}" \
     --noconftest tests/end_to_end/test_joining.py -k two_versions
+  PUSHREDUCE_TEST_OTHER_PYTHON=$root/.venv/bin/python part "pushreduce run with the oldest and the pinned versions" \
+    "${pytest[@]}" --noconftest tests/end_to_end/test_run.py -k "killed or stream or second_training"
 fi
 
 python -m pip list --format freeze | grep -E '^(torch|torchvision|lightning|transformers|accelerate|peft|trl|datasets|bitsandbytes)=='

@@ -19,6 +19,7 @@ COLLECTIVES = (
 
 TARGETS = (
     "sys:exit",
+    "peft.import_utils:is_torchao_available",
     "torch.autograd:backward",
     "torch.nn:Module.load_state_dict",
     "torch.nn.utils:clip_grad_norm_",

@@ -33,7 +33,16 @@ is_profiling = torch.autograd._profiler_enabled
 current_backward_pass = torch._C._current_graph_task_id
 """Returns the number of the running backward pass, or -1."""
 current_autograd_node = torch._C._current_autograd_node
-set_versions = torch._C._autograd._unsafe_set_version_counter
+
+
+def set_versions(tensors: Sequence[torch.Tensor], versions: Sequence[int]) -> None:
+    """Sets the results of `version_of`."""
+    set_counter: Any = torch._C._autograd._unsafe_set_version_counter
+    if torch.__version__ >= "2.7":  # Torch compares this as a version, not as text.
+        set_counter(tensors, versions)
+        return
+    for tensor, version in zip(tensors, versions, strict=True):
+        set_counter(tensor, version)
 
 
 def version_of(tensor: torch.Tensor | None) -> int:

@@ -1,6 +1,7 @@
 """`pushreduce run` on loopback, where each host has a folder of its own. The reference is the script alone."""
 
 import json
+import os
 import re
 import sys
 from pathlib import Path
@@ -18,6 +19,8 @@ SCRIPTS = Path(__file__).with_name("unchanged")
 FINETUNE = str(SCRIPTS / "finetune.py")
 EXACT = ("--algorithm", "allreduce")
 SECONDS = 600
+PYTHONS = os.environ.get("PUSHREDUCE_TEST_OTHER_PYTHON", sys.executable), sys.executable
+"""scripts/test_lower_bounds.sh gives the hosts different versions of everything."""
 WITHOUT_COST = """
 from pushreduce.cli.main import main
 from pushreduce.cluster.run import team
@@ -54,7 +57,7 @@ class Hosts:
         return folder
 
     def start(self, host, *words):
-        command = [sys.executable, "-c", WITHOUT_COST, "run", "--hosts", self._list, *words]
+        command = [PYTHONS[host], "-c", WITHOUT_COST, "run", "--hosts", self._list, *words]
         variables = {"PUSHREDUCE_SECRET": "a secret of these tests", "OMP_NUM_THREADS": "1"}
         variables["PUSHREDUCE_PORT"] = self._list.split(",")[host].partition(":")[2]
         self.jobs.append(Job(command, self.disk(host), variables, self._folder / f"{len(self.jobs)}.log"))
@@ -186,7 +189,7 @@ def test_train_goes_on_without_a_host_that_is_stopped(hosts):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["sft", "dpo"])
-def test_the_commands_of_trl_give_one_machines_adapters(hosts, method, tmp_path):
+def test_the_commands_of_trl_give_one_machines_adapters(hosts, method, tmp_path, monkeypatch):
     answers = [f" {each * each}" + " indeed" * (each % 4) for each in range(24)]
     columns = (
         {"completion": each} if method == "sft" else {"chosen": each, "rejected": " no"} for each in answers
@@ -204,6 +207,9 @@ def test_the_commands_of_trl_give_one_machines_adapters(hosts, method, tmp_path)
     )
     assert "pushreduce: warning" not in "".join(finish(hosts.start_both(*EXACT, "trl", *options.split())))
     script = [str(Path(sys.executable).with_name("trl")), *options.split()]
+    # TRL 0.24 makes the adapters before it sets a seed, so the reference needs that of `run`.
+    (tmp_path / "sitecustomize.py").write_text("import torch; torch.manual_seed(0)")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     hosts.assert_as_alone(script, "out/adapter_model.safetensors")
 
 
@@ -231,7 +237,7 @@ def test_all_hosts_stop_in_a_second_training_and_the_first_keeps_its_result(host
     output = "".join(finish(jobs, 143) + finish(hosts.start_both(*EXACT, *script)))
     assert len(set(re.findall("the first stage ends with .*", output))) == 1
     assert "resuming after step 21" in output
-    assert "Warning" not in output
+    assert "Warning" not in output.replace("Warning: mtime", "")  # Transformers 4 gives that one alone too.
     hosts.assert_as_alone(script)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from inspect import signature
 from typing import Any, ParamSpec, TypeVar
 
 import torch
@@ -17,6 +18,8 @@ _REASON = (
 
 def uncompiled(function: Callable[P, T]) -> Callable[P, T]:
     """Makes a function, and all that it calls, run as usual inside a compiled function."""
+    if "reason" not in signature(torch.compiler.disable).parameters:  # It came with torch 2.8.
+        return torch.compiler.disable(function)
     return torch.compiler.disable(function, reason=_REASON)
 
 

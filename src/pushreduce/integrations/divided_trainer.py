@@ -33,6 +33,7 @@ from pushreduce.integrations.trainer_order import (
     has_sharded_order,
     of_rank_0,
 )
+from pushreduce.integrations.trainer_stages import after_last_epoch, counting_tokens_once
 
 _KNOWN_MODULES = (Trainer.__module__, "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer")
 """The modules whose trainers compute each micro-batch by itself, and gather nothing but metrics."""
@@ -97,6 +98,7 @@ class DividedTrainer:
         """The loader of one process, or None if each rank has to load its own micro-batches."""
         self._short_inputs: Any = None
         """The epoch's last inputs, once they are drawn, if they may have fewer samples than the others."""
+        self._exhausted: Iterator[Any] | None = None
         self._collected: list[MicroBatch] = []
         self._changes = ExitStack()
 
@@ -106,9 +108,8 @@ class DividedTrainer:
         with self._changes:
             self._wrap(self._trainer, get_train_dataloader=self._get_train_dataloader)
             if self._num_ranks > 1:
-                self._wrap(
-                    self._trainer, training_step=self._training_step, _finalize_training=self._finalize
-                )
+                self._wrap(self._trainer, training_step=self._training_step)
+                self._changes.enter_context(after_last_epoch(self._trainer, self._average_unlogged))
             yield
 
     def _wrap(self, owner: object, **wrappers: Callable[..., Any]) -> None:
@@ -219,19 +220,15 @@ class DividedTrainer:
             create_optimizer=self._with_given_accumulation,
             get_total_train_batch_size=self._with_given_accumulation,
             get_batch_samples=self._get_batch_samples,
-            # Every rank sees all micro-batches, and the trainer adds up these counts over the ranks.
-            _track_num_input_tokens=self._track_num_input_tokens,
+            # Every rank sees all micro-batches, and the trainer adds up this count over the ranks.
             floating_point_ops=lambda original, inputs: original(inputs) / self._num_ranks,
         )
+        self._changes.enter_context(counting_tokens_once(trainer, self._num_ranks))
 
     def _with_given_accumulation(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Calls code that stores the accumulation steps, or multiplies them by the ranks itself."""
         with overriding(self._trainer.args, gradient_accumulation_steps=self._given_accumulation):
             return original(*arguments, **keywords)
-
-    def _track_num_input_tokens(self, original: Callable[[Any], None], inputs: Any) -> None:
-        with overriding(self._trainer.accelerator, gather=_without_gathering):
-            original(inputs)
 
     @property
     def _dispatches(self) -> bool:
@@ -246,21 +243,25 @@ class DividedTrainer:
     def _get_batch_samples(
         self, original: Callable[..., Any], iterator: Iterator[Any], num_wanted: int, device: torch.device
     ) -> Any:
+        if iterator is self._exhausted:  # How often the trainer still asks depends on its version.
+            return [], None
         if self._dispatches:
             result = self._draw(iterator, num_wanted) if self._rank == 0 else None
-            drawn, may_end_short = self._of_rank_0(result)
+            drawn, ends_epoch, may_end_short = self._of_rank_0(result)
         else:
-            drawn, may_end_short = self._draw(iterator, num_wanted)
+            drawn, ends_epoch, may_end_short = self._draw(iterator, num_wanted)
+        if ends_epoch:
+            self._exhausted = iterator
         self._short_inputs = drawn[-1] if drawn and may_end_short else None
         with overriding(self._trainer.args, average_tokens_across_devices=False):
             return original(iter(drawn), num_wanted, device)
 
-    def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool]:
-        """Returns a step's inputs, and whether the last of them may have fewer samples than the others."""
+    def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
+        """Returns a step's inputs, whether they end the epoch, and whether the last may have fewer samples."""
         drawn = list(islice(iterator, num_wanted))
         state = self._trainer.accelerator.gradient_state
         ends_epoch = len(drawn) < num_wanted or state.end_of_dataloader
-        return drawn, ends_epoch and state.remainder != 0
+        return drawn, ends_epoch, ends_epoch and state.remainder != 0
 
     # -- computing this rank's part --------------------------------------------------------------------------------
 
@@ -287,11 +288,9 @@ class DividedTrainer:
         self._collected = []
         return loss
 
-    def _finalize(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    def _average_unlogged(self, unlogged: torch.Tensor) -> None:
         """Averages the losses since the last log, which the trainer would add to `train_loss` as they are."""
-        unlogged = self._trainer._tr_loss
         unlogged.fill_(fmean(self._source.worker.coordinator.meet("the end of train()", float(unlogged))))
-        return original(*arguments, **keywords)
 
     def _micro_batches_of_step(self) -> list[MicroBatch]:
         source = self._source

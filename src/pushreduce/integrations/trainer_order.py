@@ -10,7 +10,7 @@ import math
 import random
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +19,11 @@ import torch
 from accelerate.data_loader import DataLoaderShard
 from accelerate.utils import broadcast_object_list
 from torch.utils.data import IterableDataset
-from transformers.trainer import Trainer
-from transformers.trainer_pt_utils import safe_globals
+from transformers.trainer import Trainer, safe_globals
 
 from pushreduce.communication.interface.errors import CoordinationError
 from pushreduce.integrations.overrides import wrapping
+from pushreduce.integrations.trainer_stages import DataPosition, at_resumption, keeping_epoch_when_skipping
 
 STATES_FILE = "rng_state.pth"
 """The file in which a trainer with one process stores its generators. Several ranks write one numbered file each."""
@@ -98,22 +98,27 @@ class TrainerOrder:
             with safe_globals():
                 self._stored = torch.load(Path(checkpoint, STATES_FILE), weights_only=True)
 
-    def installed(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def installed(self) -> Iterator[None]:
         """Returns a context in which the trainer follows this order."""
-        return wrapping(
-            self._trainer,
-            _init_training_state=self._init_training_state,
-            get_batch_samples=self._get_batch_samples,
-            _save_rng_state=self._save_rng_state,
-            _load_rng_state=self._load_rng_state,
-        )
+        with (
+            at_resumption(self._trainer, self._resume),
+            keeping_epoch_when_skipping(self._trainer),
+            wrapping(
+                self._trainer,
+                get_batch_samples=self._get_batch_samples,
+                _save_rng_state=self._save_rng_state,
+                _load_rng_state=self._load_rng_state,
+            ),
+        ):
+            yield
 
-    def _init_training_state(self, original: Callable[..., Any], *arguments: Any) -> tuple[int, int]:
-        num_epochs, num_skipped = original(*arguments)
-        self._replay(num_epochs)
-        if num_skipped:  # Otherwise the trainer loads the generators before the epoch begins.
+    def _resume(self, position: DataPosition) -> DataPosition:
+        self._replay(position.num_epochs)
+        # Otherwise the trainer loads the generators before the epoch begins.
+        if position.num_steps and not self._trainer.args.ignore_data_skip:
             self._resumed_epoch_start = self._stored.get(_EPOCH_START)
-        return num_epochs, num_skipped
+        return position
 
     def _replay(self, num_epochs: int) -> None:
         """Repeats the random draws of the completed epochs, without loading their samples.

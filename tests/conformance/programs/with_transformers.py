@@ -120,6 +120,7 @@ def classifier_with_own_optimizer(side):
 def lora_on_a_stream(side):
     """Covers peft with an iterable data set, re-entrant gradient checkpointing and loading the best adapter."""
     model = peft.get_peft_model(hf.llama(), peft.LoraConfig(r=2, task_type="CAUSAL_LM"))
+    model.enable_input_require_grads()  # Transformers 4 leaves this to the script.
     trainer = hf.trainer_of(
         side.folder,
         algorithm_of(side),
@@ -148,7 +149,9 @@ def sft_trainer(folder, algorithm, **options):
     )
     trainer = trl.SFTTrainer(
         hf.llama(),
-        trl.SFTConfig(str(folder), **hf.OPTIONS | options),
+        trl.SFTConfig(
+            str(folder), gradient_checkpointing_kwargs={"use_reentrant": False}, **hf.OPTIONS | options
+        ),
         train_dataset=data,
         eval_dataset=data.select(range(6)),
         processing_class=hf.tokenizer(),
@@ -269,6 +272,8 @@ def ranks_end_with_one_adapter(side):
 def own_data_weights_tokens_as_ddp_does(side):
     """Uses pushreduce's `TrainingArguments`. Rank 1 has data for a second step, which it takes alone."""
     data, reference = hf.lines(12), hf.llama()
+    for each in data:  # Transformers 4 counts a first label, although nothing predicts it.
+        each["labels"][0] = -100
     plain = torch.optim.SGD(reference.parameters(), lr=0.1)
     for batch in (data[:8], data[8:]):
         plain.zero_grad()
@@ -276,11 +281,12 @@ def own_data_weights_tokens_as_ddp_does(side):
         nn.utils.clip_grad_norm_(reference.parameters(), 0.5)
         plain.step()
     options = {"gradient_accumulation_steps": 2, "max_grad_norm": 0.5, "lr_scheduler_type": "constant"}
-    options |= {"optim": "sgd", "learning_rate": 0.1, "train_sampling_strategy": "sequential"}
+    options |= {"optim": "sgd", "learning_rate": 0.1}
     arguments = integration.TrainingArguments(
         str(side.folder), num_train_epochs=1, save_strategy="no", **hf.OPTIONS | options
     )
     trainer = transformers.Trainer(hf.llama(), arguments, train_dataset=data[4:] if RANK else data[:4])
+    trainer._get_train_sampler = torch.utils.data.SequentialSampler
     hf.finished(trainer, "allreduce").train()
     torch.testing.assert_close(weights(trainer.model), weights(reference))
 

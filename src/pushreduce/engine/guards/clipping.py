@@ -11,9 +11,10 @@ import math
 import warnings
 from collections.abc import Callable, Iterable
 from typing import Any
-from weakref import WeakSet, ref
+from weakref import WeakSet
 
 import torch
+from torch.utils.weak import TensorWeakRef
 
 from pushreduce import patches, torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
@@ -34,7 +35,9 @@ class _Request:
     def __init__(self, parameters: list[torch.Tensor], limit: float, norm: torch.Tensor) -> None:
         self._parameters, self.limit = parameters, limit
         self._norm = norm.clone()  # The script may reduce the original in place.
-        self._seen = [(ref(each), torch_private.version_of(each)) for each in _gradients_of(parameters)]
+        self._seen = [
+            (TensorWeakRef(each), torch_private.version_of(each)) for each in _gradients_of(parameters)
+        ]
         self._sample = self._take_sample()
 
     def is_outdated(self) -> bool:

@@ -10,7 +10,7 @@ from torch import Generator, nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from pushreduce.algorithms.base.differing import is_plain
-from pushreduce.communication.runtime.host_facts import digest
+from pushreduce.communication.runtime.host_facts import digest, release
 from pushreduce.engine.membership.description import describe_samples, describe_split, short_hash
 
 _ARGUMENTS = (
@@ -26,10 +26,11 @@ _VALUES_PER_WEIGHT = 64
 
 
 def of_trainer(trainer: Any) -> dict[str, str]:
-    values = {name: getattr(trainer.args, name, None) for name in _ARGUMENTS}
+    values = _arguments_in(trainer.args)
     adapters = getattr(trainer.model, "peft_config", {}).values()
     read = _describe_in_worker if trainer.args.dataloader_num_workers else describe_samples
     return {
+        **_version_of_trl(trainer),
         **{name: str(getattr(value, "value", value)) for name, value in values.items()},
         # Transformers' default depends on the version of torch.
         "optim": str(getattr(trainer.args.optim, "value", trainer.args.optim)).removesuffix("_fused"),
@@ -38,6 +39,23 @@ def of_trainer(trainer: Any) -> dict[str, str]:
         "the training set": _describe_data(trainer.train_dataset, read),
         "the evaluation set": _describe_data(trainer.eval_dataset, read),
     }
+
+
+def _version_of_trl(trainer: Any) -> dict[str, str]:
+    """Its major versions prepare the same data differently, for which a message must not blame the data."""
+    if not any(each.__module__.startswith("trl.") for each in type(trainer).__mro__):
+        return {}
+    return {"TRL, which needs the same major version everywhere,": release("trl").partition(".")[0] + ".x"}
+
+
+def _arguments_in(args: Any) -> dict[str, Any]:
+    """Returns them as Transformers 5 spells them, so that a host with version 4 has the same."""
+    values = {name: getattr(args, name, None) for name in _ARGUMENTS}
+    values["warmup_steps"] = args.warmup_steps or getattr(args, "warmup_ratio", 0) or 0
+    values["lr_scheduler_kwargs"] = args.lr_scheduler_kwargs or None
+    if values["train_sampling_strategy"] is None:
+        values["train_sampling_strategy"] = "group_by_length" if args.group_by_length else "random"
+    return values
 
 
 def _describe_model(model: nn.Module) -> str:

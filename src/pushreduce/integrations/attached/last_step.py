@@ -8,6 +8,7 @@ state is noted after every step, and the note that fits is saved with them.
 from __future__ import annotations
 
 import inspect
+import math
 import os
 import signal
 import sys
@@ -39,6 +40,12 @@ from pushreduce.integrations.attached import state_file
 from pushreduce.integrations.divided_trainer import DividedTrainer
 from pushreduce.integrations.overrides import overriding, wrapping
 from pushreduce.integrations.trainer_order import STATES_FILE
+from pushreduce.integrations.trainer_stages import (
+    DataPosition,
+    after_last_epoch,
+    at_resumption,
+    without_epochs,
+)
 
 _SECONDS_BETWEEN_SAVES = 60.0
 _MAX_SAVING_SHARE = 0.01
@@ -58,6 +65,8 @@ class LastStep:
         self._restored: dict[str, Any] = {}
         self._num_applied = 0
         """The number of steps that the weights and the optimizer's state include."""
+        self._last_note: dict[str, Any] | None = None
+        self._epoch = 0
         self._last_step_of_epoch = -1
         self._next_save_at = time.monotonic() + _SECONDS_BETWEEN_SAVES
         self._changes = ExitStack()
@@ -112,7 +121,7 @@ class LastStep:
                 trainer, _load_optimizer_and_scheduler=self._load_optimizer, _load_rng_state=lambda _: None
             ),
             overriding(trainer, _load_callback_state=self._load_callbacks),
-            wrapping(trainer, _init_training_state=self._place_in_data),
+            at_resumption(trainer, self._position_in_data),
             overriding(trainer.args, eval_on_start=False, ignore_data_skip=False),
         ):
             self._trainer_state().save_to_json(f"{folder}/{TRAINER_STATE_NAME}")
@@ -124,7 +133,9 @@ class LastStep:
         vars(state).update(self._restored["trainer"])  # Another host's version may have further fields.
         if state.best_model_checkpoint:
             name = Path(state.best_model_checkpoint).name
-            state.best_model_checkpoint = os.path.join(self._trainer.args.output_dir, name)
+            folder = os.path.join(self._trainer.args.output_dir, name)
+            # A host that has arrived since then lacks it.
+            state.best_model_checkpoint = folder if os.path.isdir(folder) else None
         return state
 
     @property
@@ -132,14 +143,12 @@ class LastStep:
         """The trainer's epoch then counts the passes, plus the share of all steps that the present one has had."""
         return bool(self._trainer.state.num_train_epochs == sys.maxsize)
 
-    def _place_in_data(self, original: Callable[..., tuple[int, int]], *arguments: Any) -> tuple[int, int]:
-        """Returns the epoch and its used micro-batches. The trainer would take a stream to be in its first pass."""
-        place = original(*arguments)
+    def _position_in_data(self, found: DataPosition) -> DataPosition:
+        """The trainer would take a stream to be in its first pass."""
         if not self._is_stream:
-            return place
+            return found
         state = self._trainer.state
-        num_steps = round(state.epoch % 1 * state.max_steps)
-        return int(state.epoch), num_steps * self._trainer.args.gradient_accumulation_steps
+        return DataPosition(int(state.epoch), round(state.epoch % 1 * state.max_steps))
 
     def _load_optimizer(self, _: str) -> None:
         trainer, state = self._trainer, self._restored.pop("optimizer")
@@ -155,10 +164,11 @@ class LastStep:
     def _catch_up(self) -> None:
         """Makes the evaluations and checkpoints that were still due after the restored step."""
         trainer, note = self._trainer, self._restored
+        loss = torch.zeros((), device=trainer.args.device)
 
         def act() -> None:
             trainer._maybe_log_save_evaluate(
-                trainer._tr_loss, None, trainer.model, None, None, self._ignored_keys, time.time()
+                loss, None, trainer.model, None, None, self._ignored_keys, time.time()
             )
 
         vars(trainer.control).update(note["control"])
@@ -179,9 +189,9 @@ class LastStep:
         trainer = self._trainer
         self._divided = divided
         with (
-            wrapping(trainer, _maybe_log_save_evaluate=self._after_step, _finalize_training=self._finalize),
+            wrapping(trainer, _maybe_log_save_evaluate=self._after_step),
             wrapping(trainer.callback_handler, on_train_begin=self._begin, on_epoch_end=self._end_epoch),
-            wrapping(trainer, _run_epoch=self._run_epoch),
+            after_last_epoch(trainer, self._before_best_model),
             overriding(client(), save=self._save),
             self._changes,
         ):
@@ -205,12 +215,13 @@ class LastStep:
         self._began_at = time.monotonic()
         if self._restored:
             self._catch_up()
+        if trainer.control.should_training_stop:  # A restored step may have been the last.
+            self._changes.enter_context(without_epochs(trainer))
+        if "result" in self._restored:  # A later `train()` may have replaced the checkpoints with its own.
+            self._changes.enter_context(
+                overriding(trainer.args, load_best_model_at_end=False, save_total_limit=None)
+            )
         return trainer.control
-
-    def _run_epoch(self, original: Callable[..., None], **keywords: Any) -> None:
-        self._epoch: int = keywords["epoch"]
-        if not self._trainer.control.should_training_stop:  # A restored step may have been the last.
-            original(**keywords)
 
     def _count_update(self, *_: object) -> None:
         self._num_applied += 1
@@ -218,6 +229,7 @@ class LastStep:
     def _end_epoch(self, original: Callable[..., Any], *arguments: Any) -> Any:
         control = original(*arguments)
         self._last_step_of_epoch = self._trainer.state.global_step
+        self._epoch = math.ceil(self._trainer.state.epoch or 0)
         return control
 
     def _after_step(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
@@ -237,24 +249,24 @@ class LastStep:
                 _SECONDS_BETWEEN_SAVES, (time.monotonic() - now) / _MAX_SAVING_SHARE
             )
 
-    def _finalize(self, original: Callable[..., Any], *arguments: Any) -> Any:
-        """Saves the result, so that this call returns the same at once if the script is restarted later."""
+    def _before_best_model(self, _loss: torch.Tensor) -> None:
         trainer = self._trainer
         client().tell(Progress(0.0))
-        if "result" in self._restored:
-            # A later `train()` may have replaced the checkpoints with its own.
-            with overriding(trainer.args, load_best_model_at_end=False, save_total_limit=None):
-                original(*arguments)
-            vars(trainer.state).update(vars(self._trainer_state()))
-            return TrainOutput(*self._restored["result"])
         with self._optimizer.consensus():
             if trainer.args.load_best_model_at_end:
                 self._save()
-        note = self._notes.get(trainer.state.global_step, self._restored)
+        self._last_note = self._notes.get(trainer.state.global_step)
         if trainer.args.load_best_model_at_end:  # Those weights belong to no note.
             self._notes = {}
-        result = original(*arguments)
-        if note:
+
+    def finish(self, result: TrainOutput) -> TrainOutput:
+        """Saves the loop's result, so that this call returns the same at once if the script is restarted later."""
+        trainer = self._trainer
+        client().tell(Progress(0.0))
+        if "result" in self._restored:
+            vars(trainer.state).update(vars(self._trainer_state()))
+            return TrainOutput(*self._restored["result"])
+        if note := self._last_note or self._restored:
             ended = {
                 "control": {"should_training_stop": True},
                 "ends_epoch": False,

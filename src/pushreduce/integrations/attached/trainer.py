@@ -68,7 +68,8 @@ def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **k
     ):
         divided = UnawareTrainer(trainer, checkpoint, ranks)
         with divided.installed(), last_step.watching(divided):
-            return loop(*arguments, **{**keywords, "resume_from_checkpoint": checkpoint})
+            result = loop(*arguments, **{**keywords, "resume_from_checkpoint": checkpoint})
+            return last_step.finish(result)
 
 
 def _connect(trainer: Any) -> tuple[Communicator, str]:

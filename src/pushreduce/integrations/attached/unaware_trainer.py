@@ -80,11 +80,11 @@ class UnawareTrainer(DividedTrainer):
         self._wrap(self._trainer, get_batch_samples=self._get_batch_samples)
         return self._in_order(self._whole_loader)
 
-    def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool]:
-        drawn, may_end_short = super()._draw(iterator, num_wanted)
+    def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
+        drawn, ends_epoch, may_end_short = super()._draw(iterator, num_wanted)
         if self._dispatches:  # A tokenizer's result is no plain data.
             drawn = [dict(each) if isinstance(each, Mapping) else each for each in drawn]
-        return drawn, may_end_short
+        return drawn, ends_epoch, may_end_short
 
     # -- a step ----------------------------------------------------------------------------------------------------
 
@@ -110,6 +110,9 @@ class UnawareTrainer(DividedTrainer):
             self._keep_whole()
             return
         is_paired = any(each.__name__ == "DPOTrainer" for each in type(trainer).__mro__)
+        is_paired = (
+            is_paired and "chosen_input_ids" not in self._collected[0].inputs
+        )  # TRL 0.x keeps the answers apart.
         self._try(rows.Cutter(1 + is_paired), self._collected[0])
 
     def _try(self, cutter: rows.Cutter, micro_batch: MicroBatch) -> None:

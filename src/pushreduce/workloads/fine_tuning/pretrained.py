@@ -6,7 +6,7 @@ import errno
 import json
 import tempfile
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ from transformers import (
 )
 from transformers.masking_utils import sdpa_mask
 
+from pushreduce import patches
 from pushreduce.communication.interface.broadcast import digest_of
 from pushreduce.settings.error_text import listed
 from pushreduce.workloads.components.fingerprint import fingerprint
@@ -57,6 +58,8 @@ class Pretrained:
         path = Path(name)
         if lora_rank is not None:
             import peft  # noqa: F401  # A missing package should be reported before a long download.
+
+            patches.install("peft.import_utils:is_torchao_available", _unless_too_old)
         if settings.load_in_4bit:
             import bitsandbytes  # noqa: F401
         # An adapter's folder names its base model, and may be loaded from any working directory.
@@ -292,6 +295,14 @@ def _tokenizer_of(name: str) -> Any:
         raise ValueError(
             f"--chat-template {name} is neither a file nor a model ({reason}): give a Jinja file, or a model's name"
         ) from error
+
+
+def _unless_too_old(is_torchao_available: Callable[[], bool]) -> bool:
+    """Beside an old torchao, such as Colab's, peft 0.19 and 0.20 refuse even the models that do not use it."""
+    try:
+        return is_torchao_available()
+    except ImportError:
+        return False
 
 
 def _save_adapters(model: CausalModel, directory: Path) -> None:

@@ -7,6 +7,7 @@ If the template marks the responses, or TRL has a version of it that does, the r
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from functools import cached_property, partial
 from inspect import signature
@@ -37,6 +38,7 @@ FIXED_DATE = (
     "{% endmacro %}"
 )
 """Replaces today's date in a template. Otherwise the tokens would differ between hosts and after a resume."""
+_MARK = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 _STAND_IN = "\ue000response\ue001"
 _OTHER_TEMPLATE = "give a --chat-template that suits the data"
 _ONE_RESPONSE_OR_OTHER_TEMPLATE = f"give one response per row, or {_OTHER_TEMPLATE}"
@@ -76,21 +78,11 @@ class ChatFormat:
     """The chat template of a tokenizer, in the version that suits training."""
 
     def __init__(self, tokenizer: Any) -> None:
-        # TRL takes a second to import, and only the rank that tokenises needs it.
-        from trl.chat_template_utils import get_training_chat_template, has_generation_markers
-        from trl.data_utils import common_prefix_length
-
-        self._tokenizer, self._patched, self._common_prefix_length = tokenizer, None, common_prefix_length
-        self._has_marks = has_generation_markers(tokenizer.get_chat_template())
+        self._tokenizer = tokenizer
+        has_own_marks = bool(_MARK.search(tokenizer.get_chat_template()))
+        self._patched = _template_of_trl(tokenizer, has_marks=has_own_marks)
+        self._has_marks = has_own_marks or self._patched is not None
         self._checked_shapes: set[int] = set()
-        # A newer TRL trains without prefix preservation, and also corrects templates that already mark their responses.
-        is_newer = "require_prefix_preservation" in signature(get_training_chat_template).parameters
-        if not self._has_marks or is_newer:
-            options: dict[str, Any] = {"require_prefix_preservation": False} if is_newer else {}
-            try:
-                self._patched, self._has_marks = get_training_chat_template(tokenizer, **options), True
-            except (ValueError, TemplateError):  # TRL has no version of this template.
-                self._patched = None
 
     def tokenise(self, chat: Chat) -> Example:
         """Returns a chat's tokens, and for each whether it belongs to a response. That includes the one that ends it.
@@ -207,7 +199,7 @@ class ChatFormat:
             prompt = encode(chat.messages[: chat.num_prompt_messages], add_generation_prompt=True)[
                 "input_ids"
             ]
-            is_response[: self._common_prefix_length(prompt, tokens)] = False
+            is_response[: _common_prefix_length(prompt, tokens)] = False
         return np.array(tokens, np.int32), is_response
 
     def _by_parts(self, chat: Chat, learnt: list[int]) -> Example:
@@ -247,8 +239,34 @@ class ChatFormat:
                 f"its messages: {_ONE_RESPONSE_OR_OTHER_TEMPLATE}"
             )
         ending = self._text_of(chat, replaced[: number + 1]).partition(_STAND_IN)[2]
-        start = self._common_prefix_length(before.rstrip(" "), text)
-        return start, len(text) - len(after) + self._common_prefix_length(ending, after)
+        start = _common_prefix_length(before.rstrip(" "), text)
+        return start, len(text) - len(after) + _common_prefix_length(ending, after)
+
+
+def _template_of_trl(tokenizer: Any, *, has_marks: bool) -> str | None:
+    """Returns TRL's version of the tokenizer's template, which marks the responses, if it has one."""
+    # TRL takes a second to import, and only the rank that tokenises needs it.
+    try:
+        from trl.chat_template_utils import get_training_chat_template
+    except ModuleNotFoundError as error:
+        if error.name != "trl.chat_template_utils":  # TRL 0.24 has no templates.
+            raise
+        return None
+    # A newer TRL trains without prefix preservation, and also corrects templates that already mark their responses.
+    is_newer = "require_prefix_preservation" in signature(get_training_chat_template).parameters
+    if has_marks and not is_newer:
+        return None
+    options: dict[str, Any] = {"require_prefix_preservation": False} if is_newer else {}
+    try:
+        template = get_training_chat_template(tokenizer, **options)
+    except (ValueError, TemplateError):  # TRL has no version of this template.
+        return None
+    return str(template) if template and _MARK.search(template) else None
+
+
+def _common_prefix_length(first: Any, second: Any) -> int:
+    pairs = enumerate(zip(first, second, strict=False))
+    return next((index for index, (a, b) in pairs if a != b), min(len(first), len(second)))
 
 
 def _with_renamed_calls(message: dict[str, Any]) -> dict[str, Any]:

@@ -160,7 +160,7 @@ def test_an_adapter_on_tied_weights_is_not_merged(folder, tmp_path):
 
 @pytest.mark.slow
 def test_an_evaluation_leaves_the_gradients_in_4_bits_alone_on_any_cpu(folder, monkeypatch):
-    monkeypatch.setattr("bitsandbytes.nn.modules.has_avx512bf16", lambda: True)
+    monkeypatch.setattr("bitsandbytes.nn.modules.has_avx512bf16", lambda: True, raising=False)
     settings, workload = set_up(folder, "", "qlora")
     model, batch = initial_model(settings, workload, torch.device("cpu")), workload.largest_batch()
     expected = gradients_of(model, workload.loss(model, batch))

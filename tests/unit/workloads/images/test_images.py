@@ -105,7 +105,7 @@ def test_crop_and_flip_is_padding_cutting_and_mirroring() -> None:
     result = crop_and_flip(torch.from_numpy(images), 2, words).numpy()
     padded = np.pad(images, ((0, 0), (0, 0), (2, 2), (2, 2)))
     for i in range(40):
-        row, column, mirrored = int(words[i, 0] % 5), int(words[i, 1] % 5), bool(words[i, 2] % 2)
+        row, column, mirrored = int(words[i, 0]) % 5, int(words[i, 1]) % 5, int(words[i, 2]) % 2
         expected = padded[i, :, row : row + 9, column : column + 7]
         np.testing.assert_array_equal(result[i], expected[:, :, ::-1] if mirrored else expected)
 

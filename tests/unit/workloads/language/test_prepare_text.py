@@ -287,4 +287,4 @@ def test_documentation_is_read_and_not_run(tmp_path: Path, monkeypatch) -> None:
         "some_package.inner.module.txt": "What f does.\n\nIn full.\n\ng(x) -> y\n\nWhat g does.\n",
     }
     assert (num_characters, num_unread) == (sum(map(len, texts.values())), 1)
-    assert "- numpy 2" in (output / "README.md").read_text()
+    assert f"- numpy {np.__version__}" in (output / "README.md").read_text()
