@@ -41,6 +41,7 @@ hostfile() {
 }
 
 cd "$SLURM_SUBMIT_DIR"
+# shellcheck source=/dev/null
 source .venv/bin/activate
 (($#)) || set -- --dataset synthetic --model resnet50 --algorithm lasgd
 

@@ -151,11 +151,12 @@ on_ranks_of_other_mpi() {
 # shellcheck disable=SC2317
 on_cores() { OMP_NUM_THREADS=1 python -m pytest -n "$(($1 > 1 ? $1 : 0))" "${@:2}"; }
 
+of_commands=(tests/end_to_end tests/compatibility tests/conformance --ignore tests/end_to_end/test_soak.py)
+
 # The tests of one file stay in one process, because several of them look at the same runs.
 # shellcheck disable=SC2317
 tests_of_commands() {
-  part "end-to-end, compatibility and conformance tests" yielding on_cores "$1" --dist loadfile \
-    tests/end_to_end tests/compatibility tests/conformance --ignore tests/end_to_end/test_soak.py
+  part "end-to-end, compatibility and conformance tests" yielding on_cores "$1" --dist loadfile "${of_commands[@]}"
 }
 
 # shellcheck disable=SC2317
@@ -166,11 +167,10 @@ tests_in_one_process() {
 # These parts keep all cores busy.
 # shellcheck disable=SC2317
 parts_that_compute() {
-  if [ "$extent" = short ] && [ "$num_workers" -gt 1 ]; then
-    # Here they take about equally long, and on half of the cores each, fewer workers import the same libraries.
-    # Unlike a job in the background, a part of a pipeline heeds SIGINT.
-    tests_in_one_process $((num_workers / 2)) >"$logs/unit" 2>&1 | tests_of_commands $((num_workers - num_workers / 2)) </dev/null
-    cat "$logs/unit"
+  if [ "$extent" = short ]; then
+    # From one queue, a worker that has finished its files takes others, and imports the libraries only once.
+    part "unit, simulated, end-to-end, compatibility and conformance tests" yielding on_cores "$num_workers" --dist loadfile \
+      --no-loadscope-reorder "${of_commands[@]}" tests/parallel tests/unit --hypothesis-profile "$extent"
     return
   fi
   [ "$extent" = fast ] || tests_of_commands "$num_workers"
@@ -199,7 +199,7 @@ parts_that_wait() {
   # The other MPI gets a separate environment without torch and Horovod. With --mpi all, that is unnecessary.
   if [ -z "${PUSHREDUCE_TEST_ENVIRONMENT-}" ]; then
     other_mpi=mpich
-    if mpirun --version | grep -q HYDRA; then other_mpi=openmpi; fi
+    if [[ $(mpirun --version) == *HYDRA* ]]; then other_mpi=openmpi; fi
     part "environment for the mailbox on $other_mpi" scripts/mailbox_environment.sh $other_mpi
     part "mailbox tests, 4 ranks, $other_mpi" yielding on_ranks_of_other_mpi 4 tests/mailbox
   else
@@ -217,11 +217,7 @@ parts_with_eight_ranks() {
 
 part "ruff check" ruff check .
 part "ruff format" ruff format --check .
-if command -v shellcheck >/dev/null; then
-  part "shellcheck" shellcheck --external-sources scripts/*.sh scripts/slurm.sbatch .ci/run
-else
-  skip "shellcheck" "not installed"
-fi
+part "shellcheck" shellcheck --external-sources scripts/*.sh scripts/slurm.sbatch .ci/run
 start_in_background parts_that_compute
 part "mypy" mypy
 parts_that_wait

@@ -43,7 +43,7 @@ test_toolchain() {
   local activated=(micromamba run -p "$work/env")
   # pip writes build files into the project's directory, so it gets a copy.
   mkdir "$work/project"
-  cp -r "$root"/{src,pyproject.toml,README.md,LICENSE,requirements.txt,environment.yml} "$work/project"
+  cp -R "$root"/{src,pyproject.toml,README.md,LICENSE,requirements.txt,environment.yml} "$work/project"
   cd "$work/project"
   if [ "$name" = environment ]; then
     micromamba create -y -p "$work/env" -f environment.yml

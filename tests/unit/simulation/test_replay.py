@@ -1,6 +1,6 @@
 """Replays a traced run of every algorithm on a simulated cluster with the independent oracle.
 
-Runs with one real process per rank are tested in `tests/end_to_end/test_replay.py`.
+Runs with one real process per rank are tested in `tests/end_to_end/test_replay_command.py`.
 """
 
 from __future__ import annotations
