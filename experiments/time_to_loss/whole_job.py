@@ -1,4 +1,4 @@
-"""Times the README's fine-tuning command from its start to its exit, on one emulated host and on two. It needs root.
+"""Times a full fine-tuning job from its start to its exit, on one emulated host and on two. It needs root.
 
     python -m experiments.time_to_loss.whole_job
 

@@ -46,6 +46,7 @@ COMMANDS = {
     "translate": Command("Translate text with a trained model."),
     "install-horovod": Command("Build and install Horovod for this environment."),
 }
+_NEED_LINUX = ("launch", "supervise", "check-cluster", "emulate", "install-horovod")
 
 
 def main() -> None:
@@ -71,6 +72,10 @@ def _dispatch() -> object:
         similar = difflib.get_close_matches(name, COMMANDS, n=1)
         remedy = f"did you mean {similar[0]}?" if similar else "see `pushreduce --help`"
         fail(f"unknown command {name!r}: {remedy}")
+    if sys.platform == "win32":
+        fail("pushreduce does not run on Windows itself: install it under WSL2")
+    if sys.platform != "linux" and name in _NEED_LINUX:
+        fail(f"pushreduce {name} needs Linux: on this system, train with `pushreduce run`")
     if name == "train":
         from pushreduce.communication.runtime.health import shutdown
 

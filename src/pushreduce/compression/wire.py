@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import HostCopy, LateReads
@@ -199,7 +200,7 @@ class StagedMailbox:
         payload = self._wire.view(message.payload)
         self._wire.check_canary(float(payload[-1]), message.weight, where)
         # The slot is free again on return. Torch reuses the pinned memory once the copy to the GPU has ended.
-        pinned = torch.empty(len(payload), dtype=payload.dtype, pin_memory=True, device="cpu").copy_(payload)
+        pinned = pinned_memory.copy_of(payload)
         with torch.cuda.stream(self._incoming_stream):
             values = pinned.to(self._device, non_blocking=True)
         compute_stream = torch.cuda.current_stream(self._device)

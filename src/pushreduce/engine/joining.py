@@ -7,6 +7,8 @@ from typing import Any
 
 from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.health.shutdown import say
+from pushreduce.communication.runtime.launch import is_notebook
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.guards.worker import GuardedWorker, workers_of
 
@@ -20,6 +22,16 @@ def settings_for(algorithm: str, given: dict[str, Any]) -> dict[str, Any]:
     return given | {"pace": "own"}
 
 
+def close_earlier_in_notebook(coordinator: Coordinator) -> None:
+    """Lets a cell that is run again take the place of the optimizer from its last run."""
+    for worker in list(workers_of(coordinator)):
+        if worker.live and is_notebook():
+            say(
+                "pushreduce: the earlier DistributedOptimizer is closed, because only one of a process can join"
+            )
+            worker.close()
+
+
 def refuse_second(coordinator: Coordinator, *, is_rebuilt: bool) -> None:
     """Raises UsageError unless this is the only algorithm of the process that joins."""
     if is_rebuilt:
@@ -29,7 +41,8 @@ def refuse_second(coordinator: Coordinator, *, is_rebuilt: bool) -> None:
         )
     if any(each.live for each in workers_of(coordinator)):
         raise UsageError(
-            "only one DistributedOptimizer of a process can join: pass it a list of all optimizers"
+            "only one DistributedOptimizer of a process can join: pass it a list of all optimizers, or close() the "
+            "earlier one"
         )
 
 

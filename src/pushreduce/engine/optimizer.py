@@ -136,6 +136,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if join is not None:
             join = join if isinstance(join, str) else ",".join(map(str, join))
             settings = build_on_all(ranks, lambda: joining.settings_for(algorithm, settings))
+            joining.close_earlier_in_notebook(coordinator)
         is_automatic = algorithm == algorithms.AUTO
 
         def choose() -> tuple[Any, ...]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import resource
+import sys
 from contextlib import suppress
 
 import torch
@@ -50,7 +51,8 @@ def show_forecast(loop: TrainingLoop) -> None:
     if is_on_gpu := loop.device.type == "cuda":
         peak = torch.cuda.max_memory_allocated(loop.device)
     else:
-        peak = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        unit_bytes = 1 if sys.platform == "darwin" else 1024
+        peak = unit_bytes * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     own = (
         sum(each.num_samples for each in steps) / seconds,
         sum(each.bytes_sent for each in steps) / seconds,

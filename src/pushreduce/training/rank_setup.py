@@ -283,7 +283,8 @@ def loader_workers(communicator: Communicator) -> int:
     for the disk while the rank computes. Only the cores that those ranks may use count, because a launcher may bind
     each rank to a few cores, and a job may have only part of a host.
     """
-    own = (socket.gethostname(), os.sched_getaffinity(0))
+    allowed = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set(range(os.cpu_count() or 1))
+    own = (socket.gethostname(), allowed)
     cores_of_ranks = [cores for host, cores in communicator.allgather(own) if host == own[0]]
     num_cores = len(set().union(*cores_of_ranks))
     return min(_MAX_LOADER_WORKERS, max(1, num_cores // len(cores_of_ranks) - 1))

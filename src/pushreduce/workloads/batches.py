@@ -24,6 +24,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from pushreduce.workloads.batch_transport import for_sending
+
 WORDS_PER_SAMPLE = 4
 """The number of 64-bit random numbers for augmenting one sample: one block of the counter-based generator Philox4x64.
 """
@@ -271,17 +273,13 @@ def _load(source: Source, requests: Iterator[Request], num_loader_workers: int) 
         source,  # type: ignore[arg-type] # It has the methods of a Dataset.
         sampler=requests,  # DataLoader accepts any iterable.
         batch_size=None,  # Each request is already a whole batch.
-        collate_fn=_identity,
+        collate_fn=for_sending,
         num_workers=num_loader_workers,
         multiprocessing_context=context,
         worker_init_fn=_exit_with_rank,
         generator=torch.Generator(),  # Otherwise DataLoader draws its seed from the global generator.
     )
     return iter(loader)
-
-
-def _identity(loaded: Any) -> Any:
-    return loaded
 
 
 def _exit_with_rank(_worker: int) -> None:

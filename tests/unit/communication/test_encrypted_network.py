@@ -206,3 +206,25 @@ def test_a_host_that_sends_nonsense_is_left_out_and_the_others_go_on(start, lane
     until(lambda: not any(bad.name in each.statuses() for each in hosts), bad)
     assert_exchange(hosts, mesh_of(hosts))
     assert not any(each.refusal for each in hosts)
+
+
+def test_a_host_is_found_at_the_second_address_of_its_name(start, monkeypatch):
+    first = start([port := free_port()])
+    monkeypatch.setattr(neighbours.addresses, "resolve_all", lambda _: ["127.0.0.2", "127.0.0.1"])
+    monkeypatch.setenv("PUSHREDUCE_PORT", str(free_port()))
+    hosts = [first, start([port])]
+    assert_exchange(hosts, mesh_of(hosts))
+
+
+def test_a_host_that_is_silent_for_four_seconds_stays(start):
+    hosts = [start([port]) for port in [free_port()] * 2]
+    mesh_of(hosts)
+
+    async def is_kept_after(seconds):
+        own = hosts[0]._neighbours
+        own.patience_seconds = 1.0
+        own._hosts[hosts[1].name].heard_at = time.monotonic() - seconds
+        own.beat(has_stood_still=False)
+        return bool(own.heard())
+
+    assert [streams.run(is_kept_after(each)) for each in (4.3, 20.0)] == [True, False]

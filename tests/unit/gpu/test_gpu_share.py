@@ -66,6 +66,7 @@ def count_work(model_name, mode, monkeypatch, mesh):
     for path in PIECES:
         monkeypatch.setattr(f"pushreduce.{path}", resolve_name(f"pushreduce.{path}") // SCALE**2)
     monkeypatch.setattr("pushreduce.algorithms.streaming.whitening._MAX_BLOCK_ROWS", 128 // SCALE)
+    monkeypatch.setattr("pushreduce.algorithms.streaming.whitening._FEW_ROWS", 16 // SCALE)
     if model_name != ODD:  # The rows of the real models consist of whole blocks of the compression.
         monkeypatch.setattr("pushreduce.algorithms.streaming.fragment._mixed_blocks", lambda *_: [])
     work, gpus, nested = defaultdict(Counter), [], [Counter()]

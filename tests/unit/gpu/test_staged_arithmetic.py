@@ -1,7 +1,9 @@
 """With offloading or `join`, a GPU does all arithmetic over the weights, and gets the results of a CPU."""
 
+from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,6 +14,7 @@ from torch import nn
 from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
+from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
@@ -117,9 +120,11 @@ class VirtualLock:
     __enter__, __exit__ = acquire, release
 
 
-def run_joining(*, on_gpu, num_steps=9, labels="ab"):
+def run_joining(*, on_gpu, num_steps=9, labels="ab", num_buffers=0):
     def body(communicator, network, gpu=None):
         model, optimizer = new_model(gpu)
+        for index in range(num_buffers):
+            model.register_buffer(f"count{index}", torch.tensor(index).to(model[0].device))
         settings = replace(AUTO, pace="own")
         host = build_algorithm("localsgd", model, optimizer, communicator, settings, join=lambda: network)
         host.assigner.leader.announce, host.assigner.leader._channel.lock = (
@@ -265,3 +270,30 @@ def test_parameters_on_a_gpu_are_aligned_and_have_the_payload_of_a_cpu():
     assert on_gpu[1] == on_cpu[1]
     assert not any(on_gpu[2])
     assert any(on_cpu[2])
+
+
+@pytest.mark.slow
+def test_all_buffers_of_a_joining_host_share_one_wait():
+    def waits(num_buffers):
+        (_, _, gpu), _ = run_joining(on_gpu=True, num_buffers=num_buffers)
+        return sum(gpu.waits[4:], Counter()).total()
+
+    assert waits(20) == waits(1)
+
+
+def test_hosts_that_cannot_pin_memory_get_the_same_weights(monkeypatch):
+    def empty(*arguments, pin_memory=False, **keywords):
+        if pin_memory:
+            raise RuntimeError("CUDA error: out of memory")
+        return torch.empty(*arguments, **keywords)
+
+    def body(communicator, gpu):
+        algorithm = build_algorithm("localsgd", *new_model(gpu), communicator, AUTO)
+        train(algorithm, gpu, communicator.rank, 5, communicator.clock.sleep)
+        algorithm.finish()
+        return weights_of(algorithm)
+
+    expected = run_on_fake_gpus(SimulatedCluster(2), body)
+    monkeypatch.setattr(pinned_memory, "torch", SimpleNamespace(empty=empty))
+    with pytest.warns(UserWarning, match="cannot pin"):
+        torch.testing.assert_close(run_on_fake_gpus(SimulatedCluster(2), body), expected, rtol=0, atol=0)

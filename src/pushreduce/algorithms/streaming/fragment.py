@@ -20,7 +20,8 @@ from pushreduce.algorithms.families.fragments import decaying_in, layout_of
 from pushreduce.algorithms.localsgd.outer_step import OuterStep
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.scaling import NUM_STATISTICS, StepRule, scaling_of, statistics_of
-from pushreduce.algorithms.streaming.whitening import Floor, whiten
+from pushreduce.algorithms.streaming.whitening import Floor, whiten_all
+from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import HostCopy, LateReads
 from pushreduce.communication.interface.staging import Staging
@@ -175,7 +176,9 @@ class Fragment:
         device = self._staging.device
         rows = [(each.noise_factor, each.decay * offer.num_steps * weight) for each in offer.rules]
         rules = torch.tensor(rows, dtype=self._flat.payload_dtype, device="cpu")
-        rules = (rules.pin_memory() if device.type == "cuda" else rules).to(device, non_blocking=True).T
+        rules = (
+            (pinned_memory.copy_of(rules) if device.type == "cuda" else rules).to(device, non_blocking=True).T
+        )
         if factors:
             zero = rules.new_zeros(())
             rules[1].mul_(torch.stack([factors.get(index, zero) for index in self.layout]) == 0)
@@ -296,9 +299,11 @@ class Fragment:
                     if not whitens:
                         self._add_decay(group, d, y, factors, sign=1)
                     distances.extend(self._to_gradient(d, y, s, group.elements.start, floor, late_reads))
-                    for matrix in group.step.matrices if whitens else ():
-                        whiten(matrix.view_of(d), matrix.view_of(u), staging)
-                    if whitens:  # Whitening would spread the decay over all directions.
+                    if whitens:
+                        whiten_all(
+                            [(each.view_of(d), each.view_of(u)) for each in group.step.matrices], staging
+                        )
+                        # Whitening would have spread the decay over all directions.
                         self._add_decay(group, d, y, factors, sign=-1)
                     self._descend(group, y, u, d, gain)
                 for move, new in () if s is None else staging.pieces(s, y, writes=1):

@@ -19,9 +19,12 @@ same way, or they are too small to overshoot. Noise can hide the first sign.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
+from collections.abc import Iterable
 
 import torch
 
+from pushreduce import torch_private
 from pushreduce.algorithms.localsgd.outer_step import are_still
 from pushreduce.communication.interface.staging import Staging
 
@@ -29,6 +32,8 @@ _MAX_BLOCK_ROWS = 128
 _SHIFTS = (1 / 2, 1 / 14)
 _BATCH_ELEMENTS = 1 << 22
 """Blocks are whitened together up to this size, which bounds the memory of the intermediate results."""
+_MAX_INVERTED, _FEW_ROWS = 16, 16
+"""On CUDA, torch gives a larger batch of taller matrices to MAGMA, and first waits for the whole device."""
 _NUM_SAMPLED = 1024
 _COSINES, _STEPS_OF_COSINES = (0.88, 0.96), 4
 """The floor rises from 0 to its limit between these cosines, for changes of that many steps. Momentum alone gives 0.7.
@@ -38,6 +43,34 @@ _FIRST_SHARE, _FIRST_STEPS = 0.75, 24
 """The first change gets this share. It fades out over as many further steps, which may have reached the minimum."""
 _SMALL_STEP = 3.5e-5
 """Weights that move this far in a step get half of the floor. That is about what Adam does at a rate of 1e-4."""
+
+
+def whiten_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]], staging: Staging) -> None:
+    """Whitens each matrix, given its momentum. Small ones of one shape, such as adapters, share their kernels."""
+    by_shape = defaultdict(list)
+    for matrix, momentum in pairs:
+        if min(matrix.shape) <= _MAX_BLOCK_ROWS and staging.holds(matrix):
+            by_shape[matrix.shape].append((matrix, momentum))
+        else:
+            whiten(matrix, momentum, staging)
+    for shape, alike in by_shape.items():
+        size = max(1, _BATCH_ELEMENTS // shape.numel())
+        for first in range(0, len(alike), size):
+            matrices, momenta = zip(*alike[first : first + size], strict=True)
+            if len(matrices) == 1:
+                whiten(matrices[0], momenta[0], staging)
+            else:
+                _whiten_together(matrices, momenta)
+
+
+def _whiten_together(matrices: tuple[torch.Tensor, ...], momenta: tuple[torch.Tensor, ...]) -> None:
+    with torch.autocast(matrices[0].device.type, enabled=False):
+        stack = torch.stack(matrices)
+        still = are_still(stack, torch.stack(momenta))
+        wide = stack.mT if stack.shape[1] > stack.shape[2] else stack
+        wide.copy_(_whitened(wide))
+    stack.masked_fill_(still, 0.0)
+    torch_private.foreach_copy_(matrices, stack.unbind())
 
 
 def whiten(matrix: torch.Tensor, momentum: torch.Tensor, staging: Staging) -> None:
@@ -85,8 +118,10 @@ def _whiten_by_rows(tall: torch.Tensor, momentum: torch.Tensor, staging: Staging
 def _inverse_root(gram: torch.Tensor) -> torch.Tensor:
     identity = torch.eye(gram.shape[-1], dtype=gram.dtype, device=gram.device)
     shifted = torch.stack([(gram / t).add_(identity, alpha=t) for t in _SHIFTS])
+    size = len(gram) if len(identity) <= _FEW_ROWS else _MAX_INVERTED // len(_SHIFTS)
     # Unlike `inv`, this does not wait for a GPU. The matrices are positive definite, so it cannot fail.
-    return torch.linalg.inv_ex(shifted).inverse.sum(0)
+    sums = [torch.linalg.inv_ex(each).inverse.sum(0) for each in shifted.split(size, dim=1)]
+    return torch.cat(sums) if len(sums) > 1 else sums[0]
 
 
 def _root_of_trace(grams: torch.Tensor) -> torch.Tensor:

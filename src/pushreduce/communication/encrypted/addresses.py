@@ -73,13 +73,17 @@ def read_secret() -> bytes:
     return os.fsencode(secret)
 
 
-def resolve(host: str) -> str | None:
-    """Returns the IP address of a host, preferring IPv4, or None if its name is unknown now."""
+def resolve_all(host: str) -> list[str]:
+    """Returns the IP addresses of a host, with IPv4 first. There are none if its name is unknown now."""
     with suppress(OSError, UnicodeError):
-        return str(
-            min(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM), key=lambda each: each[0])[4][0]
-        )
-    return None
+        found = sorted(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM), key=lambda each: each[0])
+        return list(dict.fromkeys(str(each[4][0]) for each in found))
+    return []
+
+
+def resolve(host: str) -> str | None:
+    """Returns an address of a host: if possible this machine's own, and otherwise one to which it has a route."""
+    return min(resolve_all(host), key=lambda ip: (not _is_own(ip), _route_to(ip) is None), default=None)
 
 
 def given_port() -> int | None:
@@ -140,9 +144,10 @@ def _is_own(ip: str) -> bool:
 
 def _route_to(ip: str) -> str | None:
     """Returns the address from which this host reaches another. It sends nothing."""
-    with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        return (
-            str(probe.getsockname()[0]).partition("%")[0]
-            if probe.connect_ex((ip, DEFAULT_PORT)) == 0
-            else None
-        )
+    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((ip, DEFAULT_PORT))
+            return str(probe.getsockname()[0]).partition("%")[0]
+    except OSError:  # There is no route, or the system has no IPv6.
+        return None

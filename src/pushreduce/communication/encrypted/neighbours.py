@@ -41,6 +41,8 @@ _GAPS_OF_PATIENCE, _LONGEST_GAP, _SECONDS_TO_FORGET_GAP = 3, 3.0, 60.0
 _STUCK_SECONDS = 5.0
 """A link that is silent for longer is replaced, because a new one recovers from an outage sooner."""
 _SECONDS_TO_CALL_AGAIN = 1.0
+_MIN_PATIENCE_SECONDS = 5.0
+"""A host sends no heartbeat while its script holds the GIL, as it does to parse a large file."""
 _FAILURES = ConnectionError, asyncio.TimeoutError, BadMessageError
 
 
@@ -130,7 +132,7 @@ class Neighbours:
         self._hosts: dict[str, _Host] = {}
         self._incomplete: dict[str, Link] = {}
         self._calling: dict[Address, asyncio.Task[None]] = {}
-        self._ips: dict[Address, str] = {}
+        self._ips: dict[Address, list[str]] = {}
         self._is_closed = threading.Event()
 
     def heard(self) -> dict[str, Neighbour]:
@@ -156,9 +158,9 @@ class Neighbours:
     def _resolve(self, entry: Address) -> None:
         """A name may be unknown at first, and may stand for another address later."""
         while not self._is_closed.is_set():
-            if ip := addresses.resolve(entry.host):
-                self._ips[entry] = ip
-            self._is_closed.wait(_RESOLVE_SECONDS[ip is not None])
+            if ips := addresses.resolve_all(entry.host):
+                self._ips[entry] = ips
+            self._is_closed.wait(_RESOLVE_SECONDS[bool(ips)])
 
     def try_calling(self, wanted: Collection[Address]) -> None:
         """Replaces the further addresses to call. Hosts that are not listed may be reachable too."""
@@ -170,13 +172,14 @@ class Neighbours:
 
     async def _keep_calling(self, address: Address, entry: str) -> None:
         name, pause = "", _RETRY_SECONDS
+        num_failures = 0
         while name != self.own.name and not self._is_closed.is_set():
-            if not (ip := self._ips.get(address) if entry else address.host):
+            if not (ips := self._ips.get(address) if entry else [address.host]):
                 await asyncio.sleep(_RETRY_SECONDS / 10)
                 continue
             while (link := self.link_to(name)) is not None:
                 await link.has_ended.wait()
-            known_as, found = Address(ip, address.port), None
+            known_as, found = Address(ips[num_failures % len(ips)], address.port), None
             try:
                 name = await self._call(known_as, entry)
                 pause = _RETRY_SECONDS if entry or name in self._hosts else pause
@@ -186,7 +189,11 @@ class Neighbours:
                 found = "has another protocol: install the same version of pushreduce on all hosts"
             except _FAILURES:
                 self.differences.pop(known_as, None)
+                num_failures += 1
             if found and entry:
+                num_failures += 1
+                for ip in ips:  # A host counts once, however many addresses it has.
+                    self.differences.pop(Address(ip, address.port), None)
                 self.differences[known_as] = Difference(entry, found, time.monotonic())
             await asyncio.sleep(pause if found or name not in self._hosts else _RETRY_SECONDS / 10)
             pause = pause if entry else min(2 * pause, _RARE_RETRY_SECONDS)
@@ -327,7 +334,11 @@ class Neighbours:
                     link.send("control", HEARTBEAT)
                     if now - link.heard_at > _STUCK_SECONDS + 2 * host.slack:
                         self._end(link, host, has_hung_up=False)
-            patience = _SECONDS_TO_CALL_AGAIN if host.has_hung_up else self.patience_seconds
+            patience = (
+                _SECONDS_TO_CALL_AGAIN
+                if host.has_hung_up
+                else max(self.patience_seconds, _MIN_PATIENCE_SECONDS)
+            )
             if now - host.heard_at > patience + host.slack:
                 self._drop(name, has_departed=False)
 

@@ -40,6 +40,8 @@ from pushreduce.communication.runtime.waiting import WallClock
 _BEAT_SECONDS, _HOSTS_PER_BEAT = 0.25, 8
 """With more neighbours, the heartbeats get rarer."""
 _SECONDS_TO_LOOK_AROUND, _STALE_SECONDS, _SUSPENDED_SECONDS = 3.0, 10.0, 1.0
+_CLOCK_WITH_SLEEP = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""It runs on while the machine is suspended, which the monotonic clock does only on macOS."""
 _NUM_CANCELLATIONS = 20
 _SHORT_BYTES = 1 << 16
 """A closed mesh still sends messages up to this size, because the others may need them to finish their round."""
@@ -152,9 +154,9 @@ class EncryptedNetwork(HostNetwork):
         neighbours, began_at = self._neighbours, time.monotonic()
         while True:
             seconds = _BEAT_SECONDS * max(len(self._own.neighbours) / _HOSTS_PER_BEAT, 1)
-            before = time.clock_gettime(time.CLOCK_BOOTTIME)
+            before = time.clock_gettime(_CLOCK_WITH_SLEEP)
             await asyncio.sleep(seconds)
-            has_stood_still = time.clock_gettime(time.CLOCK_BOOTTIME) - before > seconds + _SUSPENDED_SECONDS
+            has_stood_still = time.clock_gettime(_CLOCK_WITH_SLEEP) - before > seconds + _SUSPENDED_SECONDS
             self.num_suspensions += has_stood_still
             neighbours.patience_seconds, self.entry = self.patience_seconds, neighbours.entry
             neighbours.beat(has_stood_still=has_stood_still)

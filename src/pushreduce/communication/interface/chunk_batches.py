@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from pushreduce import torch_private
+from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
 from pushreduce.communication.interface.staging import Staging
 from pushreduce.communication.interface.wire_format import WireFormat
@@ -179,7 +180,7 @@ class _Payloads:
     def _pinned_payloads(self) -> list[torch.Tensor]:
         # Torch keeps freed pinned memory, and hands it out again once the copies from it are complete.
         sizes = map(self._format.num_bytes, self._call_lengths)
-        return [torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True) for size in sizes]
+        return [pinned_memory.empty([size], torch.uint8) for size in sizes]
 
     def _pieces(
         self, payloads: Sequence[torch.Tensor], messages: Sequence[torch.Tensor]

@@ -26,6 +26,7 @@ from functools import cache
 import numpy as np
 import torch
 
+from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES
 from pushreduce.communication.interface.errors import CorruptMessageError
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat, scratch
@@ -70,7 +71,7 @@ class CompressedAverage:
             raise ValueError(f"'{name}' and its `out` must not share memory")
         self.buffer, self.out = buffer.detach(), out
         self.name, self.wire_format, self.rank, self.size = name, wire_format, rank, size
-        self.is_staged = not wire_format.is_sparse and buffer.is_pinned() and out.is_pinned()
+        self.is_staged = not wire_format.is_sparse and all(map(pinned_memory.serves_gpu, (buffer, out)))
         self.device = torch.device("cuda", torch.cuda.current_device()) if self.is_staged else buffer.device
         """Where the arithmetic runs. A GPU fetches the values from pinned memory."""
         self.error: CorruptMessageError | None = None

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from pushreduce import torch_private
+from pushreduce.communication.interface import pinned_memory
 
 _PIECE_ELEMENTS = 1 << 20
 _STAGED_ELEMENTS = 1 << 22
@@ -217,8 +218,9 @@ class FlatParameters:
 
     def new_host_payload(self) -> torch.Tensor:
         """Allocates an uninitialised payload [num_elements] on the CPU, pinned if the parameters are on a GPU."""
-        pinned = self.device.type == "cuda"
-        return torch.empty(self.num_elements, dtype=self.payload_dtype, pin_memory=pinned, device="cpu")
+        if self.device.type == "cuda":
+            return pinned_memory.empty([self.num_elements], self.payload_dtype)
+        return torch.empty(self.num_elements, dtype=self.payload_dtype, device="cpu")
 
     def host_copies(self) -> list[torch.Tensor]:
         """Returns a copy of each buffer in host memory, because a GPU may have no room for one."""

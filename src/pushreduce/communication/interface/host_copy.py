@@ -12,6 +12,8 @@ from typing import Any
 
 import torch
 
+from pushreduce.communication.interface import pinned_memory
+
 
 class HostCopy:
     """A CPU copy of `tensor` as it is after all work queued so far. A CPU tensor is used directly, without a copy.
@@ -26,7 +28,7 @@ class HostCopy:
         self._on_host = tensor
         if tensor.device.type != "cuda":
             return
-        self._on_host = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True, device="cpu")
+        self._on_host = pinned_memory.empty(tensor.shape, tensor.dtype)
         compute_stream = torch.cuda.current_stream(tensor.device)
         if stream is not None:
             stream.wait_stream(compute_stream)

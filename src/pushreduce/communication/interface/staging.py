@@ -13,6 +13,8 @@ from typing import Any
 
 import torch
 
+from pushreduce.communication.interface import pinned_memory
+
 _PIECES_PER_MODEL, _MIN_ELEMENTS, _MAX_ELEMENTS = 48, 1 << 20, 1 << 26
 """The arithmetic holds about eight pieces at once. At this size, only an embedding is larger than one piece."""
 
@@ -40,8 +42,10 @@ class Staging:
 
     def empty(self, num_elements: int, dtype: torch.dtype) -> torch.Tensor:
         """Allocates an uninitialised vector in that place."""
+        if self._stream is not None:
+            return pinned_memory.empty([num_elements], dtype)
         device = "cpu" if self.is_offloaded else self.device
-        return torch.empty(num_elements, dtype=dtype, device=device, pin_memory=self._stream is not None)
+        return torch.empty(num_elements, dtype=dtype, device=device)
 
     # -- the order of the work -------------------------------------------------------------------------------------
 

@@ -7,10 +7,13 @@ Shared memory and RDMA bypass them, and a simulated cluster has none.
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal, NamedTuple
+
+import psutil
 
 from pushreduce.communication.runtime.sockets import bytes_delivered
 
@@ -135,6 +138,9 @@ def account_of(communicator: Communicator) -> Account:
 
 
 def _age_of_process() -> float:
+    if sys.platform != "linux":
+        return max(0.0, time.time() - psutil.Process().create_time())
+    # On Linux, psutil's value is wrong by up to a second.
     with open("/proc/self/stat", "rb") as file:
         started_ticks = int(file.read().rpartition(b")")[2].split()[19])
     return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - started_ticks / os.sysconf("SC_CLK_TCK"))

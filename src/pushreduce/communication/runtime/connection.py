@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from pushreduce.communication.runtime import backend as backends
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.communication.runtime.launch import StartupError, find_launcher_problem, this_launch
+from pushreduce.communication.runtime.launch import (
+    StartupError,
+    find_launcher_problem,
+    has_agent,
+    is_torchrun,
+    this_launch,
+)
+from pushreduce.settings.section import BAD_INPUT
 
 if TYPE_CHECKING:  # This import needs torch, and reporting bad settings should not have to load torch.
     from pushreduce.communication.interface.communicator import Communicator
@@ -34,6 +42,14 @@ def connect(
         backend: "mpi" (Horovod and MPI), "torch" (torch.distributed) or "auto".
     """
     problem = backends.use(backend) or problem or find_launcher_problem(this_launch(), os.environ)
+    is_portable = backends.name() == "torch" and this_launch().num_ranks == 1 and not is_torchrun()
+    if sys.platform != "linux" and not (
+        is_portable or has_agent()
+    ):  # The watch over a launcher's ranks reads /proc.
+        shutdown.say(
+            "error: under torchrun and MPI, pushreduce needs Linux: start the script with `pushreduce run`"
+        )
+        sys.exit(BAD_INPUT)
     shutdown.install_exception_hook()
     try:
         return backends.current().connect(problem, worker, settings or {})

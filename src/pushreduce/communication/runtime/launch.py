@@ -144,6 +144,12 @@ def has_agent() -> bool:
     return AGENT_VARIABLE in os.environ
 
 
+def is_notebook() -> bool:
+    """Returns whether this process is a kernel of Jupyter or Colab, which outlives its errors and repeats its cells."""
+    shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
+    return hasattr(shell, "kernel")
+
+
 def num_cores() -> int:
     """Returns the host's number of CPU cores. It ignores the affinity, as launchers bind each rank to a core or two."""
     return os.cpu_count() or 1

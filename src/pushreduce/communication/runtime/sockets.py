@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import socket
+import stat
 import struct
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
@@ -15,10 +17,10 @@ _BYTES_ACKED = struct.Struct("=120xQ")
 def open_sockets() -> dict[str, int]:
     """Returns the file descriptors by the sockets' names, which unlike the descriptors are not used again."""
     found = {}
-    for descriptor in os.listdir("/proc/self/fd"):
+    for descriptor in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):
-            if (name := os.readlink(f"/proc/self/fd/{descriptor}")).startswith("socket:"):
-                found[name] = int(descriptor)
+            if stat.S_ISSOCK((status := os.fstat(descriptor)).st_mode):
+                found[f"socket:[{status.st_ino or -descriptor}]"] = descriptor  # macOS numbers no TCP socket.
     return found
 
 
@@ -29,7 +31,7 @@ class Borrowed(socket.socket):
 @contextmanager
 def borrowed(descriptor: int) -> Iterator[socket.socket]:
     # With this type, Python leaves the socket's blocking mode alone even after `socket.setdefaulttimeout`.
-    examined = Borrowed(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+    examined = Borrowed(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
     try:
         yield examined
     finally:
@@ -42,6 +44,8 @@ def bytes_delivered(*, to_other_hosts: bool) -> dict[str, int]:
     Args:
         to_other_hosts: whether to leave out the connections within this host.
     """
+    if sys.platform != "linux":  # Other systems do not count them in this way.
+        return {}
     found = {}
     for name, descriptor in open_sockets().items():
         with suppress(OSError), borrowed(descriptor) as each:  # It may be closed, listening, or not for TCP.

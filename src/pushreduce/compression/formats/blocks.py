@@ -7,6 +7,7 @@ from abc import abstractmethod
 import numpy as np
 import torch
 
+from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.interface.wire_format import WireFormat, scratch, tiles
 
 _SCALE = torch.float32
@@ -49,7 +50,7 @@ class BlockFormat(WireFormat):
             return
         index = torch.from_numpy(blocks)
         if not values.is_cpu:
-            index = index.pin_memory().to(values.device, non_blocking=True)
+            index = pinned_memory.copy_of(index).to(values.device, non_blocking=True)
         whole = values[: (blocks[-1] + 1) * self.block_elements].view(-1, self.block_elements)
         fields = *self._fields(payload, slice(0, len(values))), whole
         codes, scales, errors = (each.index_select(0, index) for each in fields)

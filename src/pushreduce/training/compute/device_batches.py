@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from pushreduce.communication.interface import pinned_memory
 from pushreduce.workloads.batches import Batch, TrainBatches
 
 
@@ -60,7 +61,9 @@ class DeviceBatches:
         self._state_before = self._batches.state_dict()
         batch = next(self._batches)
         # Without pinned memory, the copy would wait for the GPU.
-        pinned = batch._replace(inputs=batch.inputs.pin_memory(), targets=batch.targets.pin_memory())
+        pinned = batch._replace(
+            inputs=pinned_memory.copy_of(batch.inputs), targets=pinned_memory.copy_of(batch.targets)
+        )
         with torch.cuda.stream(self._stream):
             self._prefetched = self._on_device(pinned)
 

@@ -44,8 +44,8 @@ DESCRIPTION = f"""\
 Trains a model in one process, or under torchrun, mpirun or horovodrun.
 Without options, it trains a small CNN on digits with {algorithms.spec(algorithms.DEFAULT).title}.
 
-    # Fine-tune a language model. Run it on two hosts, with N=0 and N=1.
-    torchrun --nnodes 2 --node-rank $N --master-addr node0 -m pushreduce \\
+    # Fine-tune a language model. Run it on two hosts, with one PUSHREDUCE_SECRET.
+    pushreduce run --hosts node0 pushreduce \\
         train --recipe lora --data-dir chats.jsonl --algorithm auto
     # Train on four ranks with MPI, and then for longer.
     mpirun -np 4 pushreduce train --run-dir runs/first

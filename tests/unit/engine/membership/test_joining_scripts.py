@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import socket
 from functools import partial
 
 import pytest
@@ -10,6 +11,7 @@ from small_loop import build
 from torch import nn
 
 from pushreduce import DistributedOptimizer, SharedBatchSampler
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.membership import host
 from pushreduce.training.reporting.metrics import read_records
@@ -379,3 +381,26 @@ def test_a_late_host_takes_over_the_outer_step_of_the_job(on_hosts, outers, caps
     first, *others = on_hosts(script, "abc")
     assert all(torch.equal(first, each) for each in others)
     assert f"the job has begun with `--outer {outers[0]}`" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("epochs", [1, 2], ids=["finished", "interrupted"])
+def test_a_notebooks_cell_can_be_run_again(monkeypatch, epochs):
+    monkeypatch.setattr("pushreduce.engine.joining.is_notebook", lambda: True)
+    monkeypatch.setenv("PUSHREDUCE_SECRET", "a secret for tests")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        listed = f"localhost:{server.getsockname()[1]}"
+
+    def cell(communicator):
+        model, optimizer = wrap(communicator, join=listed)
+        sampler = SharedBatchSampler(DATA, 50, optimizer, epochs=epochs)
+        assert sorted(train_epoch(model, optimizer, sampler, communicator.clock)) == list(range(len(DATA)))
+        return optimizer
+
+    def notebook(communicator):
+        first, second = cell(communicator), cell(communicator)
+        assert first.is_closed
+        second.finish()
+        second.close()
+
+    SimulatedCluster(1).run(notebook)

@@ -18,6 +18,7 @@ import horovod.torch as hvd
 import torch
 from horovod.common.exceptions import HorovodInternalError
 
+from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.mpi.helper_thread import HelperThread
 from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.devices.gpus import SideStream
@@ -174,7 +175,7 @@ def completion(handle: int) -> Steps:
 
 
 def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+    return pinned_memory.empty(tensor.shape, tensor.dtype)
 
 
 @cache

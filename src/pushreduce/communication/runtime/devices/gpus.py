@@ -8,12 +8,13 @@ on a GPU that PyTorch was not compiled for, and only the first kernel fails.
 from __future__ import annotations
 
 import re
-import warnings
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 import torch
+
+from pushreduce.communication.interface import pinned_memory
 
 _HIGH_PRIORITY = -1
 _FOR_ALL_GPUS = 1
@@ -104,14 +105,10 @@ class SideStream:
 def pin(tensor: torch.Tensor) -> None:
     """Pins a tensor's host memory where it is, until it is freed. Torch can pin only a copy, which nobody shares."""
     runtime, storage = torch.cuda.cudart(), tensor.untyped_storage()
-    if code := int(runtime.cudaHostRegister(storage.data_ptr(), storage.nbytes(), _FOR_ALL_GPUS)):
+    if int(runtime.cudaHostRegister(storage.data_ptr(), storage.nbytes(), _FOR_ALL_GPUS)):
         with suppress(RuntimeError):  # CUDA reports the same error again at the next kernel.
             torch.zeros(1, device="cuda").add_(1)
-        warnings.warn(
-            f"CUDA cannot pin {storage.nbytes() / 2**20:.0f} MiB of host memory (error {code}), so copies of the "
-            "weights are slower: free some memory, or raise `ulimit -l`",
-            stacklevel=1,
-        )
+        pinned_memory.use_unpinned(tensor)
         return
     # At exit, CUDA may have ended already.
     weakref.finalize(storage, runtime.cudaHostUnregister, storage.data_ptr()).atexit = False

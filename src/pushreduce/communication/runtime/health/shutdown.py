@@ -27,7 +27,7 @@ from typing import Any, NoReturn
 
 from pushreduce import patches
 from pushreduce.communication.interface.errors import TimeLimitError, UsageError
-from pushreduce.communication.runtime import backend, emulated_host
+from pushreduce.communication.runtime import backend, emulated_host, launch
 from pushreduce.communication.runtime.health import heartbeat
 from pushreduce.settings.section import BAD_INPUT
 
@@ -98,6 +98,8 @@ def notify_launcher(exit_code: int) -> None:
 def install_exception_hook(*, usage_errors_in_one_line: bool = False, is_own_command: bool = False) -> None:
     """Makes an uncaught exception in any thread print its traceback and end all ranks with exit code 1.
 
+    A notebook survives those of threads that are not ours.
+
     Args:
         usage_errors_in_one_line: makes a `UsageError` print one line and exit with code 2 instead. This is for users'
             own scripts. Our commands keep code 1 for a time limit, because the supervisor then restarts the job.
@@ -116,13 +118,23 @@ def install_exception_hook(*, usage_errors_in_one_line: bool = False, is_own_com
         abort("\n".join(name + line for line in lines), 1)
 
     def end_thread(arguments: threading.ExceptHookArgs) -> None:
-        if arguments.exc_type is not SystemExit:
+        if launch.is_notebook() and not _is_of_own_thread(arguments.exc_traceback):
+            threading.__excepthook__(arguments)
+        elif arguments.exc_type is not SystemExit:
             end(arguments.exc_type, arguments.exc_value, arguments.exc_traceback)
 
     sys.excepthook = end
     threading.excepthook = end_thread
     # SystemExit never reaches an exception hook.
     patches.install("sys:exit", _exit, in_all_modules=not is_own_command)
+
+
+def _is_of_own_thread(trace: TracebackType | None) -> bool:
+    """Returns whether the thread is one of this package's, without which training would wait forever."""
+    packages = (
+        frame.f_globals.get("__name__", "").partition(".")[0] for frame, _ in traceback.walk_tb(trace)
+    )
+    return next((each for each in packages if each not in ("threading", "ipykernel")), "") == "pushreduce"
 
 
 def _exit(original: Callable[[Any], NoReturn], status: Any = None, /) -> NoReturn:

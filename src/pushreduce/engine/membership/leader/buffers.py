@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+
 import torch
 from torch import nn
 
@@ -10,8 +12,14 @@ from pushreduce.engine.membership.members import bytes_of, fill
 
 
 def read_buffers(model: nn.Module) -> bytes:
-    copies = (each.detach().to("cpu", copy=True) for each in shared_buffers(model))
-    return b"".join(bytes_of(each.contiguous().view(-1)) for each in copies)
+    """They are joined on their device, because each copy to the host waits for a GPU."""
+    parts = [
+        each.detach().contiguous().view(-1).view(torch.uint8)
+        for each in shared_buffers(model)
+        if each.numel()
+    ]
+    by_device = groupby(parts, key=lambda each: each.device)
+    return b"".join(bytes_of(torch.cat(list(run)).cpu()) for _, run in by_device)
 
 
 def write_buffers(model: nn.Module, data: bytes) -> None:
