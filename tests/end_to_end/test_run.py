@@ -237,6 +237,7 @@ def test_all_hosts_stop_in_a_second_training_and_the_first_keeps_its_result(host
     output = "".join(finish(jobs, 143) + finish(hosts.start_both(*EXACT, *script)))
     assert len(set(re.findall("the first stage ends with .*", output))) == 1
     assert "resuming after step 21" in output
+    assert "a single sample" not in output
     assert "Warning" not in output.replace("Warning: mtime", "")  # Transformers 4 gives that one alone too.
     hosts.assert_as_alone(script)
 

@@ -106,8 +106,16 @@ def without_epochs(trainer: Any) -> Iterator[None]:
     with (
         overriding(trainer, **{skipped: lambda *_, **__: None}, get_batch_samples=lambda *_: ([], None)),
         overriding(trainer.callback_handler, on_epoch_end=lambda *_: trainer.control),
+        wrapping(transformers.trainer.logger, warning=_unless_about_empty_epoch),
     ):
         yield
+
+
+def _unless_about_empty_epoch(
+    warn: Callable[..., None], message: Any, *arguments: Any, **keywords: Any
+) -> None:
+    if "a single sample" not in str(message):
+        warn(message, *arguments, **keywords)
 
 
 def counting_tokens_once(trainer: Any, num_ranks: int) -> AbstractContextManager[None]:
