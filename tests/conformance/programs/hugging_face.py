@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import torch
@@ -34,6 +35,7 @@ OPTIONS = {
 def reset_accelerate():
     AcceleratorState._reset_state(reset_partial_state=True)
     GradientState._reset_state()
+    os.environ.pop("ACCELERATE_MIXED_PRECISION", None)  # Transformers 4 leaves it set for the next trainer.
 
 
 def llama(kind=transformers.LlamaForCausalLM, **options):
