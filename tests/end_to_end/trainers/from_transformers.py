@@ -33,7 +33,7 @@ assert all_equal(trainer.state.best_metric)
 assert abs(loss_of(model) - trainer.state.best_metric) < 1e-4 * trainer.state.best_metric
 assert trainer.state.best_metric < 0.6
 assert rank > 0 or trainer.state.best_model_checkpoint
-for checkpoint in Path("checkpoints").iterdir():
+for checkpoint in Path("checkpoints").glob("checkpoint-*"):
     state = json.loads((checkpoint / "trainer_state.json").read_text())
     assert f"checkpoint-{state['global_step']}" == checkpoint.name
 metrics = trainer.evaluate()
