@@ -6,7 +6,7 @@
 # NAME==VERSION   tries this version instead of the lower bound, for example torch==2.11.0 torchvision==0.26.0
 # --install-only  creates or updates the environment, and runs no tests
 #
-# The tests use the torch.distributed backend, so they need neither Horovod nor MPI. The environment is .venv-lower-bounds.
+# The tests need no Horovod, and bring their own MPI for mpi4py. The environment is .venv-lower-bounds.
 # It needs Python 3.10 (set PYTHON to its path) and about 8 GB of disk space, and it is kept for the next run.
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -44,7 +44,13 @@ versions.update(each.split("==") for each in sys.argv[1:])
 print(*(f"{name}=={version}" for name, version in versions.items()), sep="\n")
 PYTHON
 echo "Installing into $venv"
-python -m pip install --quiet --no-compile -r "$venv/requirements.txt"
+# Most users have no MPI, so only the tests of the mailbox get mpi4py and an MPI library.
+with_mpi=$venv/with_mpi
+python -m pip uninstall --quiet --quiet --yes mpi4py
+grep -v '^mpi4py==' "$venv/requirements.txt" | xargs python -m pip install --quiet --no-compile
+[ -x "$with_mpi/bin/pip" ] || "$python" -m venv "$with_mpi"
+grep -E '^(mpi4py|numpy|psutil|pytest|pytest-timeout)==' "$venv/requirements.txt" |
+  xargs "$with_mpi/bin/python" -m pip install --quiet "mpich==$mpich_version"
 [ -z "$install_only" ] || exit 0
 
 # pip has compiled nothing, so Python should keep what it compiles.
@@ -58,7 +64,7 @@ part() {
   echo "== $1"
   timeout --foreground --kill-after 30 1200 "${@:2}" || failed+=("$1")
 }
-pytest=(python -m pytest -q --tb=short)
+pytest=(python -m pytest -q --tb=short --disable-warnings)
 on_two_ranks=(torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2)
 
 part "the algorithms against their oracles" "${on_two_ranks[@]}" -m pushreduce self-test
@@ -67,6 +73,7 @@ part "fine-tuning" "${pytest[@]}" tests/unit/workloads/fine_tuning --ignore test
 part "the other workloads, compression, settings, reports and the encrypted network" "${pytest[@]}" -m "not slow" \
   tests/unit/{workloads,settings,training/reporting} --ignore tests/unit/workloads/fine_tuning \
   tests/unit/compression/test_compressors.py tests/unit/communication/test_encrypted_network.py
+PATH=$with_mpi/bin:$PATH part "the mailbox on MPICH" mpirun -np 2 "${pytest[@]}" -p no:cacheprovider -m "not slow" tests/mailbox
 part "the manual" mkdocs build --quiet --site-dir "$venv/site"
 part "the comparisons with DDP" "${pytest[@]}" tests/conformance -k torch-2
 # The conftest.py of that folder skips all tests if there is no mpirun.

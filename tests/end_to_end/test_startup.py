@@ -173,6 +173,12 @@ connection.connect()
     assert re.search(r"error: MPI cannot be loaded .* \(rank 1 on ", output), output
 
 
+def test_a_horovod_without_mpi4py_is_not_told_to_build_again(tmp_path: Path) -> None:
+    code, output = run(tmp_path, 'sys.modules["mpi4py"] = None\nconnection.connect()', *ranks(2))
+    assert code == 2, output
+    assert "run `pip install mpi4py`" in output
+
+
 def test_an_exception_before_mpi_has_started_ends_all_with_its_traceback(tmp_path: Path) -> None:
     code, output = run(
         tmp_path,

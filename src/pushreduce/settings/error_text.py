@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from urllib.parse import unquote, urlsplit
 
 EXTRA_OF_MODULE = {
+    "mpi4py": "mpi",
     "torchvision": "vision",
     "sentencepiece": "text",
     "sacrebleu": "text",

@@ -88,7 +88,7 @@ def test_the_horovod_build_uses_the_projects_versions() -> None:
     assert torch.contains(f"{major}.{minor}")  # The torch backend also accepts older versions.
     assert f"<{target.FIRST_UNSUPPORTED_TORCH}" in map(str, torch)
     for requirement in map(Requirement, target.SHARED_REQUIREMENTS):
-        assert requirement == bounds()[requirement.name]
+        assert requirement == (bounds() | bounds("mpi"))[requirement.name]
     assert set(wheel.PYTHON_BUILD_TOOLS) <= {f"{name}=={version}" for name, version in pinned().items()}
 
 

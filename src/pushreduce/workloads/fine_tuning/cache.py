@@ -110,7 +110,9 @@ def _packed(table: pyarrow.Table, length: int) -> pyarrow.Table:
     had_bars = datasets.is_progress_bar_enabled()
     datasets.disable_progress_bar()
     try:
-        return pack_dataset(datasets.Dataset(table), length, "bfd").data.table
+        # Without a fingerprint, `datasets` pickles the whole table to compute one, which fails with some pyarrows.
+        dataset = datasets.Dataset(table, fingerprint="unpacked")
+        return pack_dataset(dataset, length, "bfd").data.table
     finally:
         if had_bars:
             datasets.enable_progress_bar()

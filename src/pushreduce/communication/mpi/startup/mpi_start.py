@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,9 @@ def start_mpi() -> Any:
         mpi4py.rc.finalize = True
         from mpi4py import MPI
     except (ImportError, RuntimeError) as error:
-        raise StartupError(f"MPI cannot be loaded ({one_line(error)}); {REMEDY}") from error
+        lacks_only_mpi4py = find_spec("mpi4py") is None and find_spec("horovod") is not None
+        remedy = "run `pip install mpi4py`" if lacks_only_mpi4py else REMEDY
+        raise StartupError(f"MPI cannot be loaded ({one_line(error)}); {remedy}") from error
     if not MPI.Is_initialized():
         import psutil
 
