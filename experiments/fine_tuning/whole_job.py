@@ -117,7 +117,7 @@ def table_of(rows: list[dict[str, Any]]) -> str:
             timing.median_and_range([float(row[name]) / unit for row in own], num_decimals)
             for name, unit, num_decimals in columns
         )
-        lines.append([system, len(own), *(each if len(own) > 1 else each.split()[0] for each in cells)])
+        lines.append([system, len(own), *cells])
     return markdown_table(
         ["", "n", "From start to exit, s", "Validation loss", "Sent by the first host, MB"], lines
     )

@@ -59,7 +59,7 @@ def step_seconds(times_by_rank: Sequence[Sequence[float]]) -> list[float]:
 def median_and_range(values: Sequence[float], num_decimals: int, note: str = "") -> str:
     """Returns a table's cell, such as "1.10 (0.97 to 1.25)". The `note` follows the range inside the parentheses."""
     median, least, most = (f"{of(values):.{num_decimals}f}" for of in (np.median, min, max))
-    return f"{median} ({least} to {most}{note})"
+    return median if len(values) == 1 and not note else f"{median} ({least} to {most}{note})"
 
 
 def describe(values: Sequence[float]) -> dict[str, Any]:

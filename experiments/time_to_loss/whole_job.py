@@ -88,8 +88,7 @@ def table_of(rows: list[dict[str, Any]]) -> str:
         cells = [title]
         for own in by_hosts:
             values = [sum(float(row[name]) for name in columns.split()) / unit for row in own]
-            cell = timing.median_and_range(values, num_decimals)
-            cells.append(cell if len(values) > 1 else cell.partition(" ")[0])
+            cells.append(timing.median_and_range(values, num_decimals))
         return cells
 
     lines = [

@@ -93,7 +93,7 @@ def table_of(rows: list[dict[str, Any]], program: str) -> str:
         shares = [each / sum(1 / its for its in slowness) for each in speed_ups]
         columns = (seconds, 0), (speed_ups, 2), (shares, 2), (column(fleet, "validation_loss"), 3)
         cells = [timing.median_and_range(*each) for each in columns]
-        lines.append([fleet, *(each if len(seconds) > 1 else each.split()[0] for each in cells)])
+        lines.append([fleet, *cells])
     headings = [
         "From start to exit, s",
         "Speed-up",

@@ -173,6 +173,7 @@ connection.connect()
     assert re.search(r"error: MPI cannot be loaded .* \(rank 1 on ", output), output
 
 
+@pytest.mark.slow
 def test_a_horovod_without_mpi4py_is_not_told_to_build_again(tmp_path: Path) -> None:
     code, output = run(tmp_path, 'sys.modules["mpi4py"] = None\nconnection.connect()', *ranks(2))
     assert code == 2, output
