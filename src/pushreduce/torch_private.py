@@ -98,6 +98,16 @@ def buffer_of(module: nn.Module, name: str) -> torch.Tensor | None:
     return module._buffers.get(name)
 
 
+def unsaved_buffer_names(model: nn.Module) -> set[str]:
+    """Returns the names of the non-persistent buffers. Unlike `state_dict()`, it runs no hooks."""
+    return {
+        f"{prefix}.{name}".removeprefix(".")
+        for prefix, module in model.named_modules(remove_duplicate=False)
+        for name in module._non_persistent_buffers_set
+        if buffer_of(module, name) is not None
+    }
+
+
 def mark_as_stepped(optimizer: Any) -> None:
     """Tells learning-rate schedulers that `optimizer.step()` has been called."""
     optimizer._opt_called = True

@@ -11,7 +11,7 @@ import torch
 from launch import Job, python, run_command
 from safetensors.torch import load_file
 from test_torch_backend import free_port
-from tiny_pretrained import save_model, save_rows
+from tiny_pretrained import save_chats, save_model, save_rows
 
 from pushreduce.integrations.attached import state_file
 
@@ -211,6 +211,19 @@ def test_the_commands_of_trl_give_one_machines_adapters(hosts, method, tmp_path,
     (tmp_path / "sitecustomize.py").write_text("import torch; torch.manual_seed(0)")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     hosts.assert_as_alone(script, "out/adapter_model.safetensors")
+
+
+@pytest.mark.slow
+def test_the_lora_recipe_gives_one_machines_adapters(hosts, tmp_path):
+    save_chats(tmp_path / "chats.jsonl")
+    words = ["-m", "pushreduce", "train", *EXACT, "--recipe", "lora", "--max-steps", "4", "--run-dir", "out"]
+    words += ["--model", str(save_model(tmp_path / "model")), "--data-dir", str(tmp_path / "chats.jsonl")]
+    outputs = finish(hosts.start_both(*words))
+    assert "finished. The job's reports are on 127.0.0.1" in outputs[1]
+    alone = run_command([PYTHONS[0], *words], cwd=hosts.disk("alone"), timeout_seconds=SECONDS)
+    assert alone.exit_code == 0, alone.output
+    adapters = (load_file(hosts.disk(each) / "out/model/adapter_model.safetensors") for each in (0, "alone"))
+    torch.testing.assert_close(*adapters, atol=1e-5, rtol=0)
 
 
 @pytest.mark.slow

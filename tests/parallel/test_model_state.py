@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 
+from pushreduce import DistributedOptimizer
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.algorithms.powersgd.algorithm import PowerSGD
@@ -140,6 +141,29 @@ def test_an_evaluation_may_replace_buffers_and_add_some(ranks):
     for rank, (table, another) in enumerate(ranks.run(body)):
         assert torch.equal(table, torch.arange(8.0 + rank))
         assert torch.equal(another, torch.ones(2))
+
+
+@pytest.mark.parametrize("algorithm", ["allreduce", "lasgd"])
+def test_an_unsaved_buffer_that_other_ranks_lack_stays_local(ranks, algorithm):
+    """Versions of Transformers differ in such buffers."""
+
+    def body(communicator):
+        rank = communicator.rank
+        model = nn.Sequential(nn.Linear(3, 1))
+        model[0].register_buffer(f"own{rank}", torch.full((rank + 1,), rank + 1.0), persistent=False)
+        model[0].register_buffer("common", torch.full((2,), rank + 5.0), persistent=False)
+        plain = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer = DistributedOptimizer(plain, model, algorithm, communicator=communicator)
+        model[0].common.add_(1.0)
+        model(torch.ones(3)).sum().backward()
+        optimizer.step()
+        with optimizer.consensus():
+            values = [each.tolist() for each in model.buffers()]
+        optimizer.close()
+        return values
+
+    for rank, values in enumerate(ranks.run(body)):
+        assert values == [[rank + 1.0] * (rank + 1), [6.0, 6.0]]
 
 
 def test_consensus_is_the_mean_of_the_workers(ranks):

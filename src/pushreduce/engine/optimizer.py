@@ -21,6 +21,7 @@ from torch.utils.hooks import RemovableHandle
 from pushreduce import algorithms, torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.local_update import clear_gradients
+from pushreduce.algorithms.base.rank_local import keep_unmatched_local, unsaved_buffers
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer, parameters_of, parts_of
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
@@ -128,7 +129,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     ) -> None:
         self.communicator = ranks = communicator or process.own_communicator()
         coordinator = coordinator_of(ranks)
-        coordinator.meet("DistributedOptimizer()")
+        unsaved_by_rank = coordinator.meet("DistributedOptimizer()", unsaved_buffers(model))
+        keep_unmatched_local(model, unsaved_by_rank)
         wrapped: Any = build_on_all(
             ranks, lambda: CombinedOptimizer(optimizer) if isinstance(optimizer, list | tuple) else optimizer
         )

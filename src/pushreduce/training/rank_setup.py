@@ -22,6 +22,7 @@ from torch import nn
 
 from pushreduce import algorithms, workloads
 from pushreduce.algorithms.auto.choice import Choice
+from pushreduce.algorithms.base.rank_local import keep_unmatched_local, unsaved_buffers
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.accounting import account_of
@@ -138,6 +139,7 @@ def run_rank(
             return initial_model(settings, workload, first_device)
 
     model = build_on_all(communicator, build_model)
+    keep_unmatched_local(model, communicator.allgather(unsaved_buffers(model)))
     if (first_device.type == "cuda" or settings.dry_run) and not settings.training.fsdp:
         agree(communicator, lambda: memory.try_largest_batch(settings, workload, model))
     agree(communicator, lambda: check_batch_of_one(model, workload, settings.optimizer.global_batch_size))

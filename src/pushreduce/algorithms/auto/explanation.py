@@ -75,8 +75,8 @@ def _promise(option: Option, facts: Facts) -> str:
         )
     speed_up = facts.batch.alone / (option.seconds + facts.start_up_seconds / job.num_steps)
     return (
-        f", and the job trains {speed_up:.2f} times as fast as on the fastest host alone{condition}, counting these "
-        "measurements but no evaluations or checkpoints"
+        f", and the job trains {speed_up:.2f} times as fast as on the fastest host alone{condition}, counting "
+        "auto's own measurements but no evaluations or checkpoints"
     )
 
 

@@ -150,7 +150,9 @@ class Agent:
 
     def _port_to_open(self) -> str:
         network = self._network
-        return f"port {network.port} here" if network.entry else f"the port of {listed(network.listed, 'or')}"
+        if network.entry:
+            return f"port {network.port} here"
+        return f"the port of {listed(network.listed, 'or')}. This host listens on port {network.port}"
 
     def _run_script(self, socket_path: str) -> bool:
         """Returns whether the script has finished. Otherwise it has to start again."""
@@ -365,6 +367,8 @@ class Agent:
     def _finish(self) -> None:
         """Stays while other members may need this host's last messages, or need it as their relay."""
         self._publish(phase="finished")
+        if not self._own.reports:
+            self._say(f"finished. The job's reports are on {rules.labels_of(self._own.team)[0]}")
         for others in self._ticks():
             if self._signals or all(each.team != self._own.team for each in rules.active(others.values())):
                 break
