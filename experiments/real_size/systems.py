@@ -22,6 +22,7 @@ PEERS = {
 }
 """The titles of PyTorch's own systems, which always run over gloo."""
 OF_AUTO: dict[str, tuple[str, dict[str, Any]]] = {
+    "scaled-4": ("localsgd", streaming(4, 1, 4, False).settings),
     "whitened-4": ("localsgd", streaming(4, 1, 4, False, outer="whitened").settings),
     "whitened-10": ("localsgd", streaming(10, 1, 2, False, outer="whitened").settings),
     "low-rate-4": ("localsgd", streaming(4, 1, 4, False, outer="nesterov").settings),

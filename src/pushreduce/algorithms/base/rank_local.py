@@ -23,9 +23,17 @@ _unmatched_buffers = WeakKeyDictionary[nn.Module, set[str]]()
 
 
 def rank_local_tensors(model: nn.Module) -> set[torch.Tensor]:
+    """Returns the tensors that the script keeps apart, and the buffers that other ranks lack."""
+    local = kept_apart_by_script(model)
+    if names := _unmatched_buffers.get(unwrapped(model)):
+        local |= {each for name, each in unwrapped(model).named_buffers() if _plain(name) in names}
+    return local
+
+
+def kept_apart_by_script(model: nn.Module) -> set[torch.Tensor]:
     """Returns the tensors that the model's list names. As under DDP, the lists of submodules do not count."""
     model = unwrapped(model)
-    names = set(map(_plain, getattr(model, IGNORED, ()))) | _unmatched_buffers.get(model, set())
+    names = set(map(_plain, getattr(model, IGNORED, ())))
     outside = trained_outside.get(model, set())
     outside = outside.difference(model.parameters()) if outside else set()
     if not names:

@@ -19,7 +19,7 @@ from torch import nn
 
 from pushreduce.algorithms.base.consensus_buffers import is_statistic
 from pushreduce.algorithms.base.differing import is_plain
-from pushreduce.algorithms.base.rank_local import rank_local_tensors
+from pushreduce.algorithms.base.rank_local import kept_apart_by_script
 
 _DEPTH = 2
 """It reaches `callback.ema.shadow_params`."""
@@ -99,7 +99,7 @@ def find_averages(
     buffers: _Named = {}
     live = [each for each in [*model.parameters(), *model.buffers()] if is_plain(each)]
     seen, shapes = {each.data_ptr() for each in live}, {each.shape for each in live}
-    local_shapes = {each.shape for each in rank_local_tensors(model)}
+    local_shapes = {each.shape for each in kept_apart_by_script(model)}
     buffer_names = dict(model.named_buffers()).keys()
     counts: Counter[str] = Counter()  # Positions would not do, as rank 0 may have more callbacks.
     for holder in holders:
@@ -115,7 +115,7 @@ def find_averages(
                     or any(is_plain(p) and p.shape not in shapes for p in named.values())
                 ):
                     continue
-                local = local.union(*map(rank_local_tensors, found.modules()))
+                local = local.union(*map(kept_apart_by_script, found.modules()))
             elif _are_weights(list(found.values()), model):
                 named, own_buffers = found, {name: found[name] for name in found.keys() & buffer_names}
             else:

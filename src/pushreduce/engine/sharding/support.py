@@ -11,7 +11,7 @@ from torch.distributed.tensor import DTensor, Shard
 
 from pushreduce.algorithms import problem_with_sharding
 from pushreduce.algorithms.base.differing import checksums_of
-from pushreduce.algorithms.base.rank_local import IGNORED, rank_local_tensors
+from pushreduce.algorithms.base.rank_local import IGNORED, kept_apart_by_script
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
@@ -80,7 +80,7 @@ def _check_model(model: nn.Module) -> None:
                 f"parameter '{name}' is not sharded, so the ranks of a host would not average its gradient: call "
                 "fully_shard on the whole model last, without ignored_params"
             )
-    if rank_local_tensors(model):
+    if kept_apart_by_script(model):
         raise UsageError(f"a sharded model cannot keep tensors apart on each rank: remove {IGNORED}")
     if any(isinstance(each, nn.SyncBatchNorm) for each in model.modules()):
         raise UsageError(
