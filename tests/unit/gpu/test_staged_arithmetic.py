@@ -294,6 +294,6 @@ def test_hosts_that_cannot_pin_memory_get_the_same_weights(monkeypatch):
         return weights_of(algorithm)
 
     expected = run_on_fake_gpus(SimulatedCluster(2), body)
-    monkeypatch.setattr(pinned_memory, "torch", SimpleNamespace(empty=empty))
+    monkeypatch.setattr(pinned_memory, "torch", SimpleNamespace(empty=empty, empty_like=torch.empty_like))
     with pytest.warns(UserWarning, match="cannot pin"):
         torch.testing.assert_close(run_on_fake_gpus(SimulatedCluster(2), body), expected, rtol=0, atol=0)
