@@ -23,8 +23,8 @@ PYTHONS = os.environ.get("PUSHREDUCE_TEST_OTHER_PYTHON", sys.executable), sys.ex
 """scripts/test_lower_bounds.sh gives the hosts different versions of everything."""
 WITHOUT_COST = """
 from pushreduce.cli.main import main
-from pushreduce.cluster.run import team
-team._SECONDS_TO_REGROUP = -1e9
+from pushreduce.cluster.run import rendezvous
+rendezvous._SECONDS_TO_REGROUP = -1e9
 main()
 """
 """The command, for jobs that are too short to repay any restart."""

@@ -19,7 +19,7 @@ from typing import Any
 from pushreduce import algorithms
 from pushreduce.cli.entry import fail
 from pushreduce.cluster.run.options import Options, command_of, visible_gpus
-from pushreduce.cluster.run.team import MAX_RANKS
+from pushreduce.cluster.run.rendezvous import MAX_RANKS
 from pushreduce.communication.encrypted.addresses import parse_hosts
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.peer_messages import MAX_HOSTS

@@ -4,7 +4,7 @@
 | --- | --- |
 | `options` | The user's command, and this host's GPUs |
 | `script` | One start of the script's processes |
-| `team` | The hosts' statuses, and the rules by which they form a team |
+| `rendezvous` | The hosts' statuses, and the rules by which they form a worker group |
 | `agent` | What a host does, from its start to its exit |
 
 `integrations/attached` is the side inside the script.

@@ -1,4 +1,4 @@
-"""What `pushreduce run` does on one host: it waits for others, starts the script, and watches its team."""
+"""What `pushreduce run` does on one host: it waits for others, starts the script, and watches its workers."""
 
 from __future__ import annotations
 
@@ -13,18 +13,19 @@ import uuid
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from typing import Any
 
 from msgspec.structs import replace
 
 from pushreduce.algorithms import AUTO
-from pushreduce.cluster.run import team as rules
+from pushreduce.cluster.run import rendezvous
 from pushreduce.cluster.run.options import Options
+from pushreduce.cluster.run.rendezvous import MAX_FAILURES, Member, Status, WorkerGroup
 from pushreduce.cluster.run.script import Script
-from pushreduce.cluster.run.team import MAX_FAILURES, Member, Status, Team
 from pushreduce.communication.encrypted.network import EncryptedNetwork
-from pushreduce.communication.encrypted.switchboard import Seat
-from pushreduce.communication.interface.agent_messages import Failed, Interruption, Place
+from pushreduce.communication.encrypted.switchboard import Worker
+from pushreduce.communication.interface.agent_messages import Failed, Interruption, RendezvousInfo
 from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.health import outage
 from pushreduce.settings.error_text import listed
@@ -39,6 +40,7 @@ _SECONDS_TO_TELL_OTHERS = 5.0
 _SECONDS_TO_EXPLAIN = 10.0
 _SECONDS_TO_FORGIVE = 3600.0
 _MAX_ERROR_LENGTH = 20_000
+_CRASHED = "the script has crashed on this host"
 _CANNOT_RESUME = (
     "the script cannot resume: start all hosts again, with --script-resumes if it loads its own checkpoints"
 )
@@ -58,12 +60,28 @@ class _ExitError(Exception):
         self.ends_job = ends_job
 
 
+@dataclass
+class _Stop:
+    """What an agent has learnt about why its worker group stops. The ranks save in the meantime, so it may grow."""
+
+    reason: str = ""
+    """The first reason for a restart or for leaving, as the user was told."""
+    error: _ExitError | None = None
+    """The first error of any member's script. It ends the job."""
+    has_lost_rank: bool = False
+    """Whether some rank will not answer any more, so that the others must save without it."""
+
+    @property
+    def is_due(self) -> bool:
+        return bool(self.reason) or self.error is not None
+
+
 def _refusal(cause: str, *, ends_job: bool = False) -> _ExitError:
     return _ExitError(Failed(f"error: {cause}", BAD_INPUT, is_printed=False), ends_job=ends_job)
 
 
 class Agent:
-    """The constructor listens on this host's port, or raises UsageError."""
+    """Runs one host's part of the job. The constructor listens on this host's port, or raises UsageError."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
@@ -79,7 +97,7 @@ class Agent:
         self._last_line = ""
 
     def run(self) -> int:
-        """Returns the exit code."""
+        """Starts the script as often as the job needs, and returns the exit code."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, lambda number, _: self._signals.append(number))
@@ -98,7 +116,7 @@ class Agent:
     def _publish(self, **changes: Any) -> None:
         if (status := replace(self._own, **changes)) != self._own or status.phase == "waiting":
             self._own = status
-            self._network.publish(status, is_running=status.num_teams > 0)
+            self._network.publish(status, is_running=status.num_rounds > 0)
 
     def _ticks(self, script: Script | None = None) -> Iterator[Statuses]:
         """Yields the other hosts' statuses whenever something may have changed."""
@@ -122,7 +140,7 @@ class Agent:
     # -- before training -------------------------------------------------------------------------------------------
 
     def _await_hosts(self) -> None:
-        """The script starts only afterwards, because it has to know whether it is the one that reports."""
+        """Waits for enough hosts. The script starts afterwards, because it must know whether it reports."""
         network, began_at = self._network, time.monotonic()
         self._publish()
         for others in self._ticks():
@@ -136,8 +154,8 @@ class Agent:
                 return
 
     def _lacks_hosts(self, others: Statuses) -> bool:
-        hosts = rules.active([self._own, *others.values()])
-        if len(hosts) >= self._options.min_hosts or rules.has_begun(hosts):
+        hosts = rendezvous.active([self._own, *others.values()])
+        if len(hosts) >= self._options.min_hosts or rendezvous.has_begun(hosts):
             return False
         self._say(
             f"waiting for {self._options.min_hosts} hosts (--min-hosts), of which {len(hosts)} can be reached. "
@@ -155,25 +173,25 @@ class Agent:
         return f"the port of {listed(network.listed, 'or')}. This host listens on port {network.port}"
 
     def _run_script(self, socket_path: str) -> bool:
-        """Returns whether the script has finished. Otherwise it has to start again."""
-        others = rules.active(self._network.statuses().values())
+        """Runs the script once, and returns whether it has finished. Otherwise it has to start again."""
+        others = rendezvous.active(self._network.statuses().values())
         reports = all(self._own.precedence < each.precedence for each in others)
         with closing(Script(self._options, self._network, socket_path, reports=reports)) as script:
-            member = replace(self._own.member, ticket=script.switchboard.ticket)
-            self._publish(member=member, phase="loading", reports=reports, team=())
-            if not self._join_team(script):
+            member = replace(self._own.member, attempt_id=script.switchboard.attempt_id)
+            self._publish(member=member, phase="loading", reports=reports, group=())
+            if not self._rendezvous(script):
                 return False
             self._train(script)
             if script.has_finished:
                 self._finish()
             return script.has_finished
 
-    def _join_team(self, script: Script) -> bool:
-        """Returns False if the script has to start again instead."""
+    def _rendezvous(self, script: Script) -> bool:
+        """Waits until this host is in a worker group. It returns False if the script must start again instead."""
         for others in self._ticks(script):
             self._leave_if_signalled()
-            has_begun = rules.has_begun([self._own, *others.values()])
-            is_newcomer = has_begun and not self._own.num_teams
+            has_begun = rendezvous.has_begun([self._own, *others.values()])
+            is_newcomer = has_begun and not self._own.num_rounds
             if failure := script.failure:
                 raise _ExitError(failure, ends_job=not is_newcomer)
             if script.has_crashed:
@@ -195,26 +213,26 @@ class Agent:
             if wanted and (wanted[0] == self._own.member) != self._own.reports:
                 self._say("the script starts again, because another host reports now")
                 break
-            self._publish(team=wanted)
-            if team := rules.agreed_team(self._own, others):
-                self._seat(script, team)
+            self._publish(group=wanted)
+            if group := rendezvous.agreed_group(self._own, others):
+                self._assign_ranks(script, group)
                 return True
             if not self._lacks_hosts(others) and not wanted and script.seconds_ready > _SECONDS_TO_EXPLAIN:
                 self._say("this host is ready, and waits for the others")
         return False
 
-    def _proposal(self, others: Statuses) -> Team:
-        """There is none until the newcomers that this host refuses have left."""
+    def _proposal(self, others: Statuses) -> WorkerGroup:
+        """Returns the group that this host wants. It is empty until the newcomers that it refuses have left."""
         for each in others.values():
-            is_newcomer = not each.num_teams and each.phase == "ready"
-            if is_newcomer and (reason := rules.unreliability(self._recent_failures(each.identity))):
+            is_newcomer = not each.num_rounds and each.phase == "ready"
+            if is_newcomer and (reason := rendezvous.unreliability(self._recent_failures(each.identity))):
                 self._refuse(each, reason)
                 return ()
-        return rules.proposal(self._own, others.values(), self._options.min_hosts)
+        return rendezvous.proposal(self._own, others.values(), self._options.min_hosts)
 
     def _refuse(self, other: Status, reason: str) -> None:
         self._say(f"{other.member.label} is left out, because {reason}")
-        self._publish(refusals={**self._own.refusals, other.member.ticket: reason})
+        self._publish(refusals={**self._own.refusals, other.member.attempt_id: reason})
 
     def _facts(self) -> dict[str, str]:
         options = self._options
@@ -228,118 +246,138 @@ class Agent:
 
     def _compare_with(self, others: Statuses, *, has_begun: bool) -> None:
         for each in others.values():
-            if each.phase == "ready" and (each.num_teams or not has_begun):
+            if each.phase == "ready" and (each.num_rounds or not has_begun):
                 pair = sorted([self._own, each], key=lambda status: status.precedence)
-                if found := rules.difference(*pair):
+                if found := rendezvous.difference(*pair):
                     raise _refusal(found, ends_job=True)
 
     def _end_with_failed_host(self, others: Statuses) -> None:
-        has_begun = rules.has_begun([self._own, *others.values()])
+        has_begun = rendezvous.has_begun([self._own, *others.values()])
         for each in others.values():
-            if each.phase == "failed" and (each.num_teams or not has_begun):
+            if each.phase == "failed" and (each.num_rounds or not has_begun):
                 raise _failure_of(each)
 
     def _leave_if_unwanted(self, others: Statuses) -> None:
         for each in others.values():
-            if reason := each.refusals.get(self._own.member.ticket):
+            if reason := each.refusals.get(self._own.member.attempt_id):
                 raise _refusal(f"this host is left out, because {reason}")
-            if each.phase == "finished" and not self._own.num_teams:
+            if each.phase == "finished" and not self._own.num_rounds:
                 raise _refusal(
                     f"the job has ended without this host: take the model from {each.member.label}"
                 )
 
-    def _seat(self, script: Script, team: Team) -> None:
-        self._publish(phase="training", team=team, num_teams=self._own.num_teams + 1)
+    def _assign_ranks(self, script: Script, group: WorkerGroup) -> None:
+        self._publish(phase="training", group=group, num_rounds=self._own.num_rounds + 1)
         if self._own.resumption == "none":
             self._network.patience_seconds = outage.given_seconds() or outage.DEFAULT_SECONDS
-        labels = dict(zip((each.name for each in team), rules.labels_of(team), strict=True))
-        seats = [Seat(each.name, each.ticket, index) for each in team for index in range(each.num_ranks)]
-        script.switchboard.seats = seats
-        name = " ".join(each.ticket for each in team)
-        hosts = [labels[each.host] for each in seats]
-        for rank, seat in enumerate(seats):
-            if seat.host == self._network.name:
-                script.switchboard.tell(seat.local_rank, Place(name, rank, hosts))
-        ranks = f", with {len(seats)} processes" * (len(seats) > len(team))
-        self._say(f"training on {listed(labels.values(), 'and')}{' alone' * (len(team) == 1)}{ranks}")
+        labels = dict(zip((each.name for each in group), rendezvous.labels_of(group), strict=True))
+        workers = [
+            Worker(each.name, each.attempt_id, index) for each in group for index in range(each.num_ranks)
+        ]
+        script.switchboard.workers = workers
+        run_id = " ".join(each.attempt_id for each in group)
+        hosts = [labels[each.host] for each in workers]
+        for rank, worker in enumerate(workers):
+            if worker.host == self._network.name:
+                script.switchboard.tell(worker.local_rank, RendezvousInfo(run_id, rank, hosts))
+        ranks = f", with {len(workers)} processes" * (len(workers) > len(group))
+        self._say(f"training on {listed(labels.values(), 'and')}{' alone' * (len(group) == 1)}{ranks}")
 
     # -- during training -------------------------------------------------------------------------------------------
 
     def _train(self, script: Script) -> None:
-        """Returns when the script has finished, or has stopped for a restart."""
-        cause, error = "", None
-        is_loss = False
+        """Watches the worker group, and returns when the script has finished or has stopped for a restart."""
+        stop = _Stop()
         for others in self._ticks(script):
             if script.has_finished:
                 return
-            # After an interruption, an exit code is no error.
-            if error is None and (error := self._error(script.reported_failure if cause else script.failure)):
-                self._publish_failure(error.failed)
-            loss = "the script has crashed on this host" if script.has_crashed else self._lost_member(others)
-            is_loss = is_loss or bool(loss or error)
-            if not (cause or error) and (cause := self._planned_stop(script, others) or loss):
-                self._publish(phase="stopping", is_leaving=bool(self._signals))
-                self._say(cause)
-            if cause or error:
-                script.interrupt(Interruption(is_loss, is_final=bool(self._signals or error)))
+            self._update_stop(stop, script, others)
+            if stop.is_due:
+                is_final = bool(self._signals) or stop.error is not None
+                script.interrupt(Interruption(stop.has_lost_rank, is_final))
                 if script.has_stopped or len(self._signals) > 1:
                     break
-        if error is not None:
-            raise error
+        if stop.error is not None:
+            raise stop.error
         if self._own.resumption == "none" and not self._signals:
-            raise _refusal(f"{cause}, and {_CANNOT_RESUME}", ends_job=True)
-        gone = list(filter(self._is_gone, self._own.team))
-        # If most seem to be gone, it is this host whose link has failed.
-        for member in gone if 2 * len(gone) <= len(self._own.team) else ():
-            if member.name in self._seen and not self._network.has_departed(member.name):
-                self._failures[self._seen[member.name][0].identity].append(time.monotonic())
+            raise _refusal(f"{stop.reason}, and {_CANNOT_RESUME}", ends_job=True)
+        self._count_lost_members()
         if script.has_crashed and not self._signals:
             self._count_crash()
+
+    def _update_stop(self, stop: _Stop, script: Script, others: Statuses) -> None:
+        """Adds any new error, lost rank or reason to `stop`, and tells the other hosts."""
+        if stop.error is None:
+            # After an interruption, an exit code is no error.
+            stop.error = self._error(script.reported_failure if stop.reason else script.failure)
+            if stop.error is not None:
+                self._publish_failure(stop.error.failed)
+        lost_rank = _CRASHED if script.has_crashed else self._lost_member(others)
+        if lost_rank or stop.error is not None:
+            stop.has_lost_rank = True
+        if stop.is_due:
+            return
+        stop.reason = self._planned_stop(script, others) or lost_rank
+        if stop.reason:
+            self._publish(phase="stopping", is_leaving=bool(self._signals))
+            self._say(stop.reason)
+
+    def _count_lost_members(self) -> None:
+        """Notes a failure for each member that has gone without a goodbye."""
+        gone = list(filter(self._is_gone, self._own.group))
+        if 2 * len(gone) > len(self._own.group):  # It is this host whose link has failed.
+            return
+        for member in gone:
+            if member.name in self._seen and not self._network.has_departed(member.name):
+                status, _ = self._seen[member.name]
+                self._failures[status.identity].append(time.monotonic())
 
     def _error(self, own: Failed | None) -> _ExitError | None:
         if own is not None:
             return _ExitError(own, ends_job=True)
-        members = (self._seen[each.name][0] for each in self._own.team if each.name in self._seen)
+        members = (self._seen[each.name][0] for each in self._own.group if each.name in self._seen)
         return next((_failure_of(each) for each in members if each.phase == "failed"), None)
 
     def _is_gone(self, member: Member) -> bool:
-        """The network has waited out a silence already, but a closed connection needs time to be made again."""
+        """Returns whether a member is out of reach for good. A closed connection gets time to be made again."""
         if member == self._own.member or member.name in self._network.statuses():
             return False
         _, seen_at = self._seen.get(member.name, (None, 0.0))
         return self._network.has_departed(member.name) or time.monotonic() > seen_at + _SECONDS_TO_RECONNECT
 
     def _lost_member(self, others: Statuses) -> str:
-        team = self._own.team
-        for member, label in zip(team, rules.labels_of(team), strict=True):
+        """Returns a line that names a member which will not answer any more, or ""."""
+        group = self._own.group
+        for member, label in zip(group, rendezvous.labels_of(group), strict=True):
             if self._is_gone(member):
                 return f"{label} is lost"
             its = others.get(member.name)
-            if its and (its.member != member or (its.phase != "ready" and its.team != team)):
-                return f"{label} has left the team"
+            if its and (its.member != member or (its.phase != "ready" and its.group != group)):
+                return f"{label} has left the worker group"
         return ""
 
     def _planned_stop(self, script: Script, others: Statuses) -> str:
-        team = self._own.team
+        """Returns a line that says why the group should stop although all its members may answer, or ""."""
+        group = self._own.group
         if self._signals:
             return "stopping. A second signal ends the script at once"
-        for member, label in zip(team, rules.labels_of(team), strict=True):
-            if (its := others.get(member.name)) and its.phase == "stopping" and its.team == team:
+        for member, label in zip(group, rendezvous.labels_of(group), strict=True):
+            if (its := others.get(member.name)) and its.phase == "stopping" and its.group == group:
                 return self._lost_member(others) or f"{label} has stopped its script"
-        if team[0] != self._own.member:
+        if group[0] != self._own.member:
             return ""
         for each in others.values():
-            if rules.has_to_leave(self._own, each):
-                raise _refusal(f"this host is left out, because {each.refusals[self._own.member.ticket]}")
-            if rules.wants_to_join(each, team) and self._admits(each, script):
+            if rendezvous.has_to_leave(self._own, each):
+                raise _refusal(f"this host is left out, because {each.refusals[self._own.member.attempt_id]}")
+            if rendezvous.wants_to_join(each, group) and self._admits(each, script):
                 return f"{each.member.label} is ready to join"
         return ""
 
     def _admits(self, newcomer: Status, script: Script) -> bool:
-        if newcomer.member.ticket in self._own.refusals:
+        if newcomer.member.attempt_id in self._own.refusals:
             return False
         num_failures = self._recent_failures(newcomer.identity)
-        reason = rules.obstacle(
+        reason = rendezvous.obstacle(
             self._own, newcomer, num_failures, script.seconds_left, script.start_up_seconds
         )
         if reason:
@@ -365,12 +403,14 @@ class Agent:
             raise _ExitError(Failed(line, 128 + self._signals[0], is_printed=False), ends_job=False)
 
     def _finish(self) -> None:
-        """Stays while other members may need this host's last messages, or need it as their relay."""
+        """Waits while other members may need this host's messages or its relay, and deletes the states."""
         self._publish(phase="finished")
         if not self._own.reports:
-            self._say(f"finished. The job's reports are on {rules.labels_of(self._own.team)[0]}")
+            self._say(f"finished. The job's reports are on {rendezvous.labels_of(self._own.group)[0]}")
         for others in self._ticks():
-            if self._signals or all(each.team != self._own.team for each in rules.active(others.values())):
+            if self._signals or all(
+                each.group != self._own.group for each in rendezvous.active(others.values())
+            ):
                 break
         folder = self._options.folder
         shutil.rmtree(folder, ignore_errors=True)  # Hosts may share it.
@@ -389,7 +429,7 @@ class Agent:
         self._publish_failure(error.failed)
         deadline = time.monotonic() + _SECONDS_TO_TELL_OTHERS
         for others in self._ticks():
-            if not rules.active(others.values()) or time.monotonic() > deadline:
+            if not rendezvous.active(others.values()) or time.monotonic() > deadline:
                 return
 
 
@@ -400,7 +440,7 @@ def _failure_of(other: Status) -> _ExitError:
 
 
 def _print(text: str) -> None:
-    """Another host's words must not control this terminal, which may also have been closed."""
+    """Prints a line if the terminal is still open. Another host's words must not control that terminal."""
     with suppress(OSError):
         sys.stderr.write("".join(each if each.isprintable() or each == "\n" else "?" for each in text) + "\n")
         sys.stderr.flush()

@@ -108,7 +108,7 @@ class Script:
 
     @property
     def ready(self) -> Ready | None:
-        """The first rank's message, once all wait for their places."""
+        """The first rank's message, once all wait for the rendezvous."""
         return self._ranks[0].ready if all(each.ready for each in self._ranks) else None
 
     @property

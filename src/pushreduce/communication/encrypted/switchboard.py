@@ -21,24 +21,25 @@ _LANES: dict[int, Lane] = {Line.SHORT: "rounds", Line.LONG: "model"}
 _BUFFER_BYTES = 4 << 20
 
 
-class Seat(NamedTuple):
-    """Where a rank is."""
+class Worker(NamedTuple):
+    """The address of one rank: its host, the start of the script to which it belongs, and its index there."""
 
     host: str
-    ticket: str
+    attempt_id: str
     local_rank: int
 
     def address(self, line: int) -> str:
-        return f"{self.ticket} {self.local_rank} {line}"
+        return f"{self.attempt_id} {self.local_rank} {line}"
 
 
 class Switchboard:
     """Serves the ranks of one start of the script, on a socket at `path`. Call its methods outside the event loop."""
 
     def __init__(self, network: EncryptedNetwork, path: str) -> None:
-        self.ticket = secrets.token_hex(6)
-        """Identifies this start, so that its ranks get no messages for an earlier one."""
-        self.seats: Sequence[Seat] = ()
+        self.attempt_id = secrets.token_hex(6)
+        """It identifies this start of the script, so that its ranks get no messages for an earlier one."""
+        self.workers: Sequence[Worker] = ()
+        """The workers of the whole worker group, in the order of their ranks."""
         self.inbox: deque[tuple[int, FromRank]] = deque()
         """The ranks' messages to the agent, with their local ranks."""
         self._network = network
@@ -63,7 +64,7 @@ class Switchboard:
         streams.run(end())
 
     def _own_address(self, local_rank: int, line: int) -> str:
-        return Seat(self._network.name, self.ticket, local_rank).address(int(line))
+        return Worker(self._network.name, self.attempt_id, local_rank).address(int(line))
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._tasks.append(self._network.spawn(self._serve(reader, writer)))
@@ -79,10 +80,10 @@ class Switchboard:
                 if line == Line.CONTROL:
                     self.inbox.append((local_rank, msgspec.msgpack.decode(data, type=FromRank)))
                     self._network.news.set()
-                elif (seat := self.seats[to]).host == self._network.name:
-                    self._deliver(seat.address(line), data)
+                elif (worker := self.workers[to]).host == self._network.name:
+                    self._deliver(worker.address(line), data)
                 else:
-                    await self._network.channel_to(seat.host, _LANES[line]).send(seat.address(line), data)
+                    await self._network.channel_to(worker.host, _LANES[line]).send(worker.address(line), data)
 
     def _deliver(self, address: str, data: bytes) -> None:
         writer = self._writers.get(address)

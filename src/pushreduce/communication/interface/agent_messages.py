@@ -45,7 +45,7 @@ class Assignment(Struct, frozen=True):
 
 
 class Ready(Struct, frozen=True, tag=True):
-    """The rank waits for its `Place`."""
+    """The rank waits for the rendezvous, whose result is a `RendezvousInfo`."""
 
     facts: dict[str, str]
     """What must be the same on all hosts, by the words that name it in a message."""
@@ -70,9 +70,11 @@ class Failed(Struct, frozen=True, tag=True):
     is_printed: bool
 
 
-class Place(Struct, frozen=True, tag=True):
-    team: str
-    """Identifies this start of these hosts."""
+class RendezvousInfo(Struct, frozen=True, tag=True):
+    """The result of a rendezvous, as one rank learns it."""
+
+    run_id: str
+    """It identifies the worker group. Unlike torchelastic's, it changes with every restart."""
     rank: int
     hosts: list[str]
     """The label of each rank's host."""
@@ -86,4 +88,4 @@ class Interruption(Struct, frozen=True, tag=True):
 
 
 FromRank = Ready | Progress | Ending | Stopped | Failed
-ToRank = Place | Interruption
+ToRank = RendezvousInfo | Interruption

@@ -21,8 +21,8 @@ from pushreduce.communication.interface.agent_messages import (
     FromRank,
     Interruption,
     Line,
-    Place,
     Ready,
+    RendezvousInfo,
     Resumption,
     Stopped,
     ToRank,
@@ -70,7 +70,7 @@ class AgentClient:
         self.resumption: Resumption = "none"
         self.is_attached = False
         """Whether `pushreduce run` has given the script its algorithm. Otherwise the script names its own."""
-        self.place: Place | None = None
+        self.rendezvous: RendezvousInfo | None = None
         self.save: Callable[[], object] | None = None
         """Saves the last complete step without communicating. It runs in the main thread, wherever that waits."""
         self.stop_together: Callable[[], object] | None = None
@@ -79,14 +79,14 @@ class AgentClient:
         self._interruption: Interruption | None = None
         self._is_stopping = False
         self._control: Connection | None = None
-        self._places: queue.SimpleQueue[Place] = queue.SimpleQueue()
+        self._rendezvous_results: queue.SimpleQueue[RendezvousInfo] = queue.SimpleQueue()
         self._is_orphan = threading.Event()
 
-    def take_place(self) -> Place:
-        """Waits until this host is in a team."""
+    def next_rendezvous(self) -> RendezvousInfo:
+        """Waits until this host is in a worker group."""
         self.tell(Ready(self.facts, self.resumption))
-        self.place = self._places.get()
-        return self.place
+        self.rendezvous = self._rendezvous_results.get()
+        return self.rendezvous
 
     def tell(self, message: FromRank) -> None:
         try:
@@ -103,8 +103,8 @@ class AgentClient:
         with suppress(ConnectionError):
             while True:
                 message = msgspec.msgpack.decode(control.receive(), type=ToRank)
-                if isinstance(message, Place):
-                    self._places.put(message)
+                if isinstance(message, RendezvousInfo):
+                    self._rendezvous_results.put(message)
                 else:
                     self.interrupt(message)
         self._is_orphan.set()

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import torch
 
-from pushreduce.communication.interface.agent_messages import Line, Place
+from pushreduce.communication.interface.agent_messages import Line, RendezvousInfo
 from pushreduce.communication.runtime.agent import Connection
 
 _PIECE = struct.Struct("<12sQQ")
@@ -43,10 +43,10 @@ class _Arrival:
 
 
 class AgentGroups:
-    """Takes the place of `Groups`. If the agent ends, transfers never complete, and the rank is interrupted."""
+    """Takes the rendezvous of `Groups`. If the agent ends, transfers never complete, and the rank is interrupted."""
 
-    def __init__(self, place: Place, connections: dict[Line, Connection]) -> None:
-        self.place = place
+    def __init__(self, rendezvous: RendezvousInfo, connections: dict[Line, Connection]) -> None:
+        self.rendezvous = rendezvous
         self.bytes_to_other_hosts = 0
         self._connections = connections
         self._lock = threading.RLock()
@@ -65,14 +65,14 @@ class AgentGroups:
 
     def _next_in(self, topic: str, sender: int, receiver: int) -> tuple[bytes, int]:
         stream = hashlib.blake2s(
-            f"{self.place.team} {topic} {sender} {receiver}".encode(), digest_size=12
+            f"{self.rendezvous.run_id} {topic} {sender} {receiver}".encode(), digest_size=12
         ).digest()
         with self._lock:
             return stream, next(self._numbers[stream])
 
     def send(self, topic: str, to: int, tensor: torch.Tensor) -> _Work:
         data = _memory_of(tensor)
-        header = _PIECE.pack(*self._next_in(topic, self.place.rank, to), len(data))
+        header = _PIECE.pack(*self._next_in(topic, self.rendezvous.rank, to), len(data))
         line = Line.SHORT if len(data) <= _SHORT_BYTES else Line.LONG
         is_sent = threading.Event()
 
@@ -82,7 +82,7 @@ class AgentGroups:
                     self._connections[line].send(to, header, data[start : start + _PIECE_BYTES])
                 is_sent.set()
 
-        if self.place.hosts[to] != self.place.hosts[self.place.rank]:
+        if self.rendezvous.hosts[to] != self.rendezvous.hosts[self.rendezvous.rank]:
             self.bytes_to_other_hosts += len(data)
         if line is Line.SHORT:
             write()
@@ -92,7 +92,7 @@ class AgentGroups:
 
     def receive(self, topic: str, source: int, tensor: torch.Tensor) -> _Work:
         """The message may be shorter than the tensor, which is written only in `wait`."""
-        key = self._next_in(topic, source, self.place.rank)
+        key = self._next_in(topic, source, self.rendezvous.rank)
 
         def complete() -> None:
             with self._lock:
@@ -136,7 +136,7 @@ class AgentGroup:
         self._members = list(members)
 
     def rank(self) -> int:
-        return self._members.index(self._groups.place.rank)
+        return self._members.index(self._groups.rendezvous.rank)
 
     def size(self) -> int:
         return len(self._members)

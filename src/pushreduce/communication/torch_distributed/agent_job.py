@@ -58,13 +58,13 @@ def _start() -> Communicator:
     links.while_waiting = client.stop_if_interrupted
     shutdown.register_exit_handler()
     atexit.register(client.tell, Ending())
-    place = client.take_place()
-    size = len(place.hosts)
-    groups = AgentGroups(place, connections)
-    world = Ranks(Topics(groups if size > 1 else None, place.rank, size), "world", range(size))
+    rendezvous = client.next_rendezvous()
+    size = len(rendezvous.hosts)
+    groups = AgentGroups(rendezvous, connections)
+    world = Ranks(Topics(groups if size > 1 else None, rendezvous.rank, size), "world", range(size))
     shutdown.install_exit_barrier(world)
-    local = client.assignment.local_rank, place.hosts.count(place.hosts[place.rank])
-    communicator = TorchDistributed(world.Dup(), place.hosts, local)
+    local = client.assignment.local_rank, rendezvous.hosts.count(rendezvous.hosts[rendezvous.rank])
+    communicator = TorchDistributed(world.Dup(), rendezvous.hosts, local)
     communicator.can_mix_devices = True
     account_of(communicator).bytes_by_process = lambda: groups.bytes_to_other_hosts
     return communicator
@@ -72,7 +72,7 @@ def _start() -> Communicator:
 
 def rank() -> int:
     client = agent.client()
-    return client.assignment.local_rank if client.place is None else client.place.rank
+    return client.assignment.local_rank if client.rendezvous is None else client.rendezvous.rank
 
 
 def report_together(message: str, exit_code: int) -> None:

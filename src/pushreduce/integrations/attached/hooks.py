@@ -60,12 +60,12 @@ class _LoneTraining:
 
     def _backward(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         self._num_passes += 1
-        if self._num_passes > _MAX_LONE_PASSES and client().place is None:
+        if self._num_passes > _MAX_LONE_PASSES and client().rendezvous is None:
             _refuse()
         return original(*arguments, **keywords)
 
     def _before_step(self, *_: object) -> None:
-        if client().place is None:
+        if client().rendezvous is None:
             _refuse()
         from pushreduce.engine import process, trainers
 

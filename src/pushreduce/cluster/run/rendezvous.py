@@ -1,0 +1,182 @@
+"""The rules of the rendezvous, in which hosts form a worker group. They are functions of the hosts' statuses.
+
+The terms are torchelastic's, but there is no store, because any host may be lost. A host whose script is ready
+proposes a group, and trains once all members propose the same, or one already trains with it. A group stands until one
+member is lost or stops. Its other members then stop too, and start their scripts again for the next round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from pushreduce.communication.interface.agent_messages import Resumption
+from pushreduce.communication.interface.peer_messages import Count, Label, Name
+from pushreduce.settings.error_text import numbered
+
+MAX_RANKS = 64
+MAX_FAILURES = 3
+_SECONDS_TO_REGROUP = 10.0
+"""What a restart takes beyond the script's start-up: saving, fetching, and `auto`'s measurements."""
+
+Phase = Literal["waiting", "loading", "ready", "training", "stopping", "finished", "failed"]
+"""The state of a host's agent.
+
+| Phase | Meaning | Next phase |
+| --- | --- | --- |
+| waiting | The script has not started, because too few hosts can be reached. | loading, once there are enough |
+| loading | The script has started, and loads its model and data. | ready, once all its ranks ask to connect |
+| ready | The host has published its facts, and takes part in the rendezvous. | training, once the members agree |
+| training | The ranks know their worker group, and the script runs. | finished, or stopping if the group changes |
+| stopping | The ranks save their last complete step. | loading, or finished if the script needed no other rank |
+| finished | The script has ended with code 0. The agent stays while other members need it. | None |
+| failed | An error ends the job. The agent stays until the others have heard of it. | None |
+
+Any phase but finished can lead to failed. A host also goes back to loading if its script crashes before it trains, or
+if the rendezvous changes whether it reports. A host that leaves by itself, as after a signal, just disappears.
+"""
+
+
+class Member(Struct, frozen=True, array_like=True):
+    """One start of the script on one host, as a worker group lists it."""
+
+    name: Name
+    """The network's name for the host's agent."""
+    attempt_id: Name
+    """A random name for this start of the script."""
+    label: Label
+    """The name of the host in messages."""
+    num_ranks: Annotated[int, Meta(ge=1, le=MAX_RANKS)]
+
+
+WorkerGroup = tuple[Member, ...]
+"""The hosts that train together, in the order of their ranks."""
+
+
+class Status(Struct, frozen=True):
+    """What a host's agent publishes to all others."""
+
+    member: Member
+    identity: Name
+    """A name for the host that, unlike the member's, stays the same if its command is started again."""
+    phase: Phase = "waiting"
+    position: Count = 0
+    """The host's index in the user's list. Other hosts come last."""
+    num_rounds: Count = 0
+    """The number of rendezvous that the host has completed. If there are none, it is a newcomer."""
+    reports: bool = False
+    """Whether the host's script has been started as the one that reports and uploads."""
+    is_leaving: bool = False
+    """Whether the host stops because of a signal, and will not take part in the next round."""
+    facts: dict[str, str] = {}
+    resumption: Resumption = "none"
+    group: WorkerGroup = ()
+    """The worker group that a ready host proposes, or with which the host trains."""
+    refusals: dict[Name, str] = {}
+    """The reasons for which this host leaves out others, by their attempt IDs."""
+    error: str = ""
+    exit_code: Annotated[int, Meta(ge=0, le=255)] = 0
+
+    @property
+    def precedence(self) -> tuple[bool, bool, int, int, str]:
+        """The key that sorts a group. Rank 0 should be the host that reports and has all the trainer's checkpoints."""
+        return not self.num_rounds, not self.reports, -self.num_rounds, self.position, self.member.name
+
+
+def active(statuses: Collection[Status]) -> list[Status]:
+    """Returns the hosts that can take part in the next round."""
+    return [each for each in statuses if each.phase not in ("finished", "failed") and not each.is_leaving]
+
+
+def has_begun(statuses: Collection[Status]) -> bool:
+    return any(each.num_rounds for each in statuses)
+
+
+def proposal(own: Status, others: Collection[Status], min_hosts: int) -> WorkerGroup:
+    """Returns the group that a ready host wants, or none while it has to wait."""
+    hosts = active([own, *others])
+    is_first_round = not has_begun(hosts)
+    # Hosts that have trained do not wait while a newcomer loads its model.
+    needed = [each for each in hosts if each.num_rounds or is_first_round]
+    if any(each.phase != "ready" for each in needed) or (is_first_round and len(hosts) < min_hosts):
+        return ()
+    first = min(needed, key=lambda each: each.precedence)
+    candidates = hosts if first.resumption == "on demand" else needed
+    members = [each for each in candidates if each.phase == "ready" and not difference(first, each)]
+    if own not in members or any(each not in members for each in needed):
+        return ()
+    return tuple(each.member for each in sorted(members, key=lambda each: each.precedence))
+
+
+def agreed_group(own: Status, others: Mapping[str, Status]) -> WorkerGroup:
+    """Returns the group with which a ready host now trains, if any."""
+    for each in others.values():
+        if each.phase == "training" and own.member in each.group:
+            return each.group
+    partners = (others.get(each.name) for each in own.group if each != own.member)
+    return (
+        own.group
+        if all(each and each.phase == "ready" and each.group == own.group for each in partners)
+        else ()
+    )
+
+
+def difference(first: Status, second: Status) -> str:
+    """Returns why two hosts whose scripts are ready cannot train together, or ""."""
+    for subject in first.facts | second.facts:
+        values = [each.facts.get(subject, "unknown") for each in (first, second)]
+        if values[0] != values[1]:
+            labels = labels_of([first.member, second.member])
+            return (
+                f"{subject} is {values[0]} on {labels[0]} but {values[1]} on {labels[1]}: give all hosts the same "
+                "command, script, model and data"
+            )
+    return ""
+
+
+def unreliability(num_failures: int) -> str:
+    if num_failures < MAX_FAILURES:
+        return ""
+    return f"it has been lost {num_failures} times within an hour: repair it or its link"
+
+
+def obstacle(
+    own: Status, newcomer: Status, num_failures: int, seconds_left: float, start_up_seconds: float
+) -> str:
+    """Returns why a group that trains does not restart for a newcomer, or "". All ranks count as equally fast."""
+    if found := difference(own, newcomer):
+        return found
+    if own.resumption != "on demand":
+        return (
+            "the job has begun, and its script cannot hand over its state: start all hosts with --min-hosts"
+        )
+    if found := unreliability(num_failures):
+        return found
+    num_new = newcomer.member.num_ranks
+    saved_seconds = seconds_left * num_new / (num_new + sum(each.num_ranks for each in own.group))
+    if saved_seconds < (cost := start_up_seconds + _SECONDS_TO_REGROUP):
+        return (
+            f"it would save about {saved_seconds:.0f} s, and a restart takes {cost:.0f} s: take the model from another "
+            "host when the job has ended"
+        )
+    return ""
+
+
+def wants_to_join(other: Status, group: WorkerGroup) -> bool:
+    """Returns whether a host waits to join `group`, or leads another that has trained apart during an outage."""
+    if other.phase in ("training", "stopping"):
+        are_apart = {each.name for each in group}.isdisjoint(each.name for each in other.group)
+        return are_apart and other.group[:1] == (other.member,)
+    return other.phase == "ready" and other.member not in group
+
+
+def has_to_leave(own: Status, other: Status) -> bool:
+    """Returns whether this host's group must end. Of two that will not join, the larger or earlier one goes on."""
+    is_mutual = own.member.attempt_id in other.refusals and other.member.attempt_id in own.refusals
+    return is_mutual and (-len(other.group), other.precedence) < (-len(own.group), own.precedence)
+
+
+def labels_of(members: Sequence[Member]) -> list[str]:
+    return numbered([each.label for each in members])
