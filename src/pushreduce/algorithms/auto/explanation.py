@@ -31,14 +31,6 @@ _METHODS = {
 
 def reason_for(option: Option, facts: Facts) -> str:
     """Returns the line that `auto` prints."""
-    reference = "DDP's" if facts.job is None else "one machine's"
-    noun = "steps" if facts.is_review else "model"
-    if option.candidate is ALL_REDUCE:
-        model = f"the same {noun} as {reference}"
-    elif option.kind in (Kind.LOCAL_STEPS, Kind.WHOLE_BATCHES):
-        model = different_model(option.candidate, reference)
-    else:
-        model = f"nearly the same {noun} as {reference}"
     because = _of_own_batches(option, facts) if facts.job is None else _of_divided_batches(option, facts)
     if option.kind is Kind.LOCAL_STEPS and facts.num_workers > _MAX_TRIED_WORKERS:
         because += (
@@ -50,7 +42,31 @@ def reason_for(option: Option, facts: Facts) -> str:
         )
     if facts.outer == WHITENED and option.candidate.settings.get("outer") != WHITENED:
         because += ". The whitened outer step is not used, because it belongs to local steps"
-    return f"you get {model}{_promise(option, facts)}. auto chose `{option.candidate.options}`, because {because}"
+    result = f"you get {_model_of(option, facts)}{_promise(option, facts)}{_exceptions(facts)}"
+    return f"{result}. auto chose `{option.candidate.options}`, because {because}"
+
+
+def _model_of(option: Option, facts: Facts) -> str:
+    """Describes the result. It is called the same model only if nothing is known that may make it differ."""
+    reference = "DDP's" if facts.job is None else "one machine's"
+    if option.kind in (Kind.LOCAL_STEPS, Kind.WHOLE_BATCHES):
+        return different_model(option.candidate, reference)
+    nearly = "" if option.candidate is ALL_REDUCE else "nearly "
+    if facts.job is not None and facts.job.differences:
+        return f"{nearly}{reference} steps with exceptions"
+    return f"{nearly}the same {'steps' if facts.is_review else 'model'} as {reference}"
+
+
+def _exceptions(facts: Facts) -> str:
+    """Returns further sentences about what differs from one machine, and about ranks that cannot help."""
+    job = facts.job
+    if job is None:
+        return ""
+    text = f". Unlike on one machine, {'; '.join(job.differences)}" if job.differences else ""
+    num_ranks = len(facts.seconds_by_rank)
+    if job.batch_size < num_ranks:
+        text += f". A step has work for only {job.batch_size} of the {num_ranks} processes, so the others must idle"
+    return text
 
 
 def different_model(candidate: Candidate, reference: str) -> str:
@@ -167,6 +183,8 @@ def warning_about(option: Option, facts: Facts) -> str:
 
 def _condition_of_use(facts: Facts, job: Job) -> str:
     batch = facts.batch
+    if job.batch_size < len(facts.seconds_by_rank):
+        return "a step would need a micro-batch for each process"
     if TOLERANCE * batch.divided >= batch.alone:
         return f"a batch would have to be larger, because dividing one of {job.batch_size} saves no time"
     if best_together(facts, job).seconds < batch.alone:

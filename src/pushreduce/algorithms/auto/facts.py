@@ -36,6 +36,10 @@ class Job(NamedTuple):
     """The step times are for this many rows. By default, they are for a whole batch."""
     whole_seconds: Sequence[float] = ()
     """Each rank's time for a whole batch, if that has been measured too."""
+    computed_rows: int | None = None
+    """The rows that all ranks together compute for a batch, if several compute the same ones."""
+    differences: tuple[str, ...] = ()
+    """Clauses that say what differs from one machine's training even if the ranks average their gradients exactly."""
 
 
 @dataclass(frozen=True)
@@ -112,7 +116,7 @@ class Facts:
         assert self.job is not None
         size = self.job.batch_size
         speeds = _fit(self.job, self.seconds_by_rank)
-        counts = divide(size, speeds, 1, self.job.least_rows)
+        counts = divide(self.job.computed_rows or size, speeds, 1, self.job.least_rows)
         pairs = zip(speeds, self.ranks_on_host, strict=True)
         alone = [speed.seconds_for(math.ceil(size / num_ranks)) for speed, num_ranks in pairs]
         return BatchTimes(

@@ -192,6 +192,11 @@ class Shares:
             else Speed(0.0)
         )
 
+    def change_unit(self, typical_rows: int) -> None:
+        """Counts the same typical batch as another number of rows, such as samples instead of micro-batches."""
+        self._rows *= typical_rows / self.typical_rows
+        self.typical_rows = typical_rows
+
     def begin_with(self, seconds_by_rank: Sequence[float]) -> None:
         """Divides the first batches by the times in which the ranks would each compute a typical one."""
         if self.follow_speeds and min(seconds_by_rank, default=0.0) > 0:

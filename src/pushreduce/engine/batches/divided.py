@@ -78,6 +78,8 @@ class DividedScript(DividedBatches, BatchSource):
         super().__init__(worker, batch_size, wait=self._wait_for_speeds)
         self.clock = clock
         self._automatic = automatic
+        self._differences: list[str] = []
+        self._inexact_values: set[str] = set()
         self.give_each(0)
         if automatic is not None:
             automatic.shares = self.shares
@@ -87,11 +89,40 @@ class DividedScript(DividedBatches, BatchSource):
                 'algorithm="auto" for that'
             )
 
-    def give_each(self, least: int) -> None:
-        """Changes the rows that every rank computes at least. All ranks call it before the same batch."""
+    def give_each(self, least: int, computed_rows: int | None = None) -> None:
+        """Changes the rows that every rank computes at least. All ranks call it before the same batch.
+
+        Args:
+            computed_rows: See `Job`.
+        """
         self.shares.least = least
         if self._automatic is not None:
-            self._automatic.describe(batch_size=self.batch_size, least_rows=least)
+            self._automatic.describe(
+                batch_size=self.batch_size, least_rows=least, computed_rows=computed_rows
+            )
+
+    def note_difference(self, clause: str) -> None:
+        """Tells the user of something that is not as on one machine. If `auto` has yet to choose, its line does."""
+        if clause in self._differences:
+            return
+        self._differences.append(clause)
+        if self._automatic is not None:
+            self._automatic.describe(differences=tuple(self._differences))
+        if not self._awaits_choice:
+            self._say(f"unlike on one machine, {clause}")
+
+    @property
+    def _awaits_choice(self) -> bool:
+        return self._automatic is not None and not self._automatic.is_final
+
+    def note_inexact_value(self, name: str) -> None:
+        """Warns once of a logged value whose reduction over the pieces of a micro-batch is not known."""
+        if name not in self._inexact_values:
+            self._inexact_values.add(name)
+            self._say(
+                f"warning: the logged {name!r} may differ from one machine's, because it is taken for a mean over the "
+                "rows of each micro-batch. That does not change the gradients"
+            )
 
     def expect_steps(self, num_steps: float) -> None:
         """Tells `auto` the length of the job. It must be the same on all ranks."""
@@ -123,6 +154,8 @@ class DividedScript(DividedBatches, BatchSource):
             self.shares.settle()
 
     def close(self) -> None:
+        if self._awaits_choice and self._differences:
+            self._say(f"unlike on one machine, {'; '.join(self._differences)}")
         self.settle_at(max(self.worker.coordinator.meet("close()", self.shares.num_steps)))
 
     def settle_at(self, num_steps: int) -> None:

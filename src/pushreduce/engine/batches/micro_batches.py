@@ -33,7 +33,11 @@ class WholeMicroBatches(DividedScript):
         self._least = int(has_batch_statistics(worker.model))
         self.communicates: bool | None = None
         """Whether the passes make collective calls, so that all ranks need equal parts. It is None at first."""
+        self.is_repeated_everywhere = False
+        """Whether every rank computes all micro-batches."""
         self._num_samples = 1
+        self._num_passes = 0
+        """The passes of all ranks in the first step with equal parts. Some may be the same on all."""
         self._shares_of_step: list[float] = []
         self._used: list[nn.Parameter] = []
         """The parameters that got a gradient from this rank's last micro-batch."""
@@ -45,6 +49,10 @@ class WholeMicroBatches(DividedScript):
             run: Runs the forward and backward pass of the micro-batch with this index.
             factor: The gradient of the batch is this multiple of the sum over all passes, over the number of ranks.
         """
+        if self.is_repeated_everywhere:
+            size = self.ranks.size
+            self._accumulate(count * size, lambda _: [run(index) for index in range(count)], factor / size)
+            return
 
         def run_own(counts: Sequence[int]) -> None:
             for index in interleave(range(count), dict(enumerate(map(range, counts))))[self.ranks.rank]:
@@ -54,7 +62,20 @@ class WholeMicroBatches(DividedScript):
 
     def count_rows(self, batch_size: int) -> None:
         """Changes the size of a typical batch, when the trainer begins or ceases to cut by rows."""
-        self.batch_size = self.shares.typical_rows = batch_size
+        self.shares.change_unit(batch_size)
+        self.batch_size = batch_size
+
+    def repeat_everywhere(self) -> None:
+        """Makes every rank compute all micro-batches from now on, so that each has one machine's buffers."""
+        self.is_repeated_everywhere = True
+
+    def note_idle_ranks(self, cause: str, remedy: str) -> None:
+        """Warns that a step has too few micro-batches for all ranks."""
+        num_useful = 1 if self.is_repeated_everywhere else self.batch_size
+        self._say(
+            f"warning: only {num_useful} of the {self.ranks.size} processes can do useful work, because {cause}. "
+            f"To use all, {remedy}"
+        )
 
     def accumulate_rows(self, count: int, run: Callable[[slice], object], factor: float) -> None:
         """Works like `accumulate`, but `run` gets this rank's part of `count` rows."""
@@ -63,7 +84,11 @@ class WholeMicroBatches(DividedScript):
     def _accumulate(self, count: int, run: Callable[[Sequence[int]], object], factor: float) -> None:
         worker = self.worker
         size = self.ranks.size
-        self.give_each(count if self.communicates else self._least)
+        if self.communicates or self.is_repeated_everywhere:
+            self._num_passes = self._num_passes or count
+            self.give_each(count, self._num_passes)
+        else:
+            self.give_each(self._least)
         counts = self.divide(count)
         num_own = counts[self.ranks.rank]
         timed = self.clock.computing(lambda seconds: self.shares.add_times(num_own, seconds, 0.0))

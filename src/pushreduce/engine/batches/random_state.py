@@ -30,7 +30,7 @@ def reseed(salt: int, are_wanted: Sequence[bool] = (True,) * _NUM_GLOBAL) -> Non
 class Generators:
     """The global generators, and the torch generators of a loader or sampler and of the samplers in it."""
 
-    def __init__(self, loader: Any) -> None:
+    def __init__(self, loader: Any = None) -> None:
         samplers = [getattr(loader, name, None) for name in ("sampler", "batch_sampler")]
         owners = [loader, *samplers, *(getattr(each, "sampler", None) for each in samplers)]
         found = (getattr(each, "generator", None) for each in owners)
@@ -79,12 +79,18 @@ class Generators:
 
     def draw_all(self, items: Iterable[T], seed: int) -> list[T]:
         """Returns the items as they come after seeding all generators, and leaves those as they were."""
-        before = self.state()
-        random.seed(seed)
-        np.random.seed(seed)
-        for each in self._of_torch:
-            each.manual_seed(seed)
-        try:
+        with self.restoring():
+            random.seed(seed)
+            np.random.seed(seed)
+            for each in self._of_torch:
+                each.manual_seed(seed)
             return list(items)
+
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        """Returns a context after which all generators are as they were before it."""
+        before = self.state()
+        try:
+            yield
         finally:
             self._set(before)

@@ -16,7 +16,11 @@ from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.integrations.attached import UNATTACHED
 from pushreduce.settings.section import BAD_INPUT
 
-_TRAINERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning"}
+_TRAINERS = {
+    "transformers.trainer": "trainer",
+    "lightning.pytorch": "lightning",
+    "pytorch_lightning": "lightning",
+}
 _UPLOADS = (
     "transformers.utils.hub:PushToHubMixin.push_to_hub",
     "huggingface_hub.hf_api:HfApi.create_commit",

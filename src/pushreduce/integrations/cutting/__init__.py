@@ -1,0 +1,15 @@
+"""The rule by which every trainer's micro-batches are cut by rows, so that more hosts can compute a step.
+
+A whole micro-batch keeps the meaning of any loss. A *piece* is some rows of one. Pieces give the same gradient only if
+the loss treats each row by itself, and if each piece is weighted by its share of what the loss is a mean over.
+
+| Module | Subject |
+| --- | --- |
+| `rule` | When micro-batches are cut, and when they stay whole |
+| `rows` | The rows of a micro-batch, and what can be counted in them |
+| `cut` | The weights of a piece's gradient and of the values that it logs |
+| `trial` | The comparison of a micro-batch with its pieces |
+| `logged_values` | Merges what the ranks' passes have logged into the values of one machine |
+| `side_effects` | What passes do besides adding up gradients, which several hosts cannot repeat exactly |
+| `saved_state` | Finds and undoes the changes that a pass makes to buffers and attributes |
+"""

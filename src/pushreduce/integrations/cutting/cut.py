@@ -1,0 +1,124 @@
+"""Says how the gradients and the logged values of pieces combine to those of their whole micro-batch."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import nn
+
+from pushreduce import torch_private
+from pushreduce.algorithms.base.local_update import without_gradients
+from pushreduce.integrations.cutting.rows import Count, Layout
+
+Operation = Literal["sum", "max", "min", "concatenate", "first"]
+
+
+class Reduction(NamedTuple):
+    """The way in which a value of a micro-batch follows from the values of its pieces."""
+
+    operation: Operation = "sum"
+    divisor: Count | Literal["rows"] | None = None
+    """What the value is a mean over, if it is a mean. Each piece's value is weighted by its share of that."""
+
+
+MEAN_OVER_ROWS = Reduction("sum", "rows")
+
+
+class Cut(NamedTuple):
+    """All that must be known about a loss in order to compute it in pieces."""
+
+    layout: Layout
+    gradient: Reduction
+    values: Mapping[str, Reduction]
+    """The reductions of the values that a pass logs, by their names."""
+
+
+class Piece(NamedTuple):
+    """Some or all rows of one of a step's micro-batches."""
+
+    number: int
+    """The position of the micro-batch in its step."""
+    whole: Any
+    """The inputs of the micro-batch."""
+    rows: range
+    cut: Cut | None = None
+    """It is None if the piece is the whole micro-batch."""
+
+    @classmethod
+    def uncut(cls, number: int, whole: Any) -> Piece:
+        """Returns a piece that is a whole micro-batch."""
+        return cls(number, whole, range(1))
+
+    def inputs(self) -> Any:
+        """Returns the inputs for a pass, which may change them."""
+        if self.cut is None:
+            return Layout().take(self.whole, range(Layout().num_rows(self.whole)))
+        return self.cut.layout.take(self.whole, self.rows)
+
+    @property
+    def weight(self) -> float:
+        """The factor on this piece's gradient and loss."""
+        return 1.0 if self.cut is None else self.weight_in(self.cut.gradient)
+
+    def weight_in(self, reduction: Reduction) -> float:
+        """Returns the factor on a value of this piece. It is 0 for a mean over nothing."""
+        if self.cut is None or reduction.divisor is None:
+            return 1.0
+        layout = self.cut.layout
+        by_row = None if reduction.divisor == "rows" else layout.by_row(self.whole, reduction.divisor)
+        if by_row is None:
+            return len(self.rows) / layout.num_rows(self.whole)
+        total = sum(by_row)
+        return sum(by_row[self.rows.start : self.rows.stop]) / total if total else 0.0
+
+
+def pieces_of(micro_batches: Sequence[Any], cut: Cut, own: slice) -> Iterator[Piece]:
+    """Yields the pieces that make up some of a step's rows.
+
+    Of two micro-batches with four rows each, rows 3 to 7 are the last row of the first, and all of the second.
+    """
+    ends = itertools.accumulate((cut.layout.num_rows(each) for each in micro_batches), initial=0)
+    for number, (first, end) in enumerate(itertools.pairwise(ends)):
+        rows = range(max(own.start, first) - first, min(own.stop, end) - first)
+        if len(rows) == end - first:
+            yield Piece.uncut(number, micro_batches[number])
+        elif rows:
+            yield Piece(number, micro_batches[number], rows, cut)
+
+
+def combined(operation: Operation, values: Sequence[Any]) -> Any:
+    """Applies an operation to the weighted values of pieces, which are in the order of their rows."""
+    if operation == "first" or len(values) == 1:
+        return values[0]
+    if operation == "concatenate":
+        return torch.cat(list(values))
+    stacked = torch.stack(list(values))
+    return {"sum": stacked.sum, "max": stacked.amax, "min": stacked.amin}[operation](0)
+
+
+@contextmanager
+def weighing_gradients(model: nn.Module, weight: float) -> Iterator[None]:
+    """Returns a context whose backward passes add `weight` times their gradient to `.grad`.
+
+    It rescales the earlier gradients instead of setting them aside, which would take the memory of a second copy. A
+    hook would also change a gradient that the loss itself takes with `autograd.grad`.
+    """
+    parameters = [each for each in model.parameters() if each.requires_grad]
+    if weight == 0:  # The gradient of a mean over nothing is not finite.
+        with without_gradients(parameters):
+            yield
+        return
+    _scale_gradients(parameters, 1 / weight)
+    yield
+    _scale_gradients(parameters, weight)
+
+
+@torch.no_grad()
+def _scale_gradients(parameters: Sequence[nn.Parameter], factor: float) -> None:
+    gradients = [each.grad for each in parameters if each.grad is not None]
+    if gradients and factor != 1:
+        torch_private.foreach_mul_(gradients, factor)

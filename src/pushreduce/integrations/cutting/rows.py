@@ -1,0 +1,128 @@
+"""Finds the rows of a micro-batch, takes some of them, and counts what a loss may be a mean over."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from copy import copy
+from typing import Any, Literal, NamedTuple
+
+import torch
+
+_IGNORED_LABEL = -100
+
+Kind = Literal["labels", "next labels", "nonzero", "total"]
+"""What is counted in a tensor: the labels that are not ignored, those of them after each row's first, the entries
+that are not 0, or the sum of all entries."""
+
+
+class Count(NamedTuple):
+    """A number that each row of a micro-batch has, such as its number of labels."""
+
+    path: str
+    """The keys and indices that lead to the counted tensor, joined by dots."""
+    kind: Kind
+    block: int | None = None
+    """The only block of the tensor that is counted. By default, all are."""
+
+
+class Layout(NamedTuple):
+    """The arrangement of rows in a micro-batch, which is a tensor or any nesting of dictionaries, lists and tuples.
+
+    The first dimension of each tensor holds the rows, either once or in `num_blocks` blocks. With two blocks and three
+    rows, row 0 consists of entries 0 and 3 of a tensor with six, as DPO's chosen and rejected answers do.
+    """
+
+    num_blocks: int = 1
+
+    def num_rows(self, inputs: Any) -> int:
+        """Returns the number of rows. Inputs of another layout count as one row, and so are never cut."""
+        lengths = {len(each) for _, each in _columns(inputs)}
+        num_rows = max(lengths, default=0) // self.num_blocks
+        return num_rows if num_rows and lengths <= {num_rows, num_rows * self.num_blocks} else 1
+
+    def take(self, inputs: Any, rows: range) -> Any:
+        """Returns a copy of the inputs with only these rows. A pass may change it, as a trainer removes the labels."""
+        num_rows = self.num_rows(inputs)
+        return _rows_of(inputs, None if len(rows) == num_rows else rows, num_rows)
+
+    def counts_in(self, inputs: Any) -> list[Count]:
+        """Returns all that a loss might be a mean over, apart from the rows themselves."""
+        num_rows = self.num_rows(inputs)
+        counts = []
+        for path, column in _columns(inputs):
+            blocks = [None] if len(column) == num_rows else [None, *range(self.num_blocks)]
+            counts += [Count(path, kind, block) for kind in _kinds_of(column) for block in blocks]
+        return counts
+
+    def by_row(self, inputs: Any, count: Count) -> list[float] | None:
+        """Returns each row's count, or None if these inputs lack that tensor."""
+        column = dict(_columns(inputs)).get(count.path)
+        if not isinstance(column, torch.Tensor):
+            return None
+        num_rows = self.num_rows(inputs)
+        entries = _counted_entries(column, count.kind)
+        by_block = entries.reshape(len(column) // num_rows, num_rows, -1).sum(-1, dtype=torch.float64)
+        return (by_block.sum(0) if count.block is None else by_block[count.block]).tolist()
+
+
+def _is_column(value: Any) -> bool:
+    """Returns whether the value has an entry for each row. A collator leaves texts in a list or a tuple."""
+    if isinstance(value, torch.Tensor):
+        return value.dim() > 0
+    return isinstance(value, list | tuple) and bool(value) and all(isinstance(each, str) for each in value)
+
+
+def _columns(inputs: Any, path: tuple[object, ...] = ()) -> Iterator[tuple[str, Any]]:
+    """Yields the parts of the inputs that have rows, with their paths."""
+    if _is_column(inputs):
+        yield ".".join(map(str, path)), inputs
+    elif isinstance(inputs, Mapping):
+        for key, each in inputs.items():
+            yield from _columns(each, (*path, key))
+    elif isinstance(inputs, list | tuple):
+        for index, each in enumerate(inputs):
+            yield from _columns(each, (*path, index))
+
+
+def _rows_of(value: Any, rows: range | None, num_rows: int) -> Any:
+    """Copies the containers in a value, and selects the rows of its columns unless `rows` is None."""
+    if _is_column(value):
+        if rows is None:
+            return value
+        blocks = [value[first + rows.start : first + rows.stop] for first in range(0, len(value), num_rows)]
+        return torch.cat(blocks) if isinstance(value, torch.Tensor) else sum(blocks, value[:0])
+    if isinstance(value, Mapping):
+        result: Any = copy(value)
+        for key, each in value.items():
+            result[key] = _rows_of(each, rows, num_rows)
+        return result
+    if isinstance(value, list | tuple):
+        items = [_rows_of(each, rows, num_rows) for each in value]
+        is_named_tuple = hasattr(value, "_fields")
+        return type(value)(*items) if is_named_tuple else type(value)(items)
+    return value
+
+
+def _kinds_of(column: Any) -> list[Kind]:
+    if not isinstance(column, torch.Tensor) or column.layout != torch.strided or column.is_complex():
+        return []
+    if column.is_floating_point():
+        # Masks and weights have at most one entry for each token. Adding up images would only cost time.
+        return ["total"] if column.dim() <= 2 else []
+    if not column.is_signed():
+        return ["nonzero", "total"]
+    return (
+        ["labels", "next labels", "nonzero", "total"] if column.dim() > 1 else ["labels", "nonzero", "total"]
+    )
+
+
+def _counted_entries(column: torch.Tensor, kind: Kind) -> torch.Tensor:
+    match kind:
+        case "labels":
+            return column.ne(_IGNORED_LABEL)
+        case "next labels":
+            return column[..., 1:].ne(_IGNORED_LABEL)
+        case "nonzero":
+            return column.ne(0)
+        case "total":
+            return column

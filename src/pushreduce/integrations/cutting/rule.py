@@ -1,0 +1,185 @@
+"""Decides whether a step's micro-batches are cut by rows, and gives each rank its pieces.
+
+A loss from a closed list is cut without a trial. Any other is cut only while a strict trial passes, which runs in steps
+1, 2, 4, 8 and so on, and in the last. A trial shows nothing about a count that all of its rows share, such as their
+number of labels, so it also runs when the rows first differ in one. After a failed trial, micro-batches stay whole.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from statistics import fmean
+from typing import Any
+
+from pushreduce.algorithms.base.shares import has_batch_statistics
+from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.integrations.cutting.cut import Cut, Piece, Reduction, pieces_of
+from pushreduce.integrations.cutting.rows import Count, Layout
+from pushreduce.integrations.cutting.trial import Verdict, rows_of_pieces, try_cut
+
+_ENOUGH_MICRO_BATCHES = 4
+"""With this many for each rank, cutting them would balance the ranks little better."""
+_MAX_STEPS_BETWEEN_TRIALS = 256
+
+
+class CutRule:
+    """One rank's side of the rule, for one training. All ranks call `review` and then `compute` before each update.
+
+    Args:
+        source: Divides the work by the ranks' speeds. Its batch size is the number of micro-batches in a step.
+        known: The cut of a loss from the closed list. If it is None, trials must find one.
+        owners: The objects besides the model whose attributes a trial must not change, such as the trainer.
+        accumulation_option: The trainer's name for the number of micro-batches in a step, for messages.
+    """
+
+    def __init__(
+        self,
+        source: WholeMicroBatches,
+        layout: Layout,
+        known: Cut | None,
+        owners: Sequence[object],
+        accumulation_option: str,
+    ) -> None:
+        self._source = source
+        self._layout = layout
+        self._known = known
+        self._owners = owners
+        self._accumulation_option = accumulation_option
+        self._num_micro_batches = source.batch_size
+        self._is_whole = self._num_micro_batches >= _ENOUGH_MICRO_BATCHES * source.ranks.size
+        """Whether micro-batches stay whole for the rest of the training."""
+        self._num_steps = 0
+        self._next_trial = 1
+        self._last_trial = 0
+        """The step of the last trial that has passed."""
+        self._passed: Verdict | None = None
+        """The reductions that have fitted in all trials."""
+        self._shown: set[Count] = set()
+        """The counts in which the pieces of a trial have differed."""
+        self.cut: Cut | None = None
+        """The cut of the present step, or None if its micro-batches are whole."""
+
+    def review(
+        self, micro_batches: Sequence[Any], run: Callable[[int, Any], Any], *, is_last: bool = False
+    ) -> None:
+        """Decides on the present step. It is collective, and all ranks must have the same micro-batches.
+
+        Args:
+            run: A `TrialPass` that first takes the number of the micro-batch to which the inputs belong.
+            is_last: Whether the step is known to be the last of the training.
+        """
+        self._num_steps += 1
+        if self._is_whole:
+            return
+        num_rows = [self._layout.num_rows(each) for each in micro_batches]
+        if self._num_steps == 1:
+            if max(num_rows) == 1:
+                self._keep_whole("they have a single row, or tensors whose first dimensions differ")
+                return
+            self._source.count_rows(self._num_micro_batches * max(num_rows))
+        if self._known is not None:
+            self.cut = self._known
+            return
+        for number, inputs in enumerate(micro_batches):
+            is_due = self._num_steps >= self._next_trial or (is_last and self._last_trial < self._num_steps)
+            if not self._is_whole and num_rows[number] > 1 and (is_due or self._uneven_counts(inputs)):
+                self._try(inputs, partial(run, number))
+
+    def compute(self, micro_batches: Sequence[Any], run: Callable[[Piece], object], factor: float) -> None:
+        """Runs this rank's pieces. See `WholeMicroBatches.accumulate` for the result and for `factor`."""
+        if self._is_whole:
+            self._source.accumulate(
+                len(micro_batches), lambda number: run(Piece.uncut(number, micro_batches[number])), factor
+            )
+            return
+        cut = self.cut or Cut(self._layout, Reduction(), {})
+
+        def run_rows(own: slice) -> None:
+            for piece in pieces_of(micro_batches, cut, own):
+                if self.cut is not None:
+                    run(piece)
+                elif piece.rows.start == 0:  # Without a verdict, the rank with the first row computes all.
+                    run(Piece.uncut(piece.number, piece.whole))
+
+        self._source.accumulate_rows(sum(map(self._layout.num_rows, micro_batches)), run_rows, factor)
+
+    def _uneven_counts(self, inputs: Any) -> dict[Count, list[float]]:
+        """Returns the counts by row that differ between these rows, unless a trial has shown their effect."""
+        unshown = [each for each in self._layout.counts_in(inputs) if each not in self._shown]
+        by_count = {each: self._layout.by_row(inputs, each) or [] for each in unshown}
+        return {count: by_row for count, by_row in by_count.items() if len(set(by_row)) > 1}
+
+    def _try(self, inputs: Any, run: Callable[[Any], Any]) -> None:
+        worker = self._source.worker
+        with worker.no_sync():
+            own = try_cut(self._layout, inputs, run, worker.model, self._owners)
+        told: list[Verdict] = worker.coordinator.meet("the trial of a cut", own)
+        if failed := next((each for each in told if each.obstacle), None):
+            self._keep_whole(failed.obstacle, changes_buffers=failed.changes_buffers)
+            return
+        if not all(each.is_conclusive for each in told):
+            self.cut = None
+            self._next_trial = self._num_steps
+            return
+        passed = _common_to(told if self._passed is None else [self._passed, *told])
+        if obstacle := self._want_of_reduction(passed):
+            self._keep_whole(obstacle)
+            return
+        self._passed = passed
+        self.cut = Cut(
+            self._layout, passed.gradient[0], {name: fits[0] for name, fits in passed.values.items()}
+        )
+        self._last_trial = self._num_steps
+        if self._num_steps >= self._next_trial:
+            self._next_trial = self._num_steps + min(self._num_steps, _MAX_STEPS_BETWEEN_TRIALS)
+        pieces = rows_of_pieces(self._layout.num_rows(inputs))
+        for count, by_row in self._uneven_counts(inputs).items():
+            if len({fmean(by_row[each.start : each.stop]) for each in pieces}) > 1:
+                self._shown.add(count)
+
+    def _want_of_reduction(self, verdict: Verdict) -> str:
+        """Returns what no reduction of the pieces has reproduced, or ""."""
+        if not verdict.gradient:
+            is_rounded = any(each.element_size() < 4 for each in self._source.worker.model.parameters())
+            cause = (
+                "weights in 16 bits round too coarsely"
+                if is_rounded
+                else "a loss compares rows or draws noise"
+            )
+            return f"their pieces gave another gradient in a trial, as they do if {cause}"
+        for name, fits in verdict.values.items():
+            if not fits:
+                return f"their pieces gave another value of {name!r} in a trial"
+        return ""
+
+    def _keep_whole(self, obstacle: str, *, changes_buffers: bool = False) -> None:
+        source = self._source
+        self._is_whole = True
+        self.cut = None
+        source.count_rows(self._num_micro_batches)
+        if 0 < self._last_trial < self._num_steps - 1:
+            num_untried = self._num_steps - 1 - self._last_trial
+            source.note_difference(
+                f"{num_untried} steps were cut by rows before a trial showed that this is inexact"
+            )
+        if self._num_micro_batches >= source.ranks.size:
+            return
+        # An idle rank's buffers would be outdated, so it is better that it computes the same as the others.
+        if changes_buffers or has_batch_statistics(source.worker.model):
+            source.repeat_everywhere()
+        source.note_idle_ranks(
+            f"micro-batches cannot be cut by rows ({obstacle})",
+            f"give a step at least {source.ranks.size} micro-batches with {self._accumulation_option}",
+        )
+
+
+def _common_to(verdicts: Sequence[Verdict]) -> Verdict:
+    """Returns the reductions that have fitted wherever they were tried."""
+
+    def common(lists: Sequence[list[Reduction]]) -> list[Reduction]:
+        return [reduction for reduction in lists[0] if all(reduction in each for each in lists)]
+
+    names = dict.fromkeys(name for each in verdicts for name in each.values)
+    values = {name: common([each.values[name] for each in verdicts if name in each.values]) for name in names}
+    return Verdict(common([each.gradient for each in verdicts]), values)

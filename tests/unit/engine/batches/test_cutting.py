@@ -1,0 +1,171 @@
+"""The parts of the rule for cutting micro-batches that work without other ranks."""
+
+import random
+from collections import UserDict, namedtuple
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.checkpoint import checkpoint
+
+from pushreduce.integrations.cutting.cut import MEAN_OVER_ROWS, Cut, Reduction, pieces_of, weighing_gradients
+from pushreduce.integrations.cutting.rows import Count, Layout
+from pushreduce.integrations.cutting.saved_state import SavedState
+from pushreduce.integrations.cutting.trial import try_cut
+
+
+@pytest.fixture
+def inputs():
+    torch.manual_seed(0)
+    labels = torch.randint(3, (6, 7))
+    labels[0, 2:] = labels[1, :1] = -100
+    return {"features": torch.randn(6, 7, 4), "labels": labels, "weights": torch.rand(6)}
+
+
+def verdict_on(loss, inputs, model=None, log=lambda *_: {}):
+    model = model or nn.Linear(4, 3)
+
+    def run(piece):
+        scores = model(piece["features"])
+        loss(scores, piece).backward()
+        return log(scores, piece)
+
+    return try_cut(Layout(), inputs, run, model, ())
+
+
+def of_labels(scores, inputs, first=0, **keywords):
+    return cross_entropy(scores[:, first:].mT, inputs["labels"][:, first:], **keywords)
+
+
+def of_rows(scores, _):
+    return scores.square().mean()
+
+
+def weighted(scores, inputs):
+    return scores.square().mean((1, 2)) @ inputs["weights"] / inputs["weights"].sum()
+
+
+def with_penalty_on_slope(scores, inputs):
+    (slope,) = torch.autograd.grad(scores.sin().sum(), scores, create_graph=True)
+    return of_rows(slope, inputs)
+
+
+def coupled_in_gradient_only(scores, inputs):
+    term = scores.logsumexp(0).mean()
+    return of_rows(scores, inputs) + term - term.detach()
+
+
+@pytest.mark.parametrize(
+    ("loss", "reduction"),
+    [
+        (of_rows, MEAN_OVER_ROWS),
+        (with_penalty_on_slope, MEAN_OVER_ROWS),
+        (of_labels, Reduction("sum", Count("labels", "labels"))),
+        (lambda *each: of_labels(*each, 1), Reduction("sum", Count("labels", "next labels"))),
+        (lambda *each: of_labels(*each, reduction="sum") / 99, Reduction("sum")),
+        (weighted, Reduction("sum", Count("weights", "total"))),
+        (lambda *each: of_labels(*each, weight=torch.tensor([1.0, 2.0, 9.0])), None),
+        (lambda *each: of_labels(*each) + 0.01 * of_rows(*each), None),
+        (lambda scores, _: (scores - torch.randn_like(scores)).square().mean(), None),
+        (coupled_in_gradient_only, None),
+    ],
+)
+def test_a_trial_finds_what_the_loss_is_a_mean_over(loss, reduction, inputs):
+    verdict = verdict_on(loss, inputs)
+    assert not verdict.obstacle
+    assert verdict.gradient == ([reduction] if reduction else [])
+
+
+def test_a_trial_finds_the_reduction_of_each_logged_value(inputs):
+    def log(scores, inputs):
+        return {
+            "mean": scores.mean(),
+            "count": len(scores),
+            "peak": scores.max(),
+            "rows": scores[:, 0],
+            "text": "constant",
+            "spread": scores.std(),
+        }
+
+    values = verdict_on(of_rows, inputs, log=log).values
+    assert {name: each[:1] for name, each in values.items()} == {
+        "mean": [MEAN_OVER_ROWS],
+        "count": [Reduction("sum")],
+        "peak": [Reduction("max")],
+        "rows": [Reduction("concatenate")],
+        "text": [Reduction("first")],
+        "spread": [],
+    }
+
+
+@pytest.mark.parametrize("use_reentrant", [False, True])
+def test_a_trial_runs_in_training_mode_without_dropout_and_autocast(use_reentrant, inputs):
+    class Model(nn.TransformerEncoderLayer):
+        def forward(self, features):
+            assert self.training
+            with torch.autocast("cpu"):
+                return checkpoint(super().forward, features.requires_grad_(), use_reentrant=use_reentrant)
+
+    model = Model(4, 2, 8, dropout=0.5, batch_first=True)
+    assert verdict_on(lambda scores, _: scores.sin().mean(), inputs, model).gradient == [MEAN_OVER_ROWS]
+    assert not torch.equal(model(inputs["features"]), model(inputs["features"]))
+
+
+def test_a_trial_leaves_no_trace(inputs):
+    class Model(nn.Sequential):
+        def forward(self, features):
+            self.seen["rows"].append(len(features))
+            self.total += random.random() + torch.rand(())
+            self.last = features
+            return super().forward(features)
+
+    model = Model(nn.BatchNorm1d(7), nn.Linear(4, 3))
+    model.seen = {"rows": []}
+    model.total = torch.zeros(())
+    generators = random.getstate(), torch.get_rng_state().tolist()
+    verdict = verdict_on(of_rows, inputs, model)
+    assert verdict.changes_buffers
+    assert "0.running_mean" in verdict.obstacle
+    assert (model.seen, model.total, hasattr(model, "last")) == ({"rows": []}, 0, False)
+    assert not model[0].running_mean.any()
+    assert all(each.grad is None for each in model.parameters())
+    assert (random.getstate(), torch.get_rng_state().tolist()) == generators
+    state = SavedState(model)
+    model(inputs["features"])
+    assert state.changed_attributes() == ["Model.seen", "Model.total"]
+
+
+def test_a_trial_that_runs_out_of_memory_names_that(inputs):
+    def loss(*_):
+        raise torch.OutOfMemoryError("CUDA out of memory.\nFurther advice")
+
+    assert "OutOfMemoryError (CUDA out of memory.)" in verdict_on(loss, inputs).obstacle
+
+
+def test_a_gradient_of_zero_shows_nothing(inputs):
+    assert not verdict_on(lambda scores, _: 0 * scores.logsumexp(0).sum(), inputs).is_conclusive
+
+
+def test_a_piece_keeps_its_pairs_and_its_containers():
+    pair = namedtuple("Pair", "names numbers")(("a", "b", "c", "d"), [torch.arange(4), None])
+    piece = Layout(2).take(UserDict(both=torch.arange(8), pair=pair), range(1, 2))
+    assert isinstance(piece, UserDict)
+    assert piece["both"].tolist() == [1, 5]
+    assert (piece["pair"].names, piece["pair"].numbers) == (("b",), [torch.tensor([1]), None])
+    assert Layout().num_rows([torch.arange(8), torch.arange(4)]) == 1
+
+
+def test_the_weighted_pieces_of_a_step_have_its_gradient(inputs):
+    inputs["labels"][5] = -100
+    model = nn.Linear(4, 3)
+    (2 * of_labels(model(inputs["features"]), inputs)).backward()
+    expected = model.weight.grad
+    model.zero_grad()
+    cut = Cut(Layout(), Reduction("sum", Count("labels", "labels")), {})
+    for own in (slice(0, 5), slice(5, 8), slice(8, 12)):
+        for piece in pieces_of([inputs, inputs], cut, own):
+            rows = piece.inputs()
+            with weighing_gradients(model, piece.weight):
+                of_labels(model(rows["features"]), rows).backward()
+    torch.testing.assert_close(model.weight.grad, expected)
