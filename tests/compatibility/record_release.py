@@ -1,9 +1,10 @@
 """Records what a release offers and what it writes, into `releases/NAME/`.
 
     git archive COMMIT | tar -x -C TREE
-    PYTHONPATH=TREE/src:TREE python tests/compatibility/record_release.py NAME TREE
+    PYTHONPATH=TREE/src:TREE python tests/compatibility/record_release.py NAME TREE [SKIPPED ...]
 
 Run it once for each release. The tests need only its results, which must never be edited afterwards.
+SKIPPED names archives of jobs, such as `stopped_jobs`, that would only repeat those of the release before.
 """
 
 from __future__ import annotations
@@ -27,8 +28,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import prepared_jobs
 import torch
 import torch._dynamo  # Every optimizer imports it, so the forks should inherit it.
+import unchanged_jobs
 from output_keys import output_keys
 from public_names import documented_names
 from script_flags import flags_of, list_scripts
@@ -69,6 +72,11 @@ STREAMING_RUNS = {
     "offload-low-memory": f"--num-workers 2 -- {LOW_MEMORY} --offload",
 }
 """The further runs of a release that has the whitened outer step."""
+FORECAST_RUNS = {
+    "forecast": "--num-workers 2 -- --algorithm pipesgd --forecast",
+    "scaled": "--num-workers 2 -- --algorithm localsgd --local-steps 4 --outer scaled",
+}
+"""The further runs of a release that has `pushreduce run`, with which the forecast and the scaled outer step came."""
 LORA = (
     "--recipe lora --model ../base --data-dir ../chats.jsonl --lora-rank 2 --base-lr 0.04 --warmup-steps 1 "
     "--checkpoint-every-epochs 1 --algorithm allreduce --compression bfloat16"
@@ -90,9 +98,14 @@ COMPRESSED_OPTIMIZERS = {
     "diloco-2bit": {"algorithm": "localsgd", "local_steps": 2, "outer": "nesterov", "compression": "2bit"},
     "pipesgd-look-ahead": {"algorithm": "pipesgd", "look_ahead": 1.0, "compression": "2bit:hadamard"},
 }
+FORECAST_OPTIMIZERS = {
+    "forecast": {"algorithm": "pipesgd", "forecast": True},
+    "forecast-3bit": {"algorithm": "pipesgd", "forecast": True, "compression": "3bit:hadamard"},
+    "localsgd-scaled": {"algorithm": "localsgd", "local_steps": 2, "outer": "scaled"},
+}
 
 
-def main(name: str, tree: Path) -> None:
+def main(name: str, tree: Path, skipped: list[str]) -> None:
     assert Path(pushreduce.__file__).is_relative_to(tree), "set PYTHONPATH to the release's src/"
     folder = RELEASES / name
     (folder / "programs").mkdir(parents=True, exist_ok=True)
@@ -103,6 +116,7 @@ def main(name: str, tree: Path) -> None:
         if not path.name.startswith("trl_"):  # Those would download a model.
             (folder / "programs" / path.name).write_text(path.read_text())
     runs = dict(FIRST_RUNS)
+    jobs = {}
     if hasattr(pushreduce, "DistributedOptimizer"):
         from pushreduce.algorithms import specs
 
@@ -113,12 +127,21 @@ def main(name: str, tree: Path) -> None:
         if hasattr(pushreduce.algorithms, "AUTO"):
             runs |= COMPRESSED_RUNS
             optimizers |= COMPRESSED_OPTIMIZERS
-            record_private_disks(tree, folder)
+            jobs["private_disks"] = record_private_disks
         if hasattr(pushreduce, "SharedBatchSampler"):
             runs |= STREAMING_RUNS
-            in_fork(record_stopped_jobs, tree, folder)
+            jobs["stopped_jobs"] = record_stopped_jobs
         if hasattr(pushreduce, "DividedBatchSampler"):
-            in_fork(record_mid_epoch_jobs, tree, folder)
+            jobs["mid_epoch_jobs"] = record_mid_epoch_jobs
+        if (tree / "src" / "pushreduce" / "cli" / "run.py").exists():
+            runs |= FORECAST_RUNS
+            optimizers |= FORECAST_OPTIMIZERS
+            jobs["unchanged_jobs"] = record_unchanged_jobs
+            jobs["prepared_jobs"] = record_prepared_jobs
+        assert jobs.keys() >= set(skipped), f"only these can be skipped: {list(jobs)}"
+        for archive, record in jobs.items():
+            if archive not in skipped:
+                in_fork(record, tree, folder)
         record_optimizers(optimizers, folder)
         shutil.copy(tree / "tests" / "end_to_end" / "toy.py", folder)
     runs = {run: options.replace(" -- ", f" -- {SMALL} ") for run, options in runs.items()}
@@ -249,6 +272,23 @@ def record_mid_epoch_jobs(tree: Path, folder: Path) -> None:
         shutil.copy(mid_epoch_jobs.HERE / name, folder)
 
 
+def record_unchanged_jobs(tree: Path, folder: Path) -> None:
+    """Does the same for the jobs of `unchanged_jobs.py`."""
+    with tempfile.TemporaryDirectory() as temporary:
+        work = Path(temporary, "work")
+        torch.save(unchanged_jobs.start_and_resume(work), work / "resumed.pt")
+        pack(work, tree, folder / "unchanged_jobs.tar.xz")
+
+
+def record_prepared_jobs(tree: Path, folder: Path) -> None:
+    """Does the same for the jobs of `prepared_jobs.py`."""
+    with tempfile.TemporaryDirectory() as temporary:
+        work = Path(temporary, "work")
+        torch.save(prepared_jobs.start_and_resume(work), work / "resumed.pt")
+        pack(work, tree, folder / "prepared_jobs.tar.xz")
+    shutil.copy(prepared_jobs.PROGRAM, folder)
+
+
 def in_fork(function: Callable[..., None], *arguments: Any) -> None:
     """Keeps the function's side effects out of this process, without importing torch again."""
     process = multiprocessing.get_context("fork").Process(target=function, args=arguments)
@@ -320,4 +360,4 @@ def record_optimizers(optimizers: dict[str, dict[str, Any]], folder: Path) -> No
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], Path(sys.argv[2]).resolve())
+    main(sys.argv[1], Path(sys.argv[2]).resolve(), sys.argv[3:])

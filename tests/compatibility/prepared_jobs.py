@@ -1,0 +1,55 @@
+"""Jobs of `prepared_loop.py`, which stop after an epoch on two simulated hosts of equal speed.
+
+`record_release.py` starts and resumes them with a release, and the tests resume them with this tree. A name such as
+"forecast/own" gives the case and the state to resume from. All functions work in the current directory.
+"""
+
+from __future__ import annotations
+
+import runpy
+import shutil
+from pathlib import Path
+from typing import Any
+
+import torch
+from stopped_jobs import in_copy_of, in_folder, on_joining_hosts, result_of_script, slow_cluster
+
+PROGRAM = Path(__file__).resolve().with_name("prepared_loop.py")
+EXACT = [f"{case}/{way}" for case in ("allreduce", "forecast", "scaled") for way in ("own", "consensus")]
+"""Their weights depend neither on the timing nor on the rounding of compressed messages."""
+NAMES = [*EXACT, "forecast-4bit/own", "auto/own", "auto/consensus", "pace/own", "join/own"]
+
+
+def simulate(program: Path, case: str, way: str) -> None:
+    run = runpy.run_path(str(program))["run"]
+    if case == "join":
+        on_joining_hosts(lambda communicator, index: run(case, way, index, communicator))
+    else:
+        slow_cluster(2).run(lambda communicator: run(case, way, communicator.rank, communicator))
+
+
+def resume(program: Path, name: str) -> dict[str, Any]:
+    """Resumes a job, and returns its weights, its progress and the uses of each sample."""
+    simulate(program, *name.split("/"))
+    return result_of_script("prepared")
+
+
+def assert_same_result(name: str, result: dict[str, Any], expected: dict[str, Any]) -> None:
+    assert result["samples"] == expected["samples"]
+    assert result["uses"].tolist() == expected["uses"].tolist()
+    if name in EXACT:
+        torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=1e-5)
+
+
+def start_and_resume(work: Path) -> dict[str, Any]:
+    """Starts all jobs in the new folder `work`, resumes copies of them in every way, and returns the results."""
+    work.mkdir()
+    with in_folder(work):
+        for case in dict.fromkeys(name.partition("/")[0] for name in NAMES):
+            simulate(PROGRAM, case, "start")
+        shutil.rmtree("results")
+    results = {}
+    for name in NAMES:
+        with in_copy_of(work):
+            results[name] = resume(PROGRAM, name)
+    return results
