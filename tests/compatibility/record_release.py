@@ -115,6 +115,8 @@ def main(name: str, tree: Path, skipped: list[str]) -> None:
     for path in [*tree.glob("examples/*.py"), *tree.glob("tests/end_to_end/trainers/programs/*.py")]:
         if not path.name.startswith("trl_"):  # Those would download a model.
             (folder / "programs" / path.name).write_text(path.read_text())
+    for path in tree.glob("examples/own_algorithm/*.py"):
+        shutil.copy(path, folder)
     runs = dict(FIRST_RUNS)
     jobs = {}
     if hasattr(pushreduce, "DistributedOptimizer"):

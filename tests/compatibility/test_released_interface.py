@@ -10,9 +10,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from launch import ROOT, environment, python, run_command
+from launch import ROOT, TRAIN, environment, launched, python, run_command
 from output_keys import output_keys
 from slow_cases import slow_except
+from stopped_jobs import SMALL
 from stored import RELEASE_NAMES, RELEASES, interface_of
 
 from experiments.harness import experiment
@@ -66,7 +67,20 @@ def test_documented_options_are_accepted(monkeypatch: pytest.MonkeyPatch) -> Non
     for options in sorted(
         {each for name in RELEASE_NAMES for each in interface_of(name)["documented_options"]}
     ):
-        command_line.parse(options.split())
+        if "mine.py" not in options:  # It would stay registered, so the next test gives it a process.
+            command_line.parse(options.split())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plugin", sorted(RELEASES.glob("*/bmuf.py")), ids=lambda path: path.parent.name)
+def test_the_documented_algorithm_in_a_file_trains(plugin: Path, tmp_path: Path) -> None:
+    shutil.copy(plugin, tmp_path / "mine.py")
+    documented = interface_of(plugin.parent.name)["documented_options"]
+    (options,) = (each for each in documented if "mine.py" in each)
+    program = python(str(TRAIN), *SMALL.split(), *options.split())
+    finished = run_command(launched(2, program), cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
+    assert finished.exit_code == 0, finished.output
+    assert (tmp_path / "runs" / "mine" / "model.pt").exists()
 
 
 @pytest.mark.parametrize("run", ["lasgd", "sgp"])
