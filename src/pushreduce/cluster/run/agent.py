@@ -28,6 +28,7 @@ from pushreduce.communication.encrypted.switchboard import Worker
 from pushreduce.communication.interface.agent_messages import Failed, Interruption, RendezvousInfo
 from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.health import outage
+from pushreduce.communication.runtime.job import job_facts
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import BAD_INPUT
 
@@ -237,10 +238,10 @@ class Agent:
     def _facts(self) -> dict[str, str]:
         options = self._options
         return {
-            "the code of pushreduce": host_facts.digest(ascii(sorted(host_facts.code().items())).encode()),
+            job_facts.PUSHREDUCE: host_facts.digest(ascii(sorted(host_facts.code().items())).encode()),
             "--algorithm": options.algorithm or AUTO,
             "--setting": ascii(sorted(options.settings.items())),
-            "the --seed of pushreduce run": str(options.seed),
+            job_facts.SEED: str(options.seed),
             "--script-resumes": str(options.script_resumes),
         }
 

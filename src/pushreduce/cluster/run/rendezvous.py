@@ -14,6 +14,7 @@ from msgspec import Meta, Struct
 
 from pushreduce.communication.interface.agent_messages import Resumption
 from pushreduce.communication.interface.peer_messages import Count, Label, Name
+from pushreduce.communication.runtime.job import job_facts
 from pushreduce.settings.error_text import numbered
 
 MAX_RANKS = 64
@@ -125,15 +126,7 @@ def agreed_group(own: Status, others: Mapping[str, Status]) -> WorkerGroup:
 
 def difference(first: Status, second: Status) -> str:
     """Returns why two hosts whose scripts are ready cannot train together, or ""."""
-    for subject in first.facts | second.facts:
-        values = [each.facts.get(subject, "unknown") for each in (first, second)]
-        if values[0] != values[1]:
-            labels = labels_of([first.member, second.member])
-            return (
-                f"{subject} is {values[0]} on {labels[0]} but {values[1]} on {labels[1]}: give all hosts the same "
-                "command, script, model and data"
-            )
-    return ""
+    return job_facts.difference(first.facts, second.facts, labels_of([first.member, second.member]))
 
 
 def unreliability(num_failures: int) -> str:

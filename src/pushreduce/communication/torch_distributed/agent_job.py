@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import atexit
-import sys
 from collections.abc import Mapping
 from functools import cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from pushreduce.communication.interface.agent_messages import Ending, Failed, Line
-from pushreduce.communication.runtime import agent, host_facts
+from pushreduce.communication.runtime import agent
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.job import own_code
 from pushreduce.communication.runtime.launch import StartupError
 
 if TYPE_CHECKING:
@@ -28,18 +27,8 @@ def connect(problem: str, worker: str, settings: Mapping[str, str]) -> Communica
             "this program chooses its own algorithm: remove --algorithm and --setting from the options of "
             "pushreduce run, and give them to the program"
         )
-    client.facts.update({"the script": digest_of_script(), **settings})
+    client.facts.update({**own_code.facts(), **settings})
     return _start()
-
-
-def digest_of_script() -> str:
-    """An installed library's own script has none, because hosts may have different versions of it."""
-    path = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
-    is_installed = path.suffix != ".py" or any(each.endswith("-packages") for each in path.parts)
-    if is_installed or not path.is_file():
-        return ""
-    lines = path.read_bytes().removeprefix(b"\xef\xbb\xbf").rstrip().splitlines()
-    return host_facts.digest(b"\n".join(lines))
 
 
 @cache

@@ -9,6 +9,7 @@
 | `rows` | Cuts its micro-batches |
 | `outputs` | Which process writes its files and reports |
 | `facts` | What the hosts compare before the first step |
+| `model_settings` | The part of those facts that is a model's configuration |
 | `last_step` | Saves and restores its last complete step |
 | `state_file` | The file with that state, and its way to other hosts |
 | `lightning`, `lightning_strategy` | The same for Lightning's `Trainer`, without restarts |

@@ -1,17 +1,26 @@
-"""Describes a trainer's job in a few words and digests, which the hosts compare before they connect."""
+"""Describes a job in a few words and digests, which the hosts compare before they train."""
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Callable, Mapping, Sized
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from torch import Generator, nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from pushreduce.algorithms.base.differing import is_plain
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.host_facts import digest, release
+from pushreduce.communication.runtime.job import job_facts, own_code
+from pushreduce.engine import process
+from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.membership.description import describe_samples, describe_split, short_hash
+from pushreduce.integrations.attached.model_settings import settings_of
 
 _ARGUMENTS = (
     "per_device_train_batch_size gradient_accumulation_steps per_device_eval_batch_size num_train_epochs max_steps "
@@ -23,9 +32,57 @@ _ARGUMENTS = (
 _OF_ADAPTERS = ("lora_alpha", "lora_dropout", "use_rslora")
 _MAX_ROWS = 10_000
 _VALUES_PER_WEIGHT = 64
+_MAX_SETTINGS = 2000
+"""The facts must fit into a host's status."""
+
+_first_settings: WeakKeyDictionary[nn.Module, dict[str, str]] = WeakKeyDictionary()
+
+
+def of_model(model: nn.Module) -> dict[str, str]:
+    """Returns the precision and the settings of any model. Compare them with `compare`, and not for equality.
+
+    The settings are those at the first call for this model, because training may leave counters in its attributes.
+    """
+    if model not in _first_settings:
+        _first_settings[model] = dict(itertools.islice(settings_of(model).items(), _MAX_SETTINGS))
+    found = {job_facts.MODEL_SETTING + name: text for name, text in _first_settings[model].items()}
+    dtypes = {
+        str(each.dtype).removeprefix("torch.") for each in model.parameters() if each.is_floating_point()
+    }
+    return found | {job_facts.PRECISION: " and ".join(sorted(dtypes))}
+
+
+def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
+    """Raises UsageError on all ranks if the facts of two differ. It is collective.
+
+    Args:
+        call: the script's call in which the ranks meet, for the message if one of them is elsewhere.
+    """
+    by_rank = coordinator_of(ranks).meet(call, dict(own))
+    first_ranks = {tuple(each.items()): rank for rank, each in reversed(list(enumerate(by_rank)))}
+    for pair in itertools.combinations(sorted(first_ranks.values()), 2):
+        if found := job_facts.difference(by_rank[pair[0]], by_rank[pair[1]], _labels_of(pair, ranks)):
+            raise UsageError(found)
+
+
+def compare_code_and_model(model: object, ranks: Communicator | None) -> None:
+    """Calls `compare` for the arguments of a `DistributedOptimizer`, which itself refuses what is no model."""
+    of_arguments = of_model(model) if isinstance(model, nn.Module) else {}
+    compare(own_code.facts() | of_arguments, ranks or process.own_communicator(), "DistributedOptimizer()")
+
+
+def _labels_of(pair: tuple[int, ...], ranks: Communicator) -> list[str]:
+    """Returns the names of two ranks' hosts, or the ranks' numbers if those names do not tell them apart."""
+    rendezvous = client().rendezvous
+    if rendezvous is not None and len(rendezvous.hosts) == ranks.size:
+        hosts = [rendezvous.hosts[rank] for rank in pair]
+        if hosts[0] != hosts[1]:
+            return hosts
+    return [f"rank {rank}" for rank in pair]
 
 
 def of_trainer(trainer: Any) -> dict[str, str]:
+    """Returns a trainer's arguments, weights and data. The names of released states depend on this exact result."""
     values = _arguments_in(trainer.args)
     adapters = getattr(trainer.model, "peft_config", {}).values()
     read = _describe_in_worker if trainer.args.dataloader_num_workers else describe_samples
@@ -35,9 +92,9 @@ def of_trainer(trainer: Any) -> dict[str, str]:
         # Transformers' default depends on the version of torch.
         "optim": str(getattr(trainer.args.optim, "value", trainer.args.optim)).removesuffix("_fused"),
         **{name: str([getattr(each, name, None) for each in adapters]) for name in _OF_ADAPTERS},
-        "the model": _describe_model(trainer.model),
-        "the training set": _describe_data(trainer.train_dataset, read),
-        "the evaluation set": _describe_data(trainer.eval_dataset, read),
+        job_facts.MODEL: _describe_model(trainer.model),
+        job_facts.TRAINING_SET: _describe_data(trainer.train_dataset, read),
+        job_facts.EVALUATION_SET: _describe_data(trainer.eval_dataset, read),
     }
 
 
@@ -45,7 +102,7 @@ def _version_of_trl(trainer: Any) -> dict[str, str]:
     """Its major versions prepare the same data differently, for which a message must not blame the data."""
     if not any(each.__module__.startswith("trl.") for each in type(trainer).__mro__):
         return {}
-    return {"TRL, which needs the same major version everywhere,": release("trl").partition(".")[0] + ".x"}
+    return {job_facts.TRL: release("trl").partition(".")[0] + ".x"}
 
 
 def _arguments_in(args: Any) -> dict[str, Any]:

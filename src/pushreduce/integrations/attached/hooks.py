@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import sys
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache, partial, wraps
 from importlib import import_module
 from typing import Any
 
@@ -41,12 +41,29 @@ def install() -> None:
     patches.after_import("torch", _LoneTraining)
     for library, module in _TRAINERS.items():
         patches.after_import(library, partial(_attach, module))
+    patches.after_import("pushreduce.engine.optimizer", _compare_before_each_optimizer)
     for target in _UPLOADS:
         patches.after_import(target.partition(":")[0], partial(patches.install, target, _if_reporting))
 
 
 def _attach(module: str) -> None:
     import_module(f"pushreduce.integrations.attached.{module}").install()
+
+
+def _compare_before_each_optimizer() -> None:
+    """Makes the ranks compare their code and models. A loop has connected before it built its model."""
+    kind = sys.modules["pushreduce.engine.optimizer"].DistributedOptimizer
+    original = kind.__init__
+
+    @wraps(original)
+    def construct(self: Any, *arguments: Any, **keywords: Any) -> None:
+        from pushreduce.integrations.attached import facts
+
+        model = arguments[1] if len(arguments) > 1 else keywords.get("model")
+        facts.compare_code_and_model(model, keywords.get("communicator"))
+        original(self, *arguments, **keywords)
+
+    kind.__init__ = construct
 
 
 def _if_reporting(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:

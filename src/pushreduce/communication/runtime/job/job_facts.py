@@ -1,0 +1,82 @@
+"""Compares the facts of a job under `pushreduce run`, and says what the user can do about a difference.
+
+A fact is a short text, under the words that name its subject in a message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+Facts = Mapping[str, str]
+
+PUSHREDUCE = "the code of pushreduce"
+SCRIPT = "the script"
+MODULE = "the module "
+"""The name of one of the user's own modules follows."""
+MODEL = "the model"
+MODEL_SETTING = "the model's "
+"""The name of an entry in its configuration follows, or that of a layer's attribute."""
+PRECISION = f"{MODEL_SETTING}precision"
+TRAINING_SET = "the training set"
+EVALUATION_SET = "the evaluation set"
+TRL = "TRL, which needs the same major version everywhere,"
+SEED = "the --seed of pushreduce run"
+
+_FOR_DATA = "copy the same data and tokenizer to all hosts, and give any random split a seed"
+_FOR_PRECISION = (
+    "give all hosts one precision. If a GPU lacks bfloat16, as a T4 does, use float16 on all hosts"
+)
+_REMEDIES = {
+    PUSHREDUCE: "install the same version of pushreduce on all hosts",
+    TRL: "install one version of it on all hosts",
+    MODEL: "copy the same pretrained weights to all hosts, and give the layers the same sizes and freeze the same ones",
+    TRAINING_SET: _FOR_DATA,
+    EVALUATION_SET: _FOR_DATA,
+    PRECISION: _FOR_PRECISION,
+    "fp16": _FOR_PRECISION,
+}
+
+
+def differing_subjects(first: Facts, second: Facts) -> list[str]:
+    """Returns the subjects that differ. A script and its modules come first, because they may cause the rest.
+
+    A module or a setting of the model counts only if both sides have it, since that depends on their libraries.
+    """
+    subjects = [
+        subject
+        for subject in {**first, **second}
+        if first.get(subject) != second.get(subject)
+        and ((subject in first and subject in second) or not subject.startswith((MODULE, MODEL_SETTING)))
+    ]
+    # The digest of the whole model says less than any setting.
+    return sorted(subjects, key=lambda each: (each != PUSHREDUCE, not _is_code(each), each == MODEL))
+
+
+def difference(first: Facts, second: Facts, labels: Sequence[str]) -> str:
+    """Returns a line with the first difference between two hosts and its remedy, or "" if they can train together."""
+    subjects = differing_subjects(first, second)
+    if not subjects:
+        return ""
+    subject = subjects[0]
+    if _is_code(subject):
+        return (
+            f"{subject} differs between {labels[0]} and {labels[1]}: copy one version of its file to all hosts, and "
+            "pass anything that must differ, such as a path, as an option"
+        )
+    values = [each.get(subject, "unknown") for each in (first, second)]
+    return f"{subject} is {values[0]} on {labels[0]} but {values[1]} on {labels[1]}: {_remedy(subject)}"
+
+
+def _is_code(subject: str) -> bool:
+    return subject == SCRIPT or subject.startswith(MODULE)
+
+
+def _remedy(subject: str) -> str:
+    if subject in _REMEDIES:
+        return _REMEDIES[subject]
+    if subject.startswith("--") or subject == SEED:
+        return "give this option the same value on all hosts"
+    remedy = "set it to one value on all hosts, whether it comes from an option, a file, a variable or the hardware"
+    if subject.startswith(MODEL_SETTING):
+        return f"{remedy}. An attribute that does not affect training may differ if its name starts with an underscore"
+    return remedy

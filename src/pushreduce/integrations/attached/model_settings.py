@@ -1,0 +1,144 @@
+"""Reads the settings of any model: its configuration if it has one, and its layers' classes and plain attributes."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from enum import Enum
+from numbers import Real
+from types import SimpleNamespace
+from typing import Any
+
+from torch import nn
+
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
+from pushreduce.communication.runtime.host_facts import digest
+from pushreduce.communication.runtime.job.own_code import is_own_class
+
+_Settings = Iterator[tuple[str, str]]
+
+_OF_HOST = re.compile(
+    r"(^|_)(dirs?|directory|folder|path|file|root|workers|threads|devices?|gpus?|host|hostname|pid|rank|version|cache"
+    r"|dtype|checkpointing|flash|inplace|timestamp)(_|$)|^(training|architectures|run_name|start_time|is_main.*)$"
+)
+"""These names describe the machine, its libraries or a way to save memory. A low rank shows in the weights' shapes."""
+_OF_SECRET = re.compile(r"(^|_)(token|key|secret|password)$")
+_PATH_OR_DEVICE = re.compile(r"[/\\]|^(cpu|cuda|mps)(:\d+)?$")
+_OF_VERSION = re.compile(r"(^|\.)(head_dim|tie_word_embeddings|[be]os_token_id)$|\.model_type$")
+"""Transformers 4 and 5 fill in these entries differently. They show in the weights' shapes, or do not affect them."""
+_OF_ADAPTERS = ("r", "lora_alpha", "lora_dropout", "use_rslora")
+_MAX_ENTRIES = 200
+"""A larger collection holds data, such as a vocabulary, and not settings."""
+_MAX_DEPTH = 4
+_MAX_TEXT_LENGTH = 80
+
+
+def settings_of(model: nn.Module) -> dict[str, str]:
+    """Returns the values by names such as `hidden_act` or `blocks.*.dropout.p`, in which `*` stands for any index."""
+    of_configs: defaultdict[str, list[str]] = defaultdict(list)
+    of_layers: defaultdict[str, list[str]] = defaultdict(list)
+    configured: list[str] = []
+    local = rank_local_tensors(model)
+    for path, layer in model.named_modules():
+        prefix = f"{path}." if path else ""
+        is_configured = prefix.startswith(tuple(configured))
+        if not is_configured and _is_config(config := vars(layer).get("config")):
+            configured.append(prefix)
+            is_configured = True
+            for name, text in _of_config(config, getattr(layer, "peft_config", {})):
+                of_configs[_general(prefix) + name].append(text)
+        if not any(each in local for each in layer.parameters(recurse=False)):
+            for name, text in _of_layer(layer, is_configured=is_configured):
+                of_layers[_general(prefix) + name].append(text)
+    return {name: _summary(texts) for name, texts in (of_configs | of_layers).items()}
+
+
+def _general(prefix: str) -> str:
+    """Returns a layer's path without its indices, and without what `torch.compile` adds."""
+    return ".".join("*" if each.isdigit() else each for each in prefix.split(".") if each != "_orig_mod")
+
+
+def _summary(texts: list[str]) -> str:
+    text = texts[0] if len(set(texts)) == 1 else ", ".join(texts)
+    if len(text) <= _MAX_TEXT_LENGTH:
+        return text
+    return f"{text[: _MAX_TEXT_LENGTH // 2]}... (digest {digest(ascii(text).encode())[:8]})"
+
+
+def _is_config(value: object) -> bool:
+    return any(each.__module__ == "transformers.configuration_utils" for each in type(value).__mro__)
+
+
+def _of_config(config: Any, adapters: Mapping[str, Any]) -> _Settings:
+    """Yields the entries of a configuration of Transformers, as its version 5 spells them."""
+    entries = config.to_dict()
+    if "rope_theta" in entries:
+        rope = {**(entries.pop("rope_scaling", None) or {}), "rope_theta": entries.pop("rope_theta")}
+        entries.setdefault("rope_parameters", rope)
+    if entries.get("problem_type") is None:  # The first forward pass sets it.
+        entries.pop("problem_type", None)
+    yield from ((name, text) for name, text in _of_entries(entries, depth=0) if not _OF_VERSION.search(name))
+    for adapter in adapters.values():
+        yield from _of_entries({name: getattr(adapter, name, None) for name in _OF_ADAPTERS}, depth=0)
+
+
+def _of_layer(layer: nn.Module, *, is_configured: bool) -> _Settings:
+    """Yields a layer's class and attributes, as far as they do not change with the version of a library."""
+    kind = type(layer)
+    is_own = is_own_class(kind)
+    if is_own or kind.__module__.startswith("torch.nn."):
+        yield "class", kind.__name__
+    elif is_configured:
+        return
+    attributes = dict(vars(layer))
+    if "_hparams" in attributes:  # Lightning keeps the arguments of a module's constructor there.
+        attributes["hparams"] = attributes["_hparams"]
+    yield from _of_entries(attributes, depth=0 if is_own else _MAX_DEPTH)
+
+
+def _of_entries(entries: Mapping[Any, Any], depth: int) -> _Settings:
+    for key, value in entries.items():
+        name = str(key)
+        if name.startswith("_") or _OF_HOST.search(name.lower()):
+            continue
+        if isinstance(value, str) and _OF_SECRET.search(name.lower()):
+            continue
+        if (text := _text_of(value)) is not None:
+            yield name, text
+        elif depth < _MAX_DEPTH and len(inner := _entries_in(value)) <= _MAX_ENTRIES:
+            yield from ((f"{name}.{each}", text) for each, text in _of_entries(inner, depth + 1))
+
+
+def _entries_in(value: object) -> Mapping[Any, Any]:
+    """Returns the entries of an object that holds settings. The script's parsed options get a warning instead."""
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, SimpleNamespace):
+        return vars(value)
+    if isinstance(value, type) or not is_own_class(type(value)):
+        return {}
+    if dataclasses.is_dataclass(value):
+        return {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value)}
+    return getattr(value, "__dict__", {})
+
+
+def _text_of(value: object) -> str | None:
+    """Returns the text of a plain value, or None for a path, a device or any other object."""
+    if isinstance(value, Enum):
+        return _text_of(value.value)
+    if isinstance(value, bool | None):
+        return str(value)
+    if isinstance(value, Real):
+        return f"{float(value):.12g}"
+    if isinstance(value, str):
+        return None if _PATH_OR_DEVICE.search(value) or os.path.exists(value) else value
+    if inspect.isfunction(value) or inspect.isbuiltin(value):
+        return value.__name__
+    if isinstance(value, tuple | list) and len(value) <= _MAX_ENTRIES:
+        texts = [_text_of(each) for each in value]
+        return None if None in texts else f"[{', '.join(map(str, texts))}]"
+    return None

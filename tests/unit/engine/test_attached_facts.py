@@ -1,0 +1,125 @@
+"""What the hosts of `pushreduce run` compare of their code and their models, and what they are told to do."""
+
+import dataclasses
+import importlib
+import sys
+from argparse import Namespace
+
+import pytest
+import torch
+from torch import nn
+
+from pushreduce.communication.runtime.job import job_facts, own_code
+from pushreduce.integrations.attached import facts
+
+FILES = {
+    "own_entry.py": "import own_losses, own_library\n\ndef later():\n    from own_package.inner import late\n",
+    "own_losses.py": "SMOOTHING = 0.0\nSCALE = 1\n",
+    "own_package/inner/late.py": "from .. import relative\nraise SystemExit('it must not be run')\n",
+    "own_package/relative.py": "",
+    "own_unused.py": "",
+    "own_library.py": "",
+    "own_library-1.dist-info/RECORD": "own_library.py,,\n",
+}
+
+
+def difference(first, second):
+    return job_facts.difference(first, second, ["a", "b"])
+
+
+def code_of_host(folder, changes):
+    for name, text in (FILES | changes).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(text.encode())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(folder)
+        importlib.import_module("own_entry")
+        found = own_code.facts()
+    for name in ("own_entry", "own_losses", "own_library"):
+        del sys.modules[name]
+    return found
+
+
+@pytest.mark.parametrize(
+    ("changes", "module"),
+    [
+        ({"own_losses.py": "SMOOTHING = 0.5\nSCALE = 1\n"}, "own_losses"),
+        ({"own_package/inner/late.py": "x = 1"}, "own_package.inner.late"),
+        ({"own_package/relative.py": "x = 1"}, "own_package.relative"),
+        ({"own_losses.py": "SMOOTHING = 0.0\r\nSCALE = 1\r\n"}, None),
+        ({"own_unused.py": "x = 1"}, None),
+        ({"own_library.py": "VERSION = 2"}, None),
+    ],
+)
+def test_only_a_change_of_the_users_own_code_is_named(changes, module, tmp_path):
+    found = difference(code_of_host(tmp_path / "a", {}), code_of_host(tmp_path / "b", changes))
+    assert found.partition(":")[0] == (f"the module {module} differs between a and b" if module else "")
+
+
+@dataclasses.dataclass
+class Config:
+    window: int | None = None
+
+
+class Model(nn.Module):
+    def __init__(self, activation=nn.Tanh, dropout=0.0, **attributes):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(2, 2), activation(), nn.Dropout(dropout))
+        vars(self).update(attributes)
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "subject"),
+    [
+        ("activation", (nn.Tanh, nn.ReLU), "layers.*.class is Linear, Tanh, Dropout on a but Linear, ReLU"),
+        ("dropout", (0.0, 0.1), "layers.*.p is 0 on a but 0.1 on b"),
+        ("temperature", (1, 0.5), "temperature is 1 on a but 0.5 on b"),
+        ("function", (torch.relu, torch.tanh), "function is relu on a but tanh on b"),
+        ("config", (Config(), Config(4)), "config.window is None on a but 4 on b"),
+        ("_hparams", ({"margin": 1}, {"margin": 2}), "hparams.margin is 1 on a but 2 on b"),
+    ],
+)
+def test_a_setting_of_a_plain_model_is_named(name, values, subject):
+    found = difference(*(facts.of_model(Model(**{name: each})) for each in values))
+    assert found.startswith(f"the model's {subject}")
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("dropout", (0, 0.0)),
+        ("vocabulary", ("/home/a/words", "words.txt")),
+        ("target", ("cpu", "cuda:0")),
+        ("_hparams", ({"num_workers": 0, "data_dir": "a"}, {"num_workers": 8, "data_dir": "b"})),
+        ("hub_token", ("one", "another")),
+        ("args", (Namespace(out="a"), Namespace(out="b"))),
+        ("_seconds", (1, 2)),
+    ],
+)
+def test_models_may_differ_in_what_describes_their_hosts(name, values):
+    assert not difference(*(facts.of_model(Model(**{name: each})) for each in values))
+
+
+def test_a_counter_that_training_has_changed_is_no_other_model():
+    model = Model(num_passes=0)
+    before = facts.of_model(model)
+    model.num_passes = 7
+    assert not difference(before, facts.of_model(model))
+
+
+def test_a_configuration_is_compared_as_far_as_both_versions_of_transformers_have_it():
+    from transformers import LlamaConfig
+
+    def facts_with(**entries):
+        return facts.of_model(Model(config=LlamaConfig(**entries)))
+
+    assert not difference(facts_with(), facts_with(name_or_path="a/b", use_cache=False, only_in_version_4=1))
+    assert "hidden_act is silu on a but relu on b" in difference(facts_with(), facts_with(hidden_act="relu"))
+    assert "rope_theta is 10000 on a but 500 on b" in difference(facts_with(), facts_with(rope_theta=500.0))
+
+
+def test_a_gpu_without_bfloat16_is_a_reason_to_use_float16_on_all_hosts():
+    of_weights = difference(facts.of_model(Model().half()), facts.of_model(Model().bfloat16()))
+    of_arguments = difference({"fp16": "True"}, {"fp16": "False"})
+    assert of_weights.endswith("use float16 on all hosts")
+    assert of_arguments.endswith("use float16 on all hosts")
