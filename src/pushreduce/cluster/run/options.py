@@ -15,6 +15,7 @@ from typing import Any
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.host_facts import digest
+from pushreduce.communication.runtime.job import job_facts
 
 _SECONDS_TO_LIST_GPUS = 60
 _OF_OPTIONS = (".yaml", ".yml", ".toml", ".json", ".sh")
@@ -40,10 +41,27 @@ class Options:
     @cached_property
     def folder(self) -> Path:
         """Where the command keeps its states. Other options must not resume from them, even if they are in a file."""
+        contents = [content for _, content in self._files_of_options]
+        return Path(".pushreduce", digest(ascii([self.words, self.seed, contents]).encode())).absolute()
+
+    @property
+    def command_id(self) -> str:
+        """A digest of the script's words, without the path at which this host has found its program."""
+        return digest(ascii([os.path.basename(self.words[0]).rstrip("0123456789."), self.words[1:]]).encode())
+
+    @property
+    def command_facts(self) -> dict[str, str]:
+        """What else the name of `folder` depends on, by the words that name it in a message."""
+        files = {f"the file {name}": digest(content) for name, content in self._files_of_options}
+        return {**files, "the path of the program": ascii(self.words[0]), job_facts.SEED: str(self.seed)}
+
+    @cached_property
+    def _files_of_options(self) -> list[tuple[str, bytes]]:
+        """The name and the content of each configuration file in the command, as it was at the start."""
         names = (each.rpartition("=")[2] for each in self.words)
         files = [Path(each) for each in names if each.endswith(_OF_OPTIONS) and os.path.isfile(each)]
-        contents = [each.read_bytes() for each in files if each.stat().st_size <= _MAX_BYTES_OF_OPTIONS]
-        return Path(".pushreduce", digest(ascii([self.words, self.seed, contents]).encode())).absolute()
+        small = [each for each in files if each.stat().st_size <= _MAX_BYTES_OF_OPTIONS]
+        return [(ascii(str(each))[1:-1], each.read_bytes()) for each in small]
 
 
 def command_of(words: Sequence[str]) -> list[str]:

@@ -169,6 +169,8 @@ def _start(options: Options, socket: str, local_rank: int, *, reports: bool) -> 
         options.settings,
         str(options.folder),
         options.typed,
+        options.command_id,
+        options.command_facts,
     )
     variables = {
         name: value for name, value in os.environ.items() if name not in (SECRET_VARIABLE, *_OF_LAUNCHERS)

@@ -42,6 +42,10 @@ class Assignment(Struct, frozen=True):
     """Where this command keeps the states from which it resumes."""
     command: str
     """The words up to the script, for messages."""
+    command_id: str
+    """A digest of the script's words as they were typed. Unlike `folder`, it outlasts a change of `command_facts`."""
+    command_facts: dict[str, str]
+    """The rest of what chooses `folder`, by the words that name it in a message."""
 
 
 class Ready(Struct, frozen=True, tag=True):

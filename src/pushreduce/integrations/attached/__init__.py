@@ -11,6 +11,7 @@
 | `facts` | What the hosts compare before the first step |
 | `model_settings` | The part of those facts that is a model's configuration |
 | `last_step` | Saves and restores its last complete step |
+| `earlier_states` | Which state the job may resume, and why not the others |
 | `state_file` | The file with that state, and its way to other hosts |
 | `lightning`, `lightning_strategy` | The same for Lightning's `Trainer`, without restarts |
 """

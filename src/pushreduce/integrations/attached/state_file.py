@@ -10,13 +10,14 @@ import struct
 import zlib
 from contextlib import closing
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.file_exchange import FileExchange
+from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.communication.torch_distributed import codec
 from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.settings.format_version import check_format, with_format
@@ -24,10 +25,41 @@ from pushreduce.settings.format_version import check_format, with_format
 _RECORD = struct.Struct("<QI")
 
 
+class Origin(NamedTuple):
+    """The job that has written a state."""
+
+    command_id: str
+    call: int
+    """The number of earlier calls of `train()` in the script."""
+    facts: dict[str, str]
+    command_facts: dict[str, str]
+    """What has chosen the folder. A state that another host has sent may have other ones."""
+
+
+class Choice(NamedTuple):
+    """The file that this host has chosen for a call of `train()`, and what the user has to know about it."""
+
+    path: Path
+    origin: Origin
+    if_used: str = ""
+    """A warning for the case that the job resumes."""
+    if_unused: str = ""
+    """The reasons against other files, for the case that no host has a state."""
+
+
+_choices: dict[Path, Choice] = {}
+
+
+def register(choice: Choice) -> None:
+    """Makes `write` record the choice's origin in its file, and `fetch_newest` give its warnings."""
+    _choices[choice.path] = choice
+
+
 def write(path: Path, step: int, state: dict[str, Any]) -> None:
+    origin = list(_choices[path].origin) if path in _choices else None
     path.parent.mkdir(parents=True, exist_ok=True)
     with atomic_file(path) as file:
-        _write(file, with_format({"step": step}))
+        _write(file, with_format({"step": step, "origin": origin}))
         _write(file, state)
 
 
@@ -39,12 +71,20 @@ def read(path: Path) -> dict[str, Any]:
 
 def step_of(path: Path) -> int:
     """Returns the number of complete steps, or 0 without a file. The end of training counts as a further one."""
-    if not path.exists():
-        return 0
+    return int(_header_of(path)["step"]) if path.exists() else 0
+
+
+def origin_of(path: Path) -> Origin | None:
+    """Returns the job that has written a file, or None if its version of pushreduce did not record that."""
+    origin = _header_of(path).get("origin")
+    return None if origin is None else Origin(*origin)
+
+
+def _header_of(path: Path) -> dict[str, Any]:
     with path.open("rb") as file:
-        header = _read(file)
+        header = dict(_read(file))
     check_format(header, str(path))
-    return int(header["step"])
+    return header
 
 
 def _write(file: BinaryIO, value: Any) -> None:
@@ -67,17 +107,32 @@ def _read(file: BinaryIO) -> Any:
 
 def fetch_newest(path: Path, ranks: Communicator) -> int:
     """Gives every host the file with the most steps, and returns their number. It is collective."""
-    steps = agree(ranks, lambda: step_of(path))
-    if min(steps) == max(steps):
-        return steps[0]
+    # The names depend on the hosts' libraries, which may differ.
+    steps, names = zip(*agree(ranks, lambda: (step_of(path), path.name)), strict=True)
+    newest = int(max(steps))
+    if path in _choices and ranks.local_rank == 0:
+        _warn(_choices[path], resumes=newest > 0)
+    if min(steps) == newest:
+        return newest
+    source = steps.index(newest)
     with closing(FileExchange(ranks.open_byte_channel(), path.parent)) as exchange:
         exchange.while_waiting = client().stop_if_interrupted
 
         def fetch() -> None:
-            if ranks.local_rank == 0 and steps[ranks.rank] < max(steps):
+            if ranks.local_rank == 0 and steps[ranks.rank] < newest:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 with atomic_file(path) as file:
-                    file.writelines(exchange.read(steps.index(max(steps)), [path.name]))
+                    file.writelines(exchange.read(source, [names[source]]))
 
         agree(ranks, fetch)
-    return max(steps)
+    return newest
+
+
+def _warn(choice: Choice, *, resumes: bool) -> None:
+    if resumes and choice.if_used:
+        say(f"pushreduce: warning: {choice.if_used}")
+    if not resumes and choice.if_unused:
+        say(
+            f"pushreduce: warning: this job starts afresh. {choice.if_unused} To resume instead, stop the job and undo "
+            "the change"
+        )

@@ -6,7 +6,6 @@ of the others, and so keeps its batch size, its schedule and its ways of saving.
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
@@ -17,18 +16,16 @@ import torch
 
 from pushreduce import patches
 from pushreduce.algorithms import AUTO
+from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.job import own_code
 from pushreduce.engine import process
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import starting_afresh
-from pushreduce.integrations.attached import facts, outputs
+from pushreduce.integrations.attached import earlier_states, facts, outputs, state_file
 from pushreduce.integrations.overrides import overriding, wrapping
-
-_calls = itertools.count()
 
 
 def install() -> None:
@@ -73,20 +70,19 @@ def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **k
 
 
 def _connect(trainer: Any) -> tuple[Communicator, str]:
-    """Returns the ranks, and a name that only the same call of `train()` in the same job has."""
-    own = facts.of_trainer(trainer)
+    """Returns the ranks, and the name of this host's state file for this call of `train()`."""
+    of_trainer = facts.of_trainer(trainer)
+    own = own_code.facts() | of_trainer | facts.of_model(trainer.model)
     if not process.is_initialised():
         client().facts.update(own)
         client().is_attached = True
         client().resumption = "on demand"
         process.init(worker="host", process_group=False)
     ranks = process.own_communicator()
-    for subject, values in zip(own, zip(*ranks.allgather(list(own.values())), strict=True), strict=True):
-        if len(set(values)) > 1:
-            raise UsageError(
-                f"{subject} differs between the processes: give all hosts the same model and data"
-            )
-    return ranks, host_facts.digest(ascii([client().facts, own, next(_calls)]).encode())
+    facts.compare(own, ranks, "train()")
+    choice = build_on_all(ranks, lambda: earlier_states.of_process().choose(of_trainer, own))
+    state_file.register(choice)
+    return ranks, choice.path.name
 
 
 @contextmanager

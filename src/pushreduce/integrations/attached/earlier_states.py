@@ -1,0 +1,95 @@
+"""Chooses the state file of one call of `train()`, and explains why the command's other states cannot be used.
+
+A state records the facts of its job. One whose facts differ stays on the disk, so that undoing the change resumes it.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from pushreduce.communication.interface.agent_messages import Assignment
+from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.host_facts import digest
+from pushreduce.communication.runtime.job import job_facts
+from pushreduce.communication.runtime.job.job_facts import Facts
+from pushreduce.integrations.attached import state_file
+from pushreduce.integrations.attached.state_file import Origin
+from pushreduce.settings.error_text import listed
+
+_MAX_LISTED = 3
+
+
+class EarlierStates:
+    """Finds the states of one process's calls of `train()` on this host's disk. It does not communicate."""
+
+    def __init__(self, assignment: Assignment) -> None:
+        self._assignment = assignment
+        self._folder = Path(assignment.folder)
+        self._calls = itertools.count()
+        self._of_first_trainer: Facts = {}
+
+    def choose(self, of_trainer: Facts, of_job: Facts) -> state_file.Choice:
+        """Returns the file of the next call, which may not exist yet.
+
+        Args:
+            of_trainer: the result of `facts.of_trainer`.
+            of_job: all facts, which include those.
+
+        Raises:
+            ValueError: if the call's state is damaged or has a newer format.
+        """
+        call = next(self._calls)
+        self._of_first_trainer = self._of_first_trainer or of_trainer
+        origin = Origin(self._assignment.command_id, call, dict(of_job), self._assignment.command_facts)
+        # Version 3aec090d recorded no facts, and gave its file this name without a suffix.
+        of_script = {**self._of_first_trainer, job_facts.SCRIPT: of_job[job_facts.SCRIPT]}
+        stem = digest(ascii([of_script, of_trainer, call]).encode())
+        usable = [each for each in sorted(self._folder.glob(f"{stem}*")) if not _changes(each, origin)]
+        if not usable:
+            path = self._folder / f"{stem}-{digest(ascii(origin).encode())}"
+            return state_file.Choice(path, origin, if_unused=" ".join(self._reasons(origin)))
+        path = max(usable, key=state_file.step_of)
+        if state_file.origin_of(path) is not None:
+            return state_file.Choice(path, origin)
+        caveat = (
+            f"{path} is from an earlier version of pushreduce, which did not record the script's modules or the "
+            "model's settings. If you have changed one since, stop the job and delete that file on all hosts"
+        )
+        return state_file.Choice(path, origin, if_used=caveat)
+
+    def _reasons(self, origin: Origin) -> Iterator[str]:
+        """Yields a sentence for each state that the same command has left for this call."""
+        for path in sorted(self._folder.parent.glob("*/[!.]*")):
+            with suppress(OSError, ValueError):  # What cannot be read cannot be traced to this command.
+                saved = state_file.origin_of(path)
+                if saved is None and path.parent == self._folder and origin.call == 0:
+                    changed = "the script, its arguments, its model or its data"
+                elif saved is not None and (saved.command_id, saved.call) == (origin.command_id, origin.call):
+                    of_folder = job_facts.differing_subjects(saved.command_facts, origin.command_facts)
+                    subjects = [] if path.parent == self._folder else of_folder
+                    changed = _in_words(subjects + _changes(path, origin))
+                else:
+                    continue
+                yield f"The state {path} cannot be used after a change to {changed}."
+
+
+@cache
+def of_process() -> EarlierStates:
+    """Returns the one object that counts this process's calls."""
+    return EarlierStates(client().assignment)
+
+
+def _changes(path: Path, origin: Origin) -> list[str]:
+    saved = state_file.origin_of(path)
+    return [] if saved is None else job_facts.differing_subjects(saved.facts, origin.facts)
+
+
+def _in_words(subjects: list[str]) -> str:
+    if not subjects:
+        return "the name of its folder"
+    more = [f"{len(subjects) - _MAX_LISTED} more"] if len(subjects) > _MAX_LISTED else []
+    return listed([*subjects[:_MAX_LISTED], *more], "and")
