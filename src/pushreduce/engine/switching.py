@@ -19,7 +19,9 @@ _SECOND_MOMENTS = frozenset(
 def share_state(communicator: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Gives all ranks the state of rank 0, after local steps. It is collective."""
     for state in optimizer.state.values():  # The mean gradients are dense.
-        state.update({key: each.to_dense() for key, each in state.items() if torch.is_tensor(each)})
+        state.update(
+            {key: each.to_dense() for key, each in state.items() if torch.is_tensor(each) and each.is_sparse}
+        )
     with without_local(model, optimizer):
         broadcast_optimizer_state(communicator, optimizer, always=True)
 

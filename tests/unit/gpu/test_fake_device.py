@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 import pytest
 import torch
-from fake_device import CUDA, run_on_fake_gpus
+from fake_device import CUDA, paged_like, run_on_fake_gpus
 from torch import nn
 
 from pushreduce.communication.interface.host_copy import HostCopy
@@ -54,6 +56,7 @@ def test_a_wait_for_the_current_step_is_counted(action) -> None:
         lambda tensor: tensor.mul_(torch.tensor(2.0)),
         lambda tensor: torch.ones(100).pin_memory().to(CUDA, non_blocking=True) + tensor,
         start_download,
+        lambda tensor: paged_like(tensor).add_(tensor),
     ],
 )
 def test_queued_work_is_no_wait(action) -> None:
@@ -71,6 +74,19 @@ def test_a_wait_for_an_earlier_step_takes_time_but_is_not_counted() -> None:
         return communicator.clock.now(), gpu.waits
 
     assert run_on_fake_gpus(SimulatedCluster(1), body) == [(1.0, [{}, {}])]
+
+
+@pytest.mark.parametrize(
+    "action",
+    [
+        lambda tensor: tensor.to("cuda:1"),
+        lambda tensor: torch.zeros(1, device=torch.device("cuda", 1)),
+        lambda tensor: torch.cuda.set_device(1),
+    ],
+)
+def test_a_rank_sees_only_one_gpu(action) -> None:
+    with pytest.raises(RuntimeError, match="invalid device ordinal"):
+        num_waits(action)
 
 
 def read_on_side_stream(tensor, *, waits: bool, records: bool) -> None:
@@ -94,6 +110,7 @@ def overwrite_upload(tensor) -> None:
     [
         (lambda tensor: tensor + torch.ones(100), "add mixes devices"),
         (lambda tensor: nn.Linear(100, 2)(tensor), "mixes devices"),
+        (lambda tensor: deepcopy(paged_like(tensor)).add_(tensor), "add_ mixes devices"),
         (lambda tensor: start_download(tensor).tolist(), "the host uses memory"),
         (lambda tensor: start_download(tensor).sum(), "the host uses memory"),
         (overwrite_upload, "the host uses memory"),

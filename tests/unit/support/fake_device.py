@@ -14,6 +14,9 @@ torch itself, so its arithmetic is exactly that of the CPU. A run fails if an op
 used or freed before a stream is done with it. `Gpu.waits` lists where the host has waited for the current step,
 and `Gpu.work` counts what all ranks together have done.
 
+As under `pushreduce run`, a rank sees only `cuda:0`, and any other ordinal is an error. An event's time is known only
+once its stream has reached it. `paged_like` gives the managed memory of bitsandbytes' paged optimizers.
+
 A collective starts when all ranks' streams have reached it. Waits inside torch's CUDA kernels are modelled only for
 the operators in `_BLOCKING`.
 """
@@ -75,6 +78,20 @@ def run_on_fake_gpus(cluster, body, *, copy_seconds: float = 1e-3, is_default: b
 def is_on_gpu(tensor) -> bool:
     memory = _memory(tensor)
     return memory is not None and not memory.is_pinned
+
+
+def paged_like(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns zeros that report the CPU as their device, but that kernels can use. A copy is ordinary memory."""
+    paged = torch.zeros(tensor.shape, dtype=tensor.dtype, device="cpu")
+    paged.untyped_storage().is_fake_managed = True
+    paged.is_paged, paged.page_deviceid = True, CUDA.index
+    return paged
+
+
+def _is_reachable(tensor: torch.Tensor) -> bool:
+    """Returns whether a kernel can use the tensor's memory."""
+    is_dense = tensor.layout == torch.strided
+    return is_on_gpu(tensor) or (is_dense and hasattr(tensor.untyped_storage(), "is_fake_managed"))
 
 
 def _memory(tensor) -> Memory | None:
@@ -185,12 +202,19 @@ class _FakeGpus(TorchDispatchMode):
                 gpu.wait_for_stream()
         elif name in _BLOCKING or (name.startswith("index") and any(each.dim() for each in on_host)):
             gpu.wait_for_stream()
-        elif any(each.dim() > 0 and each.numel() > 0 for each in on_host) or not all(map(is_on_gpu, written)):
+        elif not all(
+            map(_is_reachable, [*written, *(each for each in on_host if each.dim() and each.numel())])
+        ):
             self.faults.append(f"{name} mixes devices in {call_site()}")
 
 
 def _is_cuda(device) -> bool:
-    return isinstance(device, torch.device | str) and torch.device(device).type == "cuda"
+    """Returns whether `device` is the GPU. It raises CUDA's error for a GPU that the rank cannot see."""
+    if not isinstance(device, torch.device | str) or torch.device(device).type != "cuda":
+        return False
+    if torch.device(device).index not in (None, CUDA.index):
+        raise RuntimeError("CUDA error: invalid device ordinal")
+    return True
 
 
 def _is_called_by_torch() -> bool:
@@ -290,6 +314,9 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
         finally:
             gpu.stream = before
 
+    def set_device(device) -> None:
+        _is_cuda(f"cuda:{device}" if isinstance(device, int) else device)
+
     def on_cpu(original):
         return lambda device="cuda", *arguments, **keywords: original("cpu", *arguments, **keywords)
 
@@ -303,7 +330,7 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
     patch(torch.cuda, "Stream", lambda device=None, priority=0: Stream(mode.gpu))
     patch(torch.cuda, "Event", lambda **keywords: Event(mode.gpu, **keywords))
     patch(torch.cuda, "current_stream", lambda device=None: mode.gpu.stream)
-    patch(torch.cuda, "set_device", lambda device: None)
+    patch(torch.cuda, "set_device", set_device)
     patch(torch.cuda, "current_device", lambda: CUDA.index)
     patch(torch.cuda, "stream", on_stream)
     patch(torch.cuda, "synchronize", lambda device=None: mode.gpu and mode.gpu.synchronize())

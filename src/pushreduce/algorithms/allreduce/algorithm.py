@@ -62,7 +62,7 @@ from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
-from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.algorithms.components.optimizer_state import broadcast_state
 from pushreduce.communication.interface.errors import RankEndedError, UsageError
 from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.compression.compressors import load_states
@@ -545,7 +545,7 @@ class AllReduceSGD(Algorithm):
     def _take_state_of_rank_0(self) -> None:
         states = [self.optimizer.state.get(each, {}) for each in self._trainable]
         tensors = [each for state in states for each in state.values() if isinstance(each, torch.Tensor)]
-        broadcast_tensors(
+        broadcast_state(
             self.communicator,
             [*(each.data for each in self.parameters.parameters), *tensors],
             self._name("replicas"),

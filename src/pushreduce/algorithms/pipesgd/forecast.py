@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -12,6 +11,7 @@ from torch import nn
 from pushreduce import torch_private
 from pushreduce.algorithms.base.local_update import without_gradients
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
+from pushreduce.algorithms.components.optimizer_state import keeping_state
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.compression.error_feedback import views_of
@@ -69,7 +69,7 @@ class Forecast:
         rank_local = set(parameters_of(self._optimizer)) - set(self._flat.parameters)
         with without_gradients(rank_local):
             for part in parts_of(self._optimizer):
-                with _keeping_state(part), torch_private.without_step_hooks(part):
+                with keeping_state(part), torch_private.without_step_hooks(part):
                     part.step()
 
     def retract(self) -> None:
@@ -110,30 +110,3 @@ class Forecast:
         for each in self.writes:
             each.zero_()
         return untouched
-
-
-@contextmanager
-def _keeping_state(optimizer: torch.optim.Optimizer) -> Iterator[None]:
-    """Lets the optimizer work on a copy of its state."""
-    entries = {parameter: dict(state) for parameter, state in optimizer.state.items()}
-    copies = {
-        each: torch.empty_like(each)
-        for state in entries.values()
-        for each in state.values()
-        if torch.is_tensor(each)
-    }
-    by_kind = defaultdict(list)  # A mixed list would need a kernel for each tensor.
-    for each in copies:
-        by_kind[each.device, each.dtype].append(each)
-    for originals in by_kind.values():
-        torch_private.foreach_copy_([copies[each] for each in originals], originals)
-    for state in optimizer.state.values():
-        state.update({key: copies[each] for key, each in state.items() if torch.is_tensor(each)})
-    try:
-        yield
-    finally:
-        for parameter in optimizer.state.keys() - entries.keys():
-            del optimizer.state[parameter]
-        for parameter, state in entries.items():
-            optimizer.state[parameter].clear()
-            optimizer.state[parameter].update(state)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import copy
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 
 import torch
 
 from pushreduce import torch_private
+from pushreduce.algorithms.components.optimizer_state import keeping_state
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.engine.guards.carry_over import restart_from_other_parameters
@@ -106,14 +106,9 @@ class ReplicaGuard(WeightsGuard):
         self._deferred = DeferredChange(algorithm.parameters) if may_defer else None
         # The drain may apply gradients that are in flight, which belong to the state from before the load.
         keeps_state = bool(self._written) and worker.loaded is not None and algorithm.is_in_flight
-        state = (
-            {key: copy.deepcopy(each) for key, each in worker.optimizer.state.items()} if keeps_state else {}
-        )
-        with worker.setting_gradients_aside(worker.optimizer):
+        kept = keeping_state(worker.optimizer) if keeps_state else nullcontext()
+        with kept, worker.setting_gradients_aside(worker.optimizer):
             yield
-        if keeps_state:
-            worker.optimizer.state.clear()
-            worker.optimizer.state.update(state)
 
     def _prepare_restart(self) -> None:
         worker, flat, replaced = self._worker, self._worker.algorithm.parameters, self._replaced

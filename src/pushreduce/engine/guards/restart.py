@@ -15,7 +15,8 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.differing import checksums_of, is_plain
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
-from pushreduce.communication.interface.broadcast import broadcast_differing, broadcast_tensors
+from pushreduce.algorithms.components.optimizer_state import broadcast_state, computing_device
+from pushreduce.communication.interface.broadcast import broadcast_differing
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
@@ -161,13 +162,20 @@ class _Placeholder:
     dtype: torch.dtype
     is_on_cpu: bool
 
+    def fits(self, tensor: Any) -> bool:
+        """Returns whether a rank's own entry can receive the tensor that this stands for."""
+        if not (torch.is_tensor(tensor) and is_plain(tensor)):
+            return False
+        return self == _Placeholder(tuple(tensor.shape), tensor.dtype, computing_device(tensor).type == "cpu")
+
 
 def broadcast_optimizer_state(
     communicator: Communicator, optimizer: torch.optim.Optimizer, *, always: bool
 ) -> None:
     """Copies rank 0's optimizer state, and its group options such as the learning rate, to all ranks. It is collective.
 
-    It does not use `load_state_dict`, which would round float32 master weights to the dtype of the parameters.
+    It does not use `load_state_dict`, which would round float32 master weights to the dtype of the parameters. A rank
+    receives the state into the tensors that its optimizer has, as far as they fit.
 
     Args:
         always: Whether to copy the options even if rank 0 has no state yet.
@@ -178,17 +186,19 @@ def broadcast_optimizer_state(
     tensors: list[torch.Tensor] = []
 
     def take_out(tensor: torch.Tensor) -> _Placeholder:
-        tensors.append(tensor.contiguous())
-        is_on_cpu = tensor.device.type == "cpu"
+        tensors.append(tensor)
+        is_on_cpu = computing_device(tensor).type == "cpu"
         if communicator.mixes_devices and parameters[0].device.type == "cpu":
             # A GPU keeps only the step counts on the host, and a fused optimizer not even those.
             is_on_cpu = tensor.dim() == 0 and not optimizer.param_groups[0].get("fused")
         return _Placeholder(tuple(tensor.shape), tensor.dtype, is_on_cpu)
 
-    def allocate(placeholder: _Placeholder) -> torch.Tensor:
-        device = "cpu" if placeholder.is_on_cpu else parameters[0].device
-        tensors.append(torch.empty(placeholder.shape, dtype=placeholder.dtype, device=device))
-        return tensors[-1]
+    def receiver_of(entry: _Placeholder | torch.Tensor) -> torch.Tensor:
+        if isinstance(entry, _Placeholder):
+            device = "cpu" if entry.is_on_cpu else parameters[0].device
+            entry = torch.empty(entry.shape, dtype=entry.dtype, device=device)
+        tensors.append(entry)
+        return entry
 
     states = {
         index: optimizer.state[each] for index, each in enumerate(parameters) if each in optimizer.state
@@ -204,11 +214,12 @@ def broadcast_optimizer_state(
     if outline is None:
         return
     if communicator.rank > 0:
-        states, options = torch_private.tree_map_only(_Placeholder, allocate, outline)
+        outline = (_with_own_tensors(outline[0], states), outline[1])
+        states, options = torch_private.tree_map_only((_Placeholder, torch.Tensor), receiver_of, outline)
         if not are_equal:
             optimizer.state.clear()
             optimizer.state.update({parameters[index]: state for index, state in states.items()})
-    broadcast_tensors(communicator, tensors, "initial.optimizer")
+    broadcast_state(communicator, tensors, "initial.optimizer")
     if communicator.rank > 0:
         for group, received in zip(optimizer.param_groups, options, strict=True):
             for key, value in received.items():
@@ -217,6 +228,18 @@ def broadcast_optimizer_state(
                 own = group.get(key)
                 if not (torch.is_tensor(own) and torch.is_tensor(value) and own.equal(value.to(own))):
                     group[key] = value
+
+
+def _with_own_tensors(outlines: dict[int, Any], states: dict[int, Any]) -> dict[int, Any]:
+    """Returns the outlines of rank 0's states, with this rank's tensors instead of the placeholders that they fit."""
+    result = {index: dict(outline) for index, outline in outlines.items()}
+    used: set[torch.Tensor] = set()  # Entries that share a tensor here may differ on rank 0.
+    for index, outline in outlines.items():
+        for key, own in states.get(index, {}).items():
+            if isinstance(entry := outline.get(key), _Placeholder) and entry.fits(own) and own not in used:
+                result[index][key] = own
+                used.add(own)
+    return result
 
 
 def _digest_of_states(states: dict[int, Any]) -> bytes | None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from pushreduce.algorithms.components.optimizer_state import keeping_state
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.engine.automatic_choice import AutomaticChoice, Chosen
 from pushreduce.engine.guards.restart import has_residuals
@@ -160,9 +161,8 @@ def keeping_own(model: nn.Module, optimizer: torch.optim.Optimizer, is_needed: b
         yield
         return
     tensors = [*(each for each in model.parameters() if each.requires_grad), *model.buffers()]
-    values, state = [each.detach().to("cpu", copy=True) for each in tensors], dict(optimizer.state)
-    yield
+    values = [each.detach().to("cpu", copy=True) for each in tensors]
+    with keeping_state(optimizer, offloads=True):
+        yield
     for tensor, value in zip(tensors, values, strict=True):
         tensor.data.copy_(value)
-    optimizer.state.clear()
-    optimizer.state.update(state)

@@ -1,0 +1,79 @@
+"""Restores and broadcasts an optimizer's state within the tensors that the optimizer has made.
+
+A copy cannot take the place of such a tensor. The paged state of bitsandbytes, for example, looks like a CPU tensor but
+lies in CUDA's managed memory, which the GPU's kernels can reach.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+
+import torch
+
+from pushreduce import torch_private
+from pushreduce.algorithms.base.differing import is_plain
+from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.communication.interface.communicator import Communicator
+
+_LARGE_BYTES = 1 << 16
+"""Smaller tensors share one message, and are never paged."""
+
+
+def computing_device(tensor: torch.Tensor) -> torch.device:
+    """Returns the device whose kernels update a state tensor."""
+    if getattr(tensor, "is_paged", False):
+        return torch.device("cuda", vars(tensor)["page_deviceid"])
+    return tensor.device
+
+
+@contextmanager
+def keeping_state(optimizer: torch.optim.Optimizer, *, offloads: bool = False) -> Iterator[None]:
+    """Returns a context that undoes all changes to the optimizer's state.
+
+    Args:
+        offloads: Whether the backup is in host memory, which is slower.
+    """
+    entries = {
+        parameter: {key: each if torch.is_tensor(each) else deepcopy(each) for key, each in state.items()}
+        for parameter, state in optimizer.state.items()
+    }
+    tensors = {each for state in entries.values() for each in state.values() if torch.is_tensor(each)}
+    single = {}
+    by_kind = defaultdict(list)  # A mixed list would need a kernel for each tensor.
+    for each in tensors:
+        if offloads or not is_plain(each):
+            single[each] = each.detach().to("cpu" if offloads else each.device, copy=True)
+        else:
+            by_kind[each.device, each.dtype].append(each)
+    batches = [(own, [torch.empty_like(each) for each in own]) for own in by_kind.values()]
+    with torch.no_grad():
+        for own, backups in batches:
+            torch_private.foreach_copy_(backups, own)
+    try:
+        yield
+    finally:
+        with torch.no_grad():
+            for own, backups in batches:
+                torch_private.foreach_copy_(own, backups)
+            for each, backup in single.items():
+                each.copy_(backup)
+        for parameter in optimizer.state.keys() - entries.keys():
+            del optimizer.state[parameter]
+        for parameter, state in entries.items():
+            optimizer.state[parameter].clear()
+            optimizer.state[parameter].update(state)
+
+
+@torch.no_grad()
+def broadcast_state(communicator: Communicator, tensors: Sequence[torch.Tensor], name: str) -> None:
+    """Overwrites tensors with those of rank 0, although some ranks' may be paged and others' not. It is collective."""
+    broadcast_tensors(communicator, [each for each in tensors if each.nbytes <= _LARGE_BYTES], name)
+    for index, tensor in enumerate(tensors):
+        if tensor.nbytes > _LARGE_BYTES:
+            message = tensor.to(computing_device(tensor)).contiguous()
+            communicator.broadcast(message.data, f"{name}.{index}")
+            if message is not tensor and communicator.rank > 0:
+                tensor.copy_(message)
