@@ -54,6 +54,14 @@ class Chosen(NamedTuple):
     reason: str
 
 
+class _Times(NamedTuple):
+    """The seconds that a rank reports for a choice."""
+
+    of_batch: float
+    """What it would take for a whole divided batch. It is 0 until the rank has computed a part of one."""
+    of_step: float
+
+
 class AutomaticChoice:
     """Holds the current choice, by which the worker builds its algorithm. The constructor is collective.
 
@@ -95,8 +103,8 @@ class AutomaticChoice:
         self.shares: Shares | None = None
         """The division of a script's batches."""
         self._reviewer: Reviewer | None = None
-        self._own_seconds: float | None = None
-        self._seconds_by_rank: list[float | None] = []
+        self._own_times: _Times | None = None
+        self._times_by_rank: list[_Times | None] = []
 
     def for_parameters(self, parameters: list[nn.Parameter]) -> Chosen:
         """Returns the choice for the parameters. A later optimizer may have taken some, or the script added more."""
@@ -188,11 +196,16 @@ class AutomaticChoice:
         """Returns each rank's time for a step or a whole global batch, or nothing if some rank is not ready."""
         job = self._chooser.job
         of_batch = self.shares.own_speed.seconds_for(job.batch_size) if self.shares and job else 0.0
-        self._own_seconds = of_batch or clock.typical_seconds() or clock.last_seconds
+        self._own_times = _Times(of_batch, clock.typical_seconds() or clock.last_seconds)
         # Unlike other calls, this one does not fail if some rank has run out of data and waits in `finish()`.
         worker.coordinator.meet(RESTART, drains=[worker.algorithm.number])
-        self._own_seconds = None
-        return [] if None in self._seconds_by_rank else [each or 0.0 for each in self._seconds_by_rank]
+        self._own_times = None
+        times = [each for each in self._times_by_rank if each is not None]
+        if not times or None in self._times_by_rank:
+            return []
+        # The steps of a rank without a part are short because it idles, so it counts as the slowest, as in `Shares`.
+        slowest = max(each.of_batch for each in times)
+        return [each.of_batch or slowest or each.of_step for each in times]
 
     def _announce(self, worker: GuardedWorker, choice: Choice, when: str = "") -> None:
         self._adopt(worker, _as_data(choice), when)
@@ -229,12 +242,12 @@ class AutomaticChoice:
             return
         reviews = self._reviewer.reviews if self._reviewer else Reviews()
         num_passes = median_low(self._passes_by_step[:-1] or [1])
-        own = self._own_seconds, self._num_timed, num_passes, tuple(reviews.tally)
-        seconds, counts, passes, tallies = zip(*self._communicator.allgather(own), strict=True)
+        own = self._own_times, self._num_timed, num_passes, tuple(reviews.tally)
+        times, counts, passes, tallies = zip(*self._communicator.allgather(own), strict=True)
         # A rank that has served steps from inside a collective call has not counted them.
         reviews.tally = Tally(*max(tallies))
         self._num_passes = max(passes)
-        self._seconds_by_rank = list(seconds)
+        self._times_by_rank = list(times)
         if len(set(counts)) > 1:  # All count again, so that they are ready in the same step.
             self._num_timed = 0
 

@@ -64,8 +64,9 @@ class StepClock:
     def _now(self, *, waits_for_gpu: bool) -> float:
         worker = self._worker
         algorithm = worker.algorithm
-        if algorithm.device_timer is not None:
-            algorithm.device_timer.read(wait=waits_for_gpu)
+        for timer in (algorithm.device_timer, self._device_timer):
+            if timer is not None:
+                timer.read(wait=waits_for_gpu)
         in_algorithm = algorithm.stats.blocked_seconds + algorithm.stats.communication_seconds
         in_script = worker.consensus_seconds + worker.coordinator.waited_seconds
         return algorithm.communicator.clock.now() - in_algorithm - in_script
