@@ -26,6 +26,7 @@ from pushreduce.algorithms.components.combined_optimizer import CombinedOptimize
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.devices.assigned_gpu import refuse_accidental_sharing
 from pushreduce.engine import joining, process, trainers
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.batches.script import ScriptBatches
@@ -183,6 +184,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 "the model is on a GPU on some ranks and on the CPU on others: use the same kind of device on all ranks"
             )
         ranks.mixes_devices |= are_mixed
+        refuse_accidental_sharing(ranks, parameters_of(wrapped))
         if any(each[0][0] != chosen[0][0][0] for each in chosen):
             raise UsageError(
                 "the ranks' models or optimizers differ in their tensors' shapes, types or requires_grad, or in their "

@@ -14,6 +14,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import connection, launch
 from pushreduce.communication.runtime.accounting import Costs, account_of
+from pushreduce.communication.runtime.devices import assigned_gpu
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.engine import trainers
 from pushreduce.engine.collectives import nccl_handover, tensors
@@ -68,6 +69,7 @@ def init(
                 f"torchrun or mpirun, or {_KEEP_THE_CALL}"
             )
         shutdown.install_exception_hook(usage_errors_in_one_line=True)
+        assigned_gpu.accept_local_rank(_communicator.local_rank)
         coordinator = coordinator_of(_communicator)
         nccl_handover.watch_groups(coordinator)
         if process_group and torch.distributed.is_available():
@@ -131,7 +133,11 @@ def size() -> int:
 
 
 def local_rank() -> int:
-    """Returns the index of this process on its host, counted from 0. Use it to choose a GPU. Call `init()` first."""
+    """Returns the index of this process on its host, counted from 0. Call `init()` first.
+
+    To choose a GPU, pass it to `torch.cuda.set_device`, and then use the device "cuda". It is no device index
+    elsewhere, because `pushreduce run` shows each process only its own GPU.
+    """
     return own_communicator().local_rank
 
 

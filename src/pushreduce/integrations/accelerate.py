@@ -26,7 +26,8 @@ with explain_missing_extras():
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
-from pushreduce.engine import trainers
+from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.engine import process, trainers
 from pushreduce.engine.batches.loader import PreparedLoader
 from pushreduce.engine.batches.loop.divided_loop import DividedLoop
 from pushreduce.engine.divided_sampler import DividedBatchSampler
@@ -34,6 +35,7 @@ from pushreduce.engine.guards.ddp import PassiveDDP
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.sampler import SharedBatchSampler
 from pushreduce.integrations.accelerate_loader import AcceleratedLoader
+from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.unsupported import refuse_in_trainer
 
 _SHARDING = {"FSDP": "FSDP", "DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM"}
@@ -207,6 +209,21 @@ def _stay_alone_if_told(original: Callable[..., Any], self: Any, *arguments: Any
     return original(self, *arguments, **keywords)
 
 
+def _count_local_processes(original: Callable[..., None], self: Any) -> None:
+    """Gives a host one local main process under `pushreduce run`, where `LOCAL_RANK` is the index of a GPU."""
+    original(self)
+    if has_agent() and process.is_initialised() and self.num_processes > 1:
+        self.local_process_index = process.local_rank()
+
+
+def _wrap_on_own_gpu(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
+    """Gives DDP the index of the GPU. Accelerate passes that of the process, which may see only one GPU."""
+    if self.device.type != "cuda" or self.device.index is None:
+        return original(self, *arguments, **keywords)
+    with overriding(self.state, local_process_index=self.device.index):
+        return original(self, *arguments, **keywords)
+
+
 def _open_optimizers() -> list[DistributedOptimizer]:
     return [
         each for each in trainers.optimizers if isinstance(each, DistributedOptimizer) and not each.is_closed
@@ -227,3 +244,5 @@ patches.install("accelerate.data_loader:skip_first_batches", _skip_first_batches
 patches.install("accelerate.accelerator:Accelerator.backward", _check_in_backward)
 patches.install("accelerate.accelerator:Accelerator.clip_grad_norm_", _clip_with_torch)
 patches.install("accelerate.state:PartialState._prepare_backend", _stay_alone_if_told)
+patches.install("accelerate.state:PartialState.set_device", _count_local_processes)
+patches.install("accelerate.accelerator:Accelerator.prepare_model", _wrap_on_own_gpu)

@@ -9,12 +9,13 @@ from typing import Any
 
 import torch
 from accelerate.data_loader import prepare_data_loader, skip_first_batches
-from accelerate.utils import gather_object, recursively_apply, send_to_device
+from accelerate.utils import recursively_apply, send_to_device
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.loader import PreparedLoader, reads_whole_batches
 from pushreduce.engine.batches.loop.divided_loader import DividedLoader
 from pushreduce.engine.batches.weighing import Part
+from pushreduce.engine.collectives.tensors import gather
 from pushreduce.integrations.held_batches import Held, looking_ahead
 
 
@@ -88,13 +89,14 @@ class AcceleratedLoader:
     def gather(self, tensors: Any) -> Any:
         """Concatenates the ranks' tensors, whose lengths differ as their parts do."""
         part = self._held.part
+        coordinator = self._prepared.loop.worker.coordinator
 
         def gather_one(tensor: torch.Tensor) -> torch.Tensor:
             own: torch.Tensor = torch.atleast_1d(tensor.detach())
             is_of_batch = part.num_copies == 1 or tensor.shape[:1] == (part.num_rows,)
             if part.num_rows == part.rows_of_batch and is_of_batch:
                 return own
-            return torch.cat(gather_object([own.cpu().clone()])).to(own.device)
+            return torch.cat(gather(coordinator, "accelerator.gather()", own))
 
         return recursively_apply(gather_one, tensors, error_on_other_type=True)
 

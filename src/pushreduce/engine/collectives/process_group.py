@@ -25,8 +25,9 @@ import torch.distributed as dist
 from pushreduce import patches, torch_private
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import backend, launch
+from pushreduce.communication.runtime.devices import assigned_gpu
 from pushreduce.communication.runtime.devices.nccl import HOST_GROUP
-from pushreduce.engine.collectives import tensors
+from pushreduce.engine.collectives import objects, tensors
 from pushreduce.engine.collectives.coordinator import Coordinator
 
 BACKEND = "pushreduce"
@@ -173,7 +174,7 @@ def start(coordinator: Coordinator) -> None:
     variables = {
         "RANK": ranks.rank,
         "WORLD_SIZE": ranks.size,
-        "LOCAL_RANK": ranks.local_rank,
+        "LOCAL_RANK": assigned_gpu.device_index(ranks.local_rank),  # Scripts and libraries take it for that.
         "LOCAL_WORLD_SIZE": ranks.local_size,
     }
     os.environ.update({name: str(value) for name, value in variables.items()})
@@ -214,6 +215,8 @@ def start(coordinator: Coordinator) -> None:
     patches.install("torch.distributed:init_process_group", init_process_group)
     if torch.__version__ < "2.13":  # Torch compares this as a version, not as text.
         patches.install("torch.distributed:new_group", _new_group)
+    if launch.has_agent():
+        objects.replace_pickle()
     if is_torch_backend and dist.is_initialized():
         coordinate_torchs_own()
     start_ours()

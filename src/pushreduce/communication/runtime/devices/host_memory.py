@@ -22,7 +22,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from pushreduce import torch_private
 from pushreduce.communication.interface.communicator import DeviceGroup, HostGroup
+from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.devices.nccl_probe import Probe
 from pushreduce.communication.runtime.health import shutdown
 
@@ -137,7 +139,10 @@ class HostDevices(DeviceGroup):
             self._group = probe.open(create)
         self._is_nccl = self._group is not None
         if not self._is_nccl:
-            self._group = dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), host.rank, host.size)
+            options = torch_private.gloo_options(_LOOPBACK, dist.constants.default_pg_timeout)
+            self._group = dist.ProcessGroupGloo(
+                dist.PrefixStore("gloo", store), host.rank, host.size, options
+            )
         self._store = store  # The first rank's is the server.
         shutdown.before_shut_down(self.close)
 
@@ -188,6 +193,7 @@ def _nccl_among(
     host: HostGroup, store: dist.Store, device: torch.device
 ) -> tuple[Probe, Callable[[str], Any]]:
     """Returns a probe of the host's GPUs, and the function that creates their groups."""
+    nccl.stay_on_host()
 
     def create(purpose: str) -> Any:
         # A connection to the store serves one call at a time, and NCCL's may never return.

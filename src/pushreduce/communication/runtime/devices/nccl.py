@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from pushreduce import torch_private
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.launch import has_agent
 
 USED_BY_SCRIPT = (
     "the script has an NCCL group of its own, which could deadlock with a second one: use the process group that "
@@ -71,6 +72,15 @@ def announce_fallback(route: str, problem: str) -> None:
     if problem == USED_BY_SCRIPT and any(each.group_desc == HOST_GROUP for each in _groups_of_script()):
         return  # FSDP2 needs that group, and the messages of a sharded host are in host memory in any case.
     shutdown.say(f"note: GPU tensors are sent through {route} instead of NCCL, because {problem}")
+
+
+def stay_on_host() -> None:
+    """Keeps NCCL's sockets on loopback under `pushreduce run`. Call it before a group of one host's ranks is made.
+
+    They are not authenticated, and NCCL prefers any other interface. A user's own choice is kept.
+    """
+    if has_agent():
+        os.environ.setdefault(_NCCL_INTERFACE, "lo")
 
 
 def stay_in_vpn(allgather: Callable[[Any], list[Any]], made_before: Collection[str]) -> dict[str, str]:
