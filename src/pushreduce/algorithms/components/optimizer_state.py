@@ -1,7 +1,7 @@
 """Restores and broadcasts an optimizer's state within the tensors that the optimizer has made.
 
-A copy cannot take the place of such a tensor. The paged state of bitsandbytes, for example, looks like a CPU tensor but
-lies in CUDA's managed memory, which the GPU's kernels can reach.
+A copy cannot always take the place of such a tensor. The paged state of bitsandbytes, for example, looks like a CPU
+tensor but lies in CUDA's managed memory, which the GPU's kernels can reach.
 """
 
 from __future__ import annotations
@@ -33,38 +33,46 @@ def computing_device(tensor: torch.Tensor) -> torch.device:
 def keeping_state(optimizer: torch.optim.Optimizer, *, offloads: bool = False) -> Iterator[None]:
     """Returns a context that undoes all changes to the optimizer's state.
 
+    The optimizer works on copies of ordinary tensors, which saves copying them back. It keeps a tensor that has
+    attributes, as a paged one does, and that tensor is restored from a backup.
+
     Args:
-        offloads: Whether the backup is in host memory, which is slower.
+        offloads: Whether to back up all tensors in host memory instead, which is slower.
     """
     entries = {
         parameter: {key: each if torch.is_tensor(each) else deepcopy(each) for key, each in state.items()}
         for parameter, state in optimizer.state.items()
     }
     tensors = {each for state in entries.values() for each in state.values() if torch.is_tensor(each)}
-    single = {}
-    by_kind = defaultdict(list)  # A mixed list would need a kernel for each tensor.
-    for each in tensors:
-        if offloads or not is_plain(each):
-            single[each] = each.detach().to("cpu" if offloads else each.device, copy=True)
-        else:
-            by_kind[each.device, each.dtype].append(each)
-    batches = [(own, [torch.empty_like(each) for each in own]) for own in by_kind.values()]
-    with torch.no_grad():
-        for own, backups in batches:
-            torch_private.foreach_copy_(backups, own)
+    copies = {} if offloads else _copies_of([each for each in tensors if is_plain(each) and not vars(each)])
+    backups = {
+        each: each.detach().to("cpu" if offloads else each.device, copy=True)
+        for each in tensors - copies.keys()
+    }
+    for state in optimizer.state.values():
+        state.update({key: copies.get(each, each) for key, each in state.items() if torch.is_tensor(each)})
     try:
         yield
     finally:
         with torch.no_grad():
-            for own, backups in batches:
-                torch_private.foreach_copy_(own, backups)
-            for each, backup in single.items():
+            for each, backup in backups.items():
                 each.copy_(backup)
         for parameter in optimizer.state.keys() - entries.keys():
             del optimizer.state[parameter]
         for parameter, state in entries.items():
             optimizer.state[parameter].clear()
             optimizer.state[parameter].update(state)
+
+
+@torch.no_grad()
+def _copies_of(tensors: Sequence[torch.Tensor]) -> dict[torch.Tensor, torch.Tensor]:
+    copies = {each: torch.empty_like(each) for each in tensors}
+    by_kind = defaultdict(list)  # A mixed list would need a kernel for each tensor.
+    for each in tensors:
+        by_kind[each.device, each.dtype].append(each)
+    for originals in by_kind.values():
+        torch_private.foreach_copy_([copies[each] for each in originals], originals)
+    return copies
 
 
 @torch.no_grad()
