@@ -1,0 +1,42 @@
+"""The README's command: an unchanged `Trainer` under `pushreduce run` with `auto`, on a slow link."""
+
+import test_run
+import torch
+from launch import python, run_command
+from safetensors.torch import load_file
+from test_run import SCRIPTS, SECONDS, finish, hosts  # noqa: F401
+
+SCRIPT = str(SCRIPTS / "language_model.py")
+BYTES_PER_SECOND = 80_000
+"""A gradient then takes 0.28 s in 4 bits, and a divided batch 0.4 s. Waiting would be far slower than a forecast, and
+local steps no faster, also if a busy machine lengthens the steps."""
+ON_SLOW_LINK = f"""
+import asyncio
+from pushreduce.cli.main import main
+from pushreduce.communication.encrypted.reliable import Channel
+
+async def send_slowly(self, address, data, send=Channel.send):
+    await asyncio.sleep(len(data) / {BYTES_PER_SECOND})
+    await send(self, address, data)
+
+Channel.send = send_slowly
+main()
+"""
+
+
+def weights_in(folder):
+    return torch.cat([each.flatten() for _, each in sorted(load_file(folder / "model.safetensors").items())])
+
+
+def test_auto_hides_a_slow_link_behind_a_forecast_and_gives_nearly_one_machines_model(hosts, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(test_run, "WITHOUT_COST", ON_SLOW_LINK)
+    jobs = hosts.start_both(SCRIPT, "0.05")
+    alone = run_command(python(SCRIPT, "0"), cwd=hosts.disk("alone"), timeout_seconds=SECONDS)
+    assert alone.exit_code == 0, alone.output
+    output, _ = finish(jobs)
+    assert "you get nearly the same model as one machine's" in output
+    assert "hides that time behind a forecast" in output, output
+    first, second, expected = (weights_in(hosts.disk(each) / "out") for each in (0, 1, "alone"))
+    assert first.equal(second)
+    assert first.dist(expected) < 0.1 * expected.dist(weights_in(hosts.disk("alone") / "first"))
+    print(first.dist(expected) / expected.dist(weights_in(hosts.disk("alone") / "first")), output)
