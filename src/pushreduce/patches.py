@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from pkgutil import resolve_name
 from types import ModuleType
-from typing import Any
+from typing import Any, Literal
 
 COLLECTIVES = (
     "all_reduce reduce broadcast all_gather all_gather_into_tensor all_gather_single gather scatter reduce_scatter "
@@ -60,6 +60,71 @@ TARGETS = (
     "lightning.pytorch.trainer.trainer:Trainer.__init__",
 )
 """The only functions that may be replaced. A test checks that the manual lists them all."""
+
+TrainerClient = Literal[
+    "set-up",  # Gives the trainer its `DistributedOptimizer`, and runs its loop with the other clients.
+    "consensus",  # Evaluates and saves the consensus model.
+    "own data",  # Combines the counts and metrics of ranks that each have their own data.
+    "division",  # Divides the micro-batches of each step.
+    "data order",  # Keeps the order of the data that of one process.
+    "token count",  # Counts each token once, although all ranks see it.
+    "logs",  # Gives the logged values those of one machine.
+    "events",  # Notices the resumption and the last epoch for other clients.
+    # The others belong to `pushreduce run`.
+    "evaluation",  # Divides an evaluation.
+    "last step",  # Saves and restores the last complete step.
+    "finished job",  # Skips the epochs of a training that was complete before a restart.
+    "outputs",  # Leaves files and uploads to one process.
+]
+TRAINER_METHODS: dict[str, tuple[TrainerClient, ...]] = {
+    # Before the first step
+    "_inner_training_loop": ("set-up",),
+    "get_train_dataloader": ("division",),
+    "set_initial_training_values": ("events",),
+    "get_total_train_batch_size": ("division",),
+    "create_optimizer": ("division", "set-up"),
+    "_load_callback_state": ("events", "last step"),
+    "_load_optimizer_and_scheduler": ("last step",),
+    "_load_rng_state": ("data order", "last step"),
+    "callback_handler.on_train_begin": ("last step",),
+    # In each step
+    "_run_epoch": ("finished job",),
+    "get_batch_samples": ("finished job", "data order", "division", "own data"),
+    "accelerator.no_sync": ("own data",),
+    "training_step": ("division",),
+    "log": ("logs",),
+    "floating_point_ops": ("division",),
+    "_track_num_input_tokens": ("token count",),
+    "callback_handler.call_event": ("token count", "division"),
+    "_maybe_log_save_evaluate": ("finished job", "events", "last step", "logs", "consensus"),
+    "callback_handler.on_epoch_end": ("finished job", "events", "last step", "consensus"),
+    # Evaluating and saving
+    "evaluate": ("consensus", "own data"),
+    "predict": ("consensus",),
+    "evaluation_loop": ("evaluation", "own data"),
+    "prediction_step": ("evaluation",),
+    "_save_checkpoint": ("consensus",),
+    "save_model": ("consensus", "outputs"),
+    "_save": ("division",),
+    "_save_rng_state": ("data order",),
+    "_load_best_model": ("consensus",),
+    "is_world_process_zero": ("outputs",),
+}
+"""The only methods of a script's Transformers `Trainer` that may be wrapped, with their clients from the outermost."""
+TRAINER_VALUES = (
+    "args.gradient_accumulation_steps",
+    "args.average_tokens_across_devices",
+    "args.eval_on_start",
+    "args.ignore_data_skip",
+    "args.load_best_model_at_end",
+    "args.save_total_limit",
+    "args.distributed_state",
+    "accelerator.prepare_data_loader",
+    "accelerator.gather",
+    "accelerator.gather_for_metrics",
+    "state.init_training_references",
+)
+"""The further attributes of such a trainer that get other values for a while."""
 
 _installed: dict[str, Callable[..., Any]] = {}
 _undoers: list[Callable[[], object]] = []

@@ -39,4 +39,3 @@ def test_auto_hides_a_slow_link_behind_a_forecast_and_gives_nearly_one_machines_
     first, second, expected = (weights_in(hosts.disk(each) / "out") for each in (0, 1, "alone"))
     assert first.equal(second)
     assert first.dist(expected) < 0.1 * expected.dist(weights_in(hosts.disk("alone") / "first"))
-    print(first.dist(expected) / expected.dist(weights_in(hosts.disk("alone") / "first")), output)

@@ -38,10 +38,11 @@ from pushreduce.integrations.accelerate import (
     hide_other_ranks,
     with_own_data,
 )
-from pushreduce.integrations.divided_trainer import DividedTrainer
 from pushreduce.integrations.overrides import overriding
-from pushreduce.integrations.own_data_metrics import OwnDataMetrics, warn_of_own_share
 from pushreduce.integrations.rendezvous import Rendezvous
+from pushreduce.integrations.transformers_trainer.divided_trainer import DividedTrainer
+from pushreduce.integrations.transformers_trainer.own_data_metrics import OwnDataMetrics, warn_of_own_share
+from pushreduce.integrations.transformers_trainer.stages import Handler, stages_of
 
 __all__ = ["PushReduceCallback", "TrainingArguments", "distribute"]
 
@@ -78,7 +79,6 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
         # It must follow the callback that schedules evaluations.
         trainer.callback_handler.callbacks.insert(1, callback)
     callback.closes_optimizer = True
-    create = trainer.create_optimizer
     previous: DistributedOptimizer | None = None
 
     num_ranks = trainer.accelerator.num_processes
@@ -94,7 +94,9 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
             return _dividing_optimizer(optimizer, trainer.model, num_micro_batches, algorithm, **settings)
         return DistributedOptimizer(optimizer, trainer.model, algorithm, **settings)
 
-    def create_optimizer(*arguments: Any, **keywords: Any) -> torch.optim.Optimizer:
+    def create_optimizer(
+        create: Callable[..., Any], *arguments: Any, **keywords: Any
+    ) -> torch.optim.Optimizer:
         nonlocal previous
         if (
             previous is not None
@@ -110,16 +112,13 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
             trainer.optimizer = previous
         return trainer.optimizer
 
-    trainer.create_optimizer = create_optimizer
-    run_loop = trainer._inner_training_loop
-
-    @functools.wraps(run_loop)
-    def run_divided_loop(*arguments: Any, **keywords: Any) -> Any:
+    def run_divided_loop(run_loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         with DividedTrainer(trainer, keywords.get("resume_from_checkpoint")).installed():
             return run_loop(*arguments, **keywords)
 
+    stages_of(trainer).add("set-up", create_optimizer=create_optimizer)
     if divides:
-        trainer._inner_training_loop = run_divided_loop
+        stages_of(trainer).add("set-up", _inner_training_loop=run_divided_loop)
 
 
 def _dividing_optimizer(
@@ -201,31 +200,39 @@ class PushReduceCallback(transformers.TrainerCallback):
         self._run = None
         if trainer is self._trainer:
             return
-        self._trainer, handler = trainer, trainer.callback_handler
-        self._wrap(trainer, "_load_best_model", _Run.at_end)
+        self._trainer = trainer
+        stages = stages_of(trainer)
+        stages.add("consensus", _load_best_model=self._during_run(_Run.at_end))
         self._metrics = None
         if isinstance(trainer.args, TrainingArguments):
             self._metrics = OwnDataMetrics(trainer)
-            self._wrap(trainer, "get_batch_samples", _Run.with_mean_token_count)
-            self._wrap(trainer.accelerator, "no_sync", lambda run, _: run.optimizer.no_sync())
+            stages.add(
+                "own data",
+                get_batch_samples=self._during_run(_Run.with_mean_token_count),
+                no_sync=self._during_run(lambda run, _: run.optimizer.no_sync()),
+            )
             return
-        for name in ("evaluate", "predict", "_save_checkpoint"):
-            self._wrap(trainer, name, _Run.in_consensus)
-        self._wrap(trainer, "save_model", _Run.in_consensus_if_replicas_differ)
-        self._wrap(trainer, "_maybe_log_save_evaluate", _Run.in_consensus_if_due)
-        self._wrap(handler, "on_epoch_end", _Run.in_consensus_if_replicas_differ)
-        handler.callbacks.remove(self)
-        handler.callbacks.insert(0, self)  # Loggers that upload the final model must run later.
+        stages.add(
+            "consensus",
+            evaluate=self._during_run(_Run.in_consensus),
+            predict=self._during_run(_Run.in_consensus),
+            _save_checkpoint=self._during_run(_Run.in_consensus),
+            save_model=self._during_run(_Run.in_consensus_if_replicas_differ),
+            _maybe_log_save_evaluate=self._during_run(_Run.in_consensus_if_due),
+            on_epoch_end=self._during_run(_Run.in_consensus_if_replicas_differ),
+        )
+        callbacks = trainer.callback_handler.callbacks
+        callbacks.remove(self)
+        callbacks.insert(0, self)  # Loggers that upload the final model must run later.
 
-    def _wrap(self, owner: Any, name: str, around: Callable[[_Run, Callable[[], Any]], Any]) -> None:
-        method = getattr(owner, name)
+    def _during_run(self, around: Callable[[_Run, Callable[[], Any]], Any]) -> Handler:
+        """Returns a handler that passes a call of the trainer's method to `around`, but only during `train()`."""
 
-        @functools.wraps(method)
-        def wrapped(*arguments: Any, **keywords: Any) -> Any:
-            call = functools.partial(method, *arguments, **keywords)
+        def handler(proceed: Handler, *arguments: Any, **keywords: Any) -> Any:
+            call = functools.partial(proceed, *arguments, **keywords)
             return call() if self._run is None else around(self._run, call)
 
-        setattr(owner, name, wrapped)
+        return handler
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         optimizer = distributed_optimizer_in(kwargs["optimizer"])

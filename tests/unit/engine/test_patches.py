@@ -51,6 +51,9 @@ def test_undoing_keeps_the_wrapper_that_another_tool_has_added(library):
 def test_the_manual_lists_every_patch():
     page = (PACKAGE.parents[1] / "docs" / "patches.md").read_text().replace("`sys.", "`")
     assert not [each for each in patches.TARGETS if f"`{each.partition(':')[2]}`" not in page]
+    assert not [
+        each for each in (*patches.TRAINER_METHODS, *patches.TRAINER_VALUES) if f"`{each}`" not in page
+    ]
 
 
 def test_only_one_module_uses_private_names_of_torch():

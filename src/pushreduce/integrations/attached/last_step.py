@@ -37,13 +37,12 @@ from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.resuming.part import STATE_KEY, for_other_hosts
 from pushreduce.integrations.accelerate import distributed_optimizer_in
 from pushreduce.integrations.attached import state_file
-from pushreduce.integrations.divided_trainer import DividedTrainer
-from pushreduce.integrations.overrides import overriding, wrapping
-from pushreduce.integrations.trainer_order import STATES_FILE
-from pushreduce.integrations.trainer_stages import (
+from pushreduce.integrations.overrides import overriding
+from pushreduce.integrations.transformers_trainer.data_order import STATES_FILE
+from pushreduce.integrations.transformers_trainer.divided_trainer import DividedTrainer
+from pushreduce.integrations.transformers_trainer.stages import (
     DataPosition,
-    after_last_epoch,
-    at_resumption,
+    stages_of,
     without_epochs,
 )
 
@@ -59,6 +58,7 @@ class LastStep:
     def __init__(self, trainer: Any, ranks: Communicator, path: Path, ignored_keys: list[str] | None) -> None:
         self._ignored_keys = ignored_keys
         self._trainer = trainer
+        self._stages = stages_of(trainer)
         self._ranks = ranks
         self._path = path
         self._notes: dict[int, dict[str, Any]] = {}
@@ -117,11 +117,13 @@ class LastStep:
             tensors[name].data.copy_(values)
         with (
             tempfile.TemporaryDirectory(dir=Path(client().assignment.socket).parent) as folder,
-            overriding(
-                trainer, _load_optimizer_and_scheduler=self._load_optimizer, _load_rng_state=lambda _: None
+            self._stages.serving(
+                "last step",
+                _load_optimizer_and_scheduler=lambda *_: self._load_optimizer(),
+                _load_rng_state=lambda *_: None,
+                _load_callback_state=lambda _: self._load_callbacks(),
             ),
-            overriding(trainer, _load_callback_state=self._load_callbacks),
-            at_resumption(trainer, self._position_in_data),
+            self._stages.at_resumption("last step", self._position_in_data),
             overriding(trainer.args, eval_on_start=False, ignore_data_skip=False),
         ):
             self._trainer_state().save_to_json(f"{folder}/{TRAINER_STATE_NAME}")
@@ -150,7 +152,7 @@ class LastStep:
         state = self._trainer.state
         return DataPosition(int(state.epoch), round(state.epoch % 1 * state.max_steps))
 
-    def _load_optimizer(self, _: str) -> None:
+    def _load_optimizer(self) -> None:
         trainer, state = self._trainer, self._restored.pop("optimizer")
         trainer.optimizer.load_state_dict(state)
         trainer.lr_scheduler.load_state_dict(self._restored["scheduler"])
@@ -186,12 +188,15 @@ class LastStep:
     @contextmanager
     def watching(self, divided: DividedTrainer) -> Iterator[None]:
         """Returns the context in which the trainer's loop runs."""
-        trainer = self._trainer
         self._divided = divided
         with (
-            wrapping(trainer, _maybe_log_save_evaluate=self._after_step),
-            wrapping(trainer.callback_handler, on_train_begin=self._begin, on_epoch_end=self._end_epoch),
-            after_last_epoch(trainer, self._before_best_model),
+            self._stages.serving(
+                "last step",
+                on_train_begin=self._begin,
+                _maybe_log_save_evaluate=self._after_step,
+                on_epoch_end=self._end_epoch,
+            ),
+            self._stages.after_last_epoch("last step", self._before_best_model),
             overriding(client(), save=self._save),
             self._changes,
         ):

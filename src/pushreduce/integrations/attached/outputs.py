@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +10,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.shared_folder import first_ranks_of
+from pushreduce.integrations.transformers_trainer.stages import stages_of
 
 _LOCAL_REPORTERS = ("TensorBoardCallback", "CodeCarbonCallback")
 
@@ -24,7 +24,7 @@ def share(trainer: Any, ranks: Communicator) -> None:
         trainer.args.distributed_state = own = object.__new__(type(shared))
         vars(own).update(vars(shared), process_index=1, local_process_index=1)
     if len(set(writers)) < ranks.size:
-        trainer.save_model = partial(_Saves(ranks, writers).save, trainer.save_model)
+        stages_of(trainer).add("outputs", save_model=_Saves(ranks, writers).save)
     for callback in list(trainer.callback_handler.callbacks):
         kind = type(callback)
         is_reporter = any(each.__module__.startswith("transformers.integrations") for each in kind.__mro__)

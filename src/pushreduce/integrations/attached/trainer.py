@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,7 @@ from pushreduce.engine import process
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import starting_afresh
 from pushreduce.integrations.attached import earlier_states, facts, outputs, state_file
-from pushreduce.integrations.overrides import overriding, wrapping
+from pushreduce.integrations.transformers_trainer.stages import check_attributes, stages_of
 
 
 def install() -> None:
@@ -35,15 +35,16 @@ def install() -> None:
 
 
 def _uploading_once(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
-    with overriding(self, is_world_process_zero=lambda: client().assignment.reports):
+    with stages_of(self).serving("outputs", is_world_process_zero=lambda _: client().assignment.reports):
         return original(self, *arguments, **keywords)
 
 
 def _train(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
     if process.is_initialised() and not client().is_attached:  # The script has its own lines for pushreduce.
         return original(self, *arguments, **keywords)
-    loop = self._inner_training_loop
-    with overriding(self, _inner_training_loop=wraps(loop)(partial(_train_together, self, loop))):
+    shutdown.install_exception_hook(usage_errors_in_one_line=True)
+    check_attributes(self)
+    with stages_of(self).serving("set-up", _inner_training_loop=partial(_train_together, self)):
         return original(self, *arguments, **keywords)
 
 
@@ -52,7 +53,6 @@ def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **k
     from pushreduce.integrations.attached.last_step import LastStep
     from pushreduce.integrations.attached.unaware_trainer import UnawareTrainer, check
 
-    shutdown.install_exception_hook(usage_errors_in_one_line=True)
     check(trainer)
     ranks, name = _connect(trainer)
     outputs.share(trainer, ranks)
@@ -114,7 +114,7 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
     callback.closes_optimizer = True
     trainer.add_callback(callback)
     callback.attach(trainer)
-    with wrapping(trainer, create_optimizer=create_optimizer):
+    with stages_of(trainer).serving("set-up", create_optimizer=create_optimizer):
         yield
     trainer.remove_callback(callback)
     if (closed := distributed_optimizer_in(trainer.optimizer)) is not None:

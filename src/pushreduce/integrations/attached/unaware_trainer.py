@@ -21,8 +21,13 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.integrations.attached import rows
-from pushreduce.integrations.divided_trainer import DividedTrainer, MicroBatch, generates_batches, own_method
-from pushreduce.integrations.overrides import overriding, wrapping
+from pushreduce.integrations.overrides import overriding
+from pushreduce.integrations.transformers_trainer.divided_trainer import (
+    DividedTrainer,
+    MicroBatch,
+    generates_batches,
+    own_method,
+)
 
 _ENOUGH_MICRO_BATCHES = 4
 """With this many for each rank, cutting them would balance the ranks little better."""
@@ -63,8 +68,11 @@ class UnawareTrainer(DividedTrainer):
     def installed(self) -> Iterator[None]:
         with super().installed():
             if self._num_ranks > 1:
-                self._wrap(
-                    self._trainer, _maybe_log_save_evaluate=self._after_step, evaluation_loop=self._evaluate
+                self._changes.enter_context(
+                    self._stages.serving("logs", _maybe_log_save_evaluate=self._after_step)
+                )
+                self._changes.enter_context(
+                    self._stages.serving("evaluation", evaluation_loop=self._evaluate)
                 )
             yield
 
@@ -77,7 +85,7 @@ class UnawareTrainer(DividedTrainer):
     def _divided_loader(self, original: Callable[[], Any]) -> Any:
         with overriding(self._trainer.accelerator, prepare_data_loader=self._prepare_whole_loader):
             self._whole_loader = original()
-        self._wrap(self._trainer, get_batch_samples=self._get_batch_samples)
+        self._wrap(get_batch_samples=self._get_batch_samples)
         return self._in_order(self._whole_loader)
 
     def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
@@ -211,7 +219,7 @@ class UnawareTrainer(DividedTrainer):
         trainer = self._trainer
         is_divisible = (
             keywords.get("prediction_loss_only")
-            and original.__module__ == "transformers.trainer"
+            and trainer.evaluation_loop.__module__ == "transformers.trainer"
             and not own_method(trainer, "prediction_step", "get_eval_dataloader")
             and not isinstance(loader.dataset, IterableDataset)
         )
@@ -229,7 +237,7 @@ class UnawareTrainer(DividedTrainer):
                 return predict(*arguments, **keywords)
             return torch.zeros((), device=trainer.args.device), None, None
 
-        with wrapping(trainer, prediction_step=in_turn):
+        with self._stages.serving("evaluation", prediction_step=in_turn):
             output = original(loader, *arguments, **keywords)
         name = f"{keywords['metric_key_prefix']}_loss"
         # Without labels, there is no loss.

@@ -25,15 +25,19 @@ from transformers.trainer_utils import seed_worker
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.batches.micro_batches import WholeMicroBatches
 from pushreduce.integrations.accelerate import distributed_optimizer_in
-from pushreduce.integrations.overrides import overriding, wrapping
-from pushreduce.integrations.trainer_order import (
+from pushreduce.integrations.overrides import overriding
+from pushreduce.integrations.transformers_trainer.data_order import (
     ShardedOrder,
     SharedGenerators,
     TrainerOrder,
     has_sharded_order,
     of_rank_0,
 )
-from pushreduce.integrations.trainer_stages import after_last_epoch, counting_tokens_once
+from pushreduce.integrations.transformers_trainer.stages import (
+    check_attributes,
+    counting_tokens_once,
+    stages_of,
+)
 
 _KNOWN_MODULES = (Trainer.__module__, "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer")
 """The modules whose trainers compute each micro-batch by itself, and gather nothing but metrics."""
@@ -83,7 +87,9 @@ class DividedTrainer:
     """One rank's changes to a trainer, for one run of its loop. A method that takes `original` wraps the trainer's."""
 
     def __init__(self, trainer: Trainer, checkpoint: str | None) -> None:
+        check_attributes(trainer)
         self._trainer = trainer
+        self._stages = stages_of(trainer)
         self._checkpoint = checkpoint
         self._rank: int = trainer.accelerator.process_index
         self._num_ranks: int = trainer.accelerator.num_processes
@@ -106,14 +112,14 @@ class DividedTrainer:
     def installed(self) -> Iterator[None]:
         """Returns the context in which the trainer's loop runs."""
         with self._changes:
-            self._wrap(self._trainer, get_train_dataloader=self._get_train_dataloader)
+            self._wrap(get_train_dataloader=self._get_train_dataloader)
             if self._num_ranks > 1:
-                self._wrap(self._trainer, training_step=self._training_step)
-                self._changes.enter_context(after_last_epoch(self._trainer, self._average_unlogged))
+                self._wrap(training_step=self._training_step)
+                self._changes.enter_context(self._stages.after_last_epoch("division", self._average_unlogged))
             yield
 
-    def _wrap(self, owner: object, **wrappers: Callable[..., Any]) -> None:
-        self._changes.enter_context(wrapping(owner, **wrappers))
+    def _wrap(self, **handlers: Callable[..., Any]) -> None:
+        self._changes.enter_context(self._stages.serving("division", **handlers))
 
     @property
     def _source(self) -> WholeMicroBatches:
@@ -179,7 +185,7 @@ class DividedTrainer:
         self._whole_loader = None
         self._reason_for_equal_parts = reason
         if not self._generates_batches:
-            self._wrap(self._trainer, get_batch_samples=self._counting_all_ranks)
+            self._wrap(get_batch_samples=self._counting_all_ranks)
         return loader
 
     def _counting_all_ranks(self, original: Callable[..., Any], *arguments: Any) -> Any:
@@ -213,9 +219,8 @@ class DividedTrainer:
         self._changes.enter_context(
             overriding(trainer.args, gradient_accumulation_steps=self._job_accumulation)
         )
-        self._wrap(trainer.callback_handler, call_event=self._with_given_accumulation)
         self._wrap(
-            trainer,
+            call_event=self._with_given_accumulation,
             _save=self._with_given_accumulation,
             create_optimizer=self._with_given_accumulation,
             get_total_train_batch_size=self._with_given_accumulation,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import warnings
 import zlib
 from collections.abc import Mapping
@@ -14,6 +13,7 @@ import torch
 from pushreduce import torch_private
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.integrations.rendezvous import Rendezvous
+from pushreduce.integrations.transformers_trainer.stages import stages_of
 
 
 class OwnDataMetrics:
@@ -29,9 +29,7 @@ class OwnDataMetrics:
         self._is_training = self._is_split = self._is_evaluating = self._is_known = False
         self._dataset: Any = None
         self._num_samples = 1
-        for name, wrapper in (("evaluate", self._evaluate), ("evaluation_loop", self._loop)):
-            method = getattr(trainer, name)
-            setattr(trainer, name, functools.wraps(method)(functools.partial(wrapper, method)))
+        stages_of(trainer).add("own data", evaluate=self._evaluate, evaluation_loop=self._loop)
 
     def begin_training(self, rendezvous: Rendezvous) -> None:
         self._rendezvous, self._is_training = rendezvous, True

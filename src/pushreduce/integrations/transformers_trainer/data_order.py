@@ -22,8 +22,11 @@ from torch.utils.data import IterableDataset
 from transformers.trainer import Trainer, safe_globals
 
 from pushreduce.communication.interface.errors import CoordinationError
-from pushreduce.integrations.overrides import wrapping
-from pushreduce.integrations.trainer_stages import DataPosition, at_resumption, keeping_epoch_when_skipping
+from pushreduce.integrations.transformers_trainer.stages import (
+    DataPosition,
+    keeping_epoch_when_skipping,
+    stages_of,
+)
 
 STATES_FILE = "rng_state.pth"
 """The file in which a trainer with one process stores its generators. Several ranks write one numbered file each."""
@@ -101,11 +104,12 @@ class TrainerOrder:
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Returns a context in which the trainer follows this order."""
+        stages = stages_of(self._trainer)
         with (
-            at_resumption(self._trainer, self._resume),
+            stages.at_resumption("data order", self._resume),
             keeping_epoch_when_skipping(self._trainer),
-            wrapping(
-                self._trainer,
+            stages.serving(
+                "data order",
                 get_batch_samples=self._get_batch_samples,
                 _save_rng_state=self._save_rng_state,
                 _load_rng_state=self._load_rng_state,

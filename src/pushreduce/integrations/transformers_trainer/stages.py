@@ -1,0 +1,277 @@
+"""Wraps each method of a Transformers `Trainer` once, and calls its clients in the order of `patches.TRAINER_METHODS`.
+
+A *client* is a part of pushreduce that acts around a method. Its handler is called as `handler(proceed, *arguments)`,
+where `proceed` calls the next client, and at last the trainer's own method.
+
+Recent releases of Transformers have a method for each stage of the loop. Up to the first releases of version 5, the
+loop is a single method, and only the calls that it makes show where it is.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+import torch
+import transformers.trainer
+
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.integrations.overrides import overriding, wrapping
+from pushreduce.patches import TRAINER_METHODS, TRAINER_VALUES, TrainerClient
+
+Handler = Callable[..., Any]
+
+_PATHS = {path.rpartition(".")[2]: path for path in TRAINER_METHODS}
+_ONLY_WITH_STAGES = ("_run_epoch", "_track_num_input_tokens")
+_AT_RESUMPTION: tuple[TrainerClient, ...] = ("last step", "data order")
+_AFTER_LAST_EPOCH: tuple[TrainerClient, ...] = ("division", "last step")
+"""The clients of the two events for which the trainer has no method, in their order."""
+
+
+class DataPosition(NamedTuple):
+    """The completed epochs, and the completed steps of the next one."""
+
+    num_epochs: int
+    num_steps: int
+
+
+def stages_of(trainer: Any) -> TrainerStages:
+    """Returns the trainer's only `TrainerStages`."""
+    if "_pushreduce_stages" not in vars(trainer):
+        trainer._pushreduce_stages = TrainerStages(trainer)
+    stages: TrainerStages = trainer._pushreduce_stages
+    return stages
+
+
+def check_attributes(trainer: Any) -> None:
+    """Raises UsageError unless this release of Transformers has all that pushreduce replaces to divide a job."""
+    for path in (*TRAINER_METHODS, *TRAINER_VALUES):
+        if _has_stages(trainer) or path not in _ONLY_WITH_STAGES:
+            _owner_of(trainer, path)
+
+
+def _owner_of(trainer: Any, path: str) -> Any:
+    """Returns the object that has the last attribute of a path such as "args.seed", or raises UsageError."""
+    owner_path, _, name = path.rpartition(".")
+    owner = attrgetter(owner_path)(trainer) if owner_path else trainer
+    if not hasattr(owner, name):
+        raise UsageError(
+            f"pushreduce must replace {type(owner).__name__}.{name}, which Transformers {transformers.__version__} "
+            "lacks: upgrade pushreduce, or install the Transformers that its requirements.txt names"
+        )
+    return owner
+
+
+def _has_stages(trainer: Any) -> bool:
+    return hasattr(trainer, "_finalize_training")
+
+
+class _WrappedMethod:
+    """The wrapper of one method, with the handlers that it calls."""
+
+    def __init__(self, trainer: Any, path: str) -> None:
+        self._owner = _owner_of(trainer, path)
+        self._name = path.rpartition(".")[2]
+        self._order = TRAINER_METHODS[path]
+        self._was_assigned = self._name in vars(self._owner)
+        """Whether the script has assigned the method to the object itself."""
+        self._original = getattr(self._owner, self._name)
+        self.handlers: dict[TrainerClient, Handler] = {}
+
+        @functools.wraps(self._original)
+        def wrapper(*arguments: Any, **keywords: Any) -> Any:
+            proceed = self._original
+            for client in reversed(self._order):
+                if client in self.handlers:
+                    proceed = functools.partial(self.handlers[client], proceed)
+            return proceed(*arguments, **keywords)
+
+        self._wrapper = wrapper
+        setattr(self._owner, self._name, wrapper)
+
+    def unwrap(self) -> bool:
+        """Gives the object its own method back, unless the script has wrapped it since. Returns whether it has."""
+        if vars(self._owner).get(self._name) is not self._wrapper:
+            return False
+        if self._was_assigned:
+            setattr(self._owner, self._name, self._original)
+        else:
+            delattr(self._owner, self._name)
+        return True
+
+
+class TrainerStages:
+    """The wrappers of one trainer. A method is wrapped only while it has clients."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._methods: dict[str, _WrappedMethod] = {}
+        self._at_resumption: dict[TrainerClient, Callable[[DataPosition], DataPosition]] = {}
+        self._after_last_epoch: dict[TrainerClient, Callable[[torch.Tensor], None]] = {}
+        self._steps_per_epoch = 1
+        self._has_epoch_ended = False
+
+    def add(self, client: TrainerClient, **handlers: Handler) -> None:
+        """Calls the handlers around the named methods from now on, in place of the client's earlier ones."""
+        for name, handler in handlers.items():
+            path = _PATHS[name]
+            assert client in TRAINER_METHODS[path], f"add {client!r} to the clients of {path} in patches.py"
+            if name not in self._methods:
+                self._methods[name] = _WrappedMethod(self._trainer, path)
+            self._methods[name].handlers[client] = handler
+
+    @contextmanager
+    def serving(self, client: TrainerClient, **handlers: Handler) -> Iterator[None]:
+        """Returns a context in which the handlers are called around the named methods."""
+        # One upload may call another, so the client may be serving already.
+        added = [name for name in handlers if not self._is_served(name, client)]
+        self.add(client, **{name: handlers[name] for name in added})
+        try:
+            yield
+        finally:
+            for name in added:
+                method = self._methods[name]
+                del method.handlers[client]
+                if not method.handlers and method.unwrap():
+                    del self._methods[name]
+
+    def _is_served(self, name: str, client: TrainerClient) -> bool:
+        return name in self._methods and client in self._methods[name].handlers
+
+    # -- events for which the trainer has no method ----------------------------------------------------------------
+
+    def at_resumption(
+        self, client: TrainerClient, action: Callable[[DataPosition], DataPosition]
+    ) -> AbstractContextManager[None]:
+        """Calls `action` once the loop has loaded a checkpoint's state. It returns the position to continue from."""
+        return self._listening(
+            self._at_resumption,
+            client,
+            action,
+            set_initial_training_values=self._note_steps_per_epoch,
+            _load_callback_state=self._resume,
+        )
+
+    def after_last_epoch(
+        self, client: TrainerClient, action: Callable[[torch.Tensor], None]
+    ) -> AbstractContextManager[None]:
+        """Calls `action` with the unlogged loss before the best model is loaded, unless no epoch was left."""
+        return self._listening(
+            self._after_last_epoch,
+            client,
+            action,
+            on_epoch_end=self._note_end_of_epoch,
+            _maybe_log_save_evaluate=self._notice_last_epoch,
+        )
+
+    @contextmanager
+    def _listening(
+        self, actions: dict[TrainerClient, Any], client: TrainerClient, action: Any, **detectors: Handler
+    ) -> Iterator[None]:
+        with ExitStack() as stack:
+            if not actions:
+                stack.enter_context(self.serving("events", **detectors))
+            actions[client] = action
+            stack.callback(actions.pop, client)
+            yield
+
+    def _note_steps_per_epoch(self, proceed: Handler, *arguments: Any) -> Any:
+        values = proceed(*arguments)
+        _, self._steps_per_epoch, *_ = values
+        return values
+
+    def _resume(self, proceed: Handler) -> None:
+        proceed()
+        state = self._trainer.state
+        found = position = DataPosition(*divmod(state.global_step, self._steps_per_epoch))
+        for client in sorted(self._at_resumption, key=_AT_RESUMPTION.index):
+            position = self._at_resumption[client](position)
+        if position != found:
+            _pretend_step(state, position.num_epochs * self._steps_per_epoch + position.num_steps)
+
+    def _note_end_of_epoch(self, proceed: Handler, *arguments: Any) -> Any:
+        self._has_epoch_ended = True
+        return proceed(*arguments)
+
+    def _notice_last_epoch(self, proceed: Handler, *arguments: Any, **keywords: Any) -> None:
+        proceed(*arguments, **keywords)
+        trainer = self._trainer
+        loss, _, _, _, epoch, *_ = arguments
+        is_last = trainer.control.should_training_stop or epoch == trainer.state.num_train_epochs - 1
+        if self._has_epoch_ended and is_last:
+            for client in sorted(self._after_last_epoch, key=_AFTER_LAST_EPOCH.index):
+                self._after_last_epoch[client](loss)
+        self._has_epoch_ended = False
+
+
+def _pretend_step(state: Any, step: int) -> None:
+    """Changes the step until the loop has derived its position from it."""
+    true_step = state.global_step
+
+    def restore(*arguments: Any) -> None:
+        del state.init_training_references
+        state.global_step = true_step
+        state.init_training_references(*arguments)
+
+    state.global_step = step
+    state.init_training_references = restore
+
+
+def keeping_epoch_when_skipping(trainer: Any) -> AbstractContextManager[None]:
+    """Makes a resumed epoch continue its own order. Under version 4, it would continue that of the first epoch."""
+
+    def skip(original: Callable[..., Any], loader: Any, num_batches: int) -> Any:
+        rest = original(loader, num_batches)
+        if hasattr(loader, "iteration"):
+            rest.set_epoch(loader.iteration)
+        return rest
+
+    return nullcontext() if _has_stages(trainer) else wrapping(transformers.trainer, skip_first_batches=skip)
+
+
+@contextmanager
+def without_epochs(trainer: Any) -> Iterator[None]:
+    """Lets a loop that has been told to stop before its first step go straight to its end."""
+    skipped = "_run_epoch" if _has_stages(trainer) else "_maybe_log_save_evaluate"
+    with (
+        stages_of(trainer).serving(
+            "finished job",
+            **{skipped: lambda *_, **__: None},
+            get_batch_samples=lambda *_: ([], None),
+            on_epoch_end=lambda *_: trainer.control,
+        ),
+        wrapping(transformers.trainer.logger, warning=_unless_about_empty_epoch),
+    ):
+        yield
+
+
+def _unless_about_empty_epoch(
+    warn: Callable[..., None], message: Any, *arguments: Any, **keywords: Any
+) -> None:
+    if "a single sample" not in str(message):
+        warn(message, *arguments, **keywords)
+
+
+def counting_tokens_once(trainer: Any, num_ranks: int) -> AbstractContextManager[None]:
+    """Corrects `num_input_tokens_seen`, which the trainer adds up over ranks that all see every micro-batch."""
+    if _has_stages(trainer):
+
+        def track(proceed: Handler, inputs: Any) -> None:
+            with overriding(trainer.accelerator, gather=torch.atleast_1d):
+                proceed(inputs)
+
+        return stages_of(trainer).serving("token count", _track_num_input_tokens=track)
+    before = 0
+
+    def at_event(proceed: Handler, event: str, *arguments: Any, **keywords: Any) -> Any:
+        nonlocal before
+        state = trainer.state
+        if event != "on_train_begin":
+            state.num_input_tokens_seen = before + (state.num_input_tokens_seen - before) // num_ranks
+        before = state.num_input_tokens_seen
+        return proceed(event, *arguments, **keywords)
+
+    return stages_of(trainer).serving("token count", call_event=at_event)
