@@ -98,6 +98,11 @@ def buffer_of(module: nn.Module, name: str) -> torch.Tensor | None:
     return module._buffers.get(name)
 
 
+def forward_hooks_of(module: nn.Module) -> list[Callable[..., Any]]:
+    """Returns the hooks that run after the module's own `forward`, and may replace its output."""
+    return list(module._forward_hooks.values())
+
+
 def unsaved_buffer_names(model: nn.Module) -> set[str]:
     """Returns the names of the non-persistent buffers. Unlike `state_dict()`, it runs no hooks."""
     return {

@@ -30,6 +30,7 @@ from pushreduce.communication.runtime.environment import describe_environment, d
 from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.runtime.launch import is_torchrun
 from pushreduce.engine.automatic_choice import AutomaticChoice
+from pushreduce.engine.batches.divided import differences_of_layers
 from pushreduce.engine.trial_steps import TrialSteps
 from pushreduce.training import console, first_look, memory
 from pushreduce.training.adaptation import adapt_to_ranks, without_too_small_batch
@@ -353,6 +354,7 @@ def choose_algorithm(
         may_take_own_pace=True,
         sending_rows=micro_batch_size,
         timed_rows=part,
+        differences=differences_of_layers(model),
     )
     return automatic.by_trial(trial_on(part), trial_on(batch_size) if part < batch_size else None)
 

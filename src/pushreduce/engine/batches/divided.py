@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from torch import nn
+
+from pushreduce import torch_private
 from pushreduce.algorithms.base.shares import Shares
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.errors import CoordinationError
@@ -13,6 +16,20 @@ from pushreduce.engine.batches.source import BatchSource
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.step_clock import StepClock
 from pushreduce.engine.worker import Worker
+
+
+def differences_of_layers(model: nn.Module) -> tuple[str, ...]:
+    """Returns a clause for each kind of layer that acts differently on a part of a batch than on the whole."""
+    layers = list(model.modules())
+    clauses = []
+    if any(
+        isinstance(each, torch_private.BatchNorm) and not isinstance(each, nn.SyncBatchNorm)
+        for each in layers
+    ):
+        clauses.append("BatchNorm normalises each rank's part of a batch by itself")
+    if any(isinstance(each, nn.Dropout) and each.p > 0 for each in layers):
+        clauses.append("dropout draws other masks")
+    return tuple(clauses)
 
 
 class DividedBatches:

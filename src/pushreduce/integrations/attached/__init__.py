@@ -6,7 +6,7 @@
 | `hooks` | Seeds, uploads, and the refusal of a script that would train alone |
 | `trainer` | Connects a Transformers `Trainer` when it starts to train |
 | `unaware_trainer` | Divides its batches and evaluations, while it sees only one process |
-| `rows` | Cuts its micro-batches |
+| `library_losses` | The losses whose micro-batches are cut without a trial |
 | `outputs` | Which process writes its files and reports |
 | `facts` | What the hosts compare before the first step |
 | `model_settings` | The part of those facts that is a model's configuration |

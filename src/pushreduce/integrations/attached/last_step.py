@@ -363,9 +363,15 @@ class LastStep:
 @contextmanager
 def _continuing_wandb_run(run: str | None) -> Iterator[None]:
     """Returns a context in which the trainer's callback continues that run instead of starting another."""
-    variables = {"WANDB_RUN_ID": run, "WANDB_RESUME": "allow"} if run else {}
-    added = {name: value for name, value in variables.items() if name not in os.environ}
-    os.environ.update(added)
+    wandb = sys.modules.get("wandb")
+    # W&B reads its variables only once, which `wandb.login()` may have done long ago.
+    settings = wandb.setup().settings if wandb and run else None
+    if settings is None or settings.run_id:
+        yield
+        return
+    resume = settings.resume
+    settings.run_id = run
+    settings.resume = resume or "allow"
     yield
-    for name in added:
-        os.environ.pop(name, None)
+    settings.run_id = None
+    settings.resume = resume

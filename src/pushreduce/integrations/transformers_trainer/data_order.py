@@ -17,11 +17,12 @@ from typing import Any
 import numpy as np
 import torch
 from accelerate.data_loader import DataLoaderShard
-from accelerate.utils import broadcast_object_list
 from torch.utils.data import IterableDataset
 from transformers.trainer import Trainer, safe_globals
 
 from pushreduce.communication.interface.errors import CoordinationError
+from pushreduce.engine import process
+from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.integrations.transformers_trainer.stages import (
     DataPosition,
     keeping_epoch_when_skipping,
@@ -53,15 +54,17 @@ def _set_states(states: dict[str, Any]) -> None:
 
 
 def of_rank_0(value: Any) -> Any:
-    """Returns the value that rank 0 has passed. All ranks must call it."""
+    """Returns the value that rank 0 has passed, without Accelerate's pickling. All ranks must call it."""
+    ranks = process.own_communicator()
     try:
-        return broadcast_object_list([value])[0]
+        first, *_ = coordinator_of(ranks).meet("the trainer's data", value if ranks.rank == 0 else None)
     except CoordinationError as error:
         cause = str(error).rsplit(": ", 1)[0]  # The general remedy is about a call that the script has made.
         raise CoordinationError(
             f"{cause}: ranks that divide each batch draw it together, so end training on all ranks at once, and make "
             "the same collective calls on all"
         ) from error
+    return first
 
 
 class SharedGenerators:

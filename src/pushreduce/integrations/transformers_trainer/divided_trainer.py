@@ -7,10 +7,9 @@ that are assigned to this rank.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from copy import copy
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -19,12 +18,15 @@ import torch
 from accelerate.data_loader import prepare_data_loader
 from accelerate.utils import send_to_device
 from torch.utils.data import IterableDataset
+from transformers import BatchEncoding, BatchFeature
 from transformers.trainer import Trainer
 from transformers.trainer_utils import seed_worker
 
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.batches.micro_batches import WholeMicroBatches
 from pushreduce.integrations.accelerate import distributed_optimizer_in
+from pushreduce.integrations.cutting.cut import Piece, weighing_gradients
+from pushreduce.integrations.cutting.side_effects import SideEffects
 from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.transformers_trainer.data_order import (
     ShardedOrder,
@@ -32,6 +34,12 @@ from pushreduce.integrations.transformers_trainer.data_order import (
     TrainerOrder,
     has_sharded_order,
     of_rank_0,
+)
+from pushreduce.integrations.transformers_trainer.pass_logs import (
+    NUM_TOKENS,
+    PassLogs,
+    holding_back,
+    merged_attributes,
 )
 from pushreduce.integrations.transformers_trainer.stages import (
     check_attributes,
@@ -42,6 +50,7 @@ from pushreduce.integrations.transformers_trainer.stages import (
 _KNOWN_MODULES = (Trainer.__module__, "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer")
 """The modules whose trainers compute each micro-batch by itself, and gather nothing but metrics."""
 _OF_LOADERS = ("get_train_dataloader", "_get_dataloader")
+_INPUT_CLASSES = {each.__name__: each for each in (BatchEncoding, BatchFeature)}
 
 
 def own_method(trainer: Trainer, *names: str) -> str:
@@ -52,9 +61,9 @@ def own_method(trainer: Trainer, *names: str) -> str:
     return ""
 
 
-def generates_batches(trainer: Trainer) -> bool:
-    """Returns whether the ranks make their micro-batches together and scale the loss for that, as in `GRPOTrainer`."""
-    return bool(own_method(trainer, *_OF_LOADERS) and own_method(trainer, "_prepare_inputs"))
+def _as_plain_data(inputs: Any) -> tuple[str, Any]:
+    """Returns the name of the inputs' class and their contents, because messages hold no tokenizer's result."""
+    return type(inputs).__name__, dict(inputs) if isinstance(inputs, Mapping) else inputs
 
 
 def _without_gathering(values: Any, **_: object) -> Any:
@@ -64,6 +73,8 @@ def _without_gathering(values: Any, **_: object) -> Any:
 class MicroBatch(NamedTuple):
     """The inputs of one forward and backward pass, with the numbers by which the trainer may divide its loss."""
 
+    number: int
+    """Its position in the step."""
     inputs: Any
     num_items: Any
     num_accumulated: int
@@ -97,7 +108,8 @@ class DividedTrainer:
         self._job_accumulation = self._given_accumulation * self._num_ranks
         self._has_known_loss = not own_method(trainer, "compute_loss")
         self._own_loader = own_method(trainer, *_OF_LOADERS)
-        self._generates_batches = generates_batches(trainer)
+        # Any trainer that replaces both may keep a buffer of batches for each rank, as those that generate them do.
+        self._generates_batches = bool(self._own_loader and own_method(trainer, "_prepare_inputs"))
         self._reason_for_equal_parts = own_method(trainer, "training_step", "_prepare_inputs")
         self._has_loaded = False
         self._whole_loader: Any = None
@@ -106,6 +118,7 @@ class DividedTrainer:
         """The epoch's last inputs, once they are drawn, if they may have fewer samples than the others."""
         self._exhausted: Iterator[Any] | None = None
         self._collected: list[MicroBatch] = []
+        self._effects = SideEffects([trainer], merged_attributes(trainer))
         self._changes = ExitStack()
 
     @contextmanager
@@ -115,7 +128,10 @@ class DividedTrainer:
             self._wrap(get_train_dataloader=self._get_train_dataloader)
             if self._num_ranks > 1:
                 self._wrap(training_step=self._training_step)
-                self._changes.enter_context(self._stages.after_last_epoch("division", self._average_unlogged))
+                self._changes.enter_context(self._stages.after_last_epoch("division", self._end_training))
+                self._changes.enter_context(
+                    self._stages.serving("logs", _maybe_log_save_evaluate=self._before_log)
+                )
             yield
 
     def _wrap(self, **handlers: Callable[..., Any]) -> None:
@@ -129,6 +145,10 @@ class DividedTrainer:
         assert isinstance(optimizer.batches.source, WholeMicroBatches)
         return optimizer.batches.source
 
+    @cached_property
+    def _logs(self) -> PassLogs:
+        return PassLogs(self._trainer, self._source)
+
     # -- drawing the micro-batches of one process ------------------------------------------------------------------
 
     def _get_train_dataloader(self, original: Callable[[], Any]) -> Any:
@@ -139,16 +159,13 @@ class DividedTrainer:
             return self._in_order(original())
         return self._divided_loader(original)
 
-    def _of_rank_0(self, value: Any) -> Any:
-        return of_rank_0(value)
-
     def _divided_loader(self, original: Callable[[], Any]) -> Any:
         was_sharded = has_sharded_order(self._checkpoint)
         if reason := self._reason_for_shards(was_sharded):
             return self._as_shard(original(), reason)
         earlier_order = ShardedOrder(original(), self._trainer.args.seed) if was_sharded else None
         with (
-            SharedGenerators(self._of_rank_0).in_use(),
+            SharedGenerators(of_rank_0).in_use(),
             overriding(self._trainer.args, gradient_accumulation_steps=self._job_accumulation),
             overriding(self._trainer.accelerator, prepare_data_loader=self._prepare_whole_loader),
         ):
@@ -193,7 +210,7 @@ class DividedTrainer:
             return original(*arguments)
 
     def _in_order(self, loader: Any) -> Any:
-        share = self._of_rank_0 if self._num_ranks > 1 else None
+        share = of_rank_0 if self._num_ranks > 1 else None
         self.order = TrainerOrder(self._trainer, loader, self._checkpoint, share)
         self._changes.enter_context(self.order.installed())
         return loader
@@ -251,8 +268,7 @@ class DividedTrainer:
         if iterator is self._exhausted:  # How often the trainer still asks depends on its version.
             return [], None
         if self._dispatches:
-            result = self._draw(iterator, num_wanted) if self._rank == 0 else None
-            drawn, ends_epoch, may_end_short = self._of_rank_0(result)
+            drawn, ends_epoch, may_end_short = self._draw_on_rank_0(iterator, num_wanted)
         else:
             drawn, ends_epoch, may_end_short = self._draw(iterator, num_wanted)
         if ends_epoch:
@@ -260,6 +276,16 @@ class DividedTrainer:
         self._short_inputs = drawn[-1] if drawn and may_end_short else None
         with overriding(self._trainer.args, average_tokens_across_devices=False):
             return original(iter(drawn), num_wanted, device)
+
+    def _draw_on_rank_0(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
+        """Works like `_draw`, but all ranks get the result of rank 0."""
+        own = None
+        if self._rank == 0:
+            drawn, *ends = self._draw(iterator, num_wanted)
+            own = [_as_plain_data(each) for each in drawn], *ends
+        sent, ends_epoch, may_end_short = of_rank_0(own)
+        drawn = [_INPUT_CLASSES[name](inputs) if name in _INPUT_CLASSES else inputs for name, inputs in sent]
+        return drawn, ends_epoch, may_end_short
 
     def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
         """Returns a step's inputs, whether they end the epoch, and whether the last may have fewer samples."""
@@ -282,24 +308,68 @@ class DividedTrainer:
         # The micro-batch of a shard also stands for those that the other ranks have drawn at the same time.
         num_places = self._num_ranks if self._whole_loader is None else 1
         num_accumulated = trainer.current_gradient_accumulation_steps * num_places
-        micro_batch = MicroBatch(inputs, num_items_in_batch, num_accumulated, inputs is self._short_inputs)
-        self._collected += [micro_batch] * num_places
+        is_short = inputs is self._short_inputs
+        for number in range(len(self._collected), len(self._collected) + num_places):
+            self._collected.append(MicroBatch(number, inputs, num_items_in_batch, num_accumulated, is_short))
         if not trainer.accelerator.sync_gradients:
             return torch.zeros((), device=trainer.args.device)
         for each in (model, trainer.optimizer):  # A rank without a part would stay in an evaluation's mode.
             getattr(each, "train", lambda: None)()
-        with self._counting_tokens():
-            loss = self._compute(partial(original, model), self._micro_batches_of_step())
+        if (scaler := trainer.accelerator.scaler) is not None:
+            # A scaler gets its scale at the first pass, but a rank without any needs it too.
+            scaler.scale(torch.zeros((), device=trainer.args.device))
+        self._source.expect_steps(trainer.state.max_steps)
+        self._logs.begin_step()
+        with self._effects.watching(self._source):
+            losses = self._compute(partial(original, model))
+        trainer.accelerator.sync_gradients = True
         self._collected = []
-        return loss
+        return self._loss_of_step(losses)
 
-    def _average_unlogged(self, unlogged: torch.Tensor) -> None:
-        """Averages the losses since the last log, which the trainer would add to `train_loss` as they are."""
-        unlogged.fill_(fmean(self._source.worker.coordinator.meet("the end of train()", float(unlogged))))
+    def _compute(self, training_step: Callable[..., Any]) -> list[torch.Tensor]:
+        """Runs this rank's passes, and returns their weighted losses."""
+        source = self._source
+        micro_batches = self._micro_batches_of_step()
+        losses = []
+
+        def run(index: int) -> None:
+            micro_batch = micro_batches[index]
+            piece = Piece.uncut(micro_batch.number, micro_batch.inputs)
+            # A script's own step reads `sync_gradients` to recognise the rank's last pass.
+            is_last = index >= len(micro_batches) - self._num_ranks
+            with weighing_gradients(self._trainer.model, micro_batch.weight):
+                loss, values = self._run_pass(
+                    training_step, micro_batch, piece.inputs(), index, is_last=is_last
+                )
+            self._logs.add(piece, values)
+            losses.append(micro_batch.weight * loss)
+
+        source.accumulate(len(micro_batches), run, self._factor)
+        if self._whole_loader is None:
+            source.note_difference("each rank draws its own micro-batches, as under DDP")
+        elif self._reason_for_equal_parts:
+            source.note_difference(f"{self._reason_for_equal_parts}, which sees only one rank's passes")
+        elif source.communicates:
+            source.note_difference("the loss gathers values from several micro-batches, as under DDP")
+        return losses
+
+    @property
+    def _factor(self) -> int:
+        """The factor that turns the mean over the ranks into the sum over all passes, unless the loss has it."""
+        return 1 if self._generates_batches else self._num_ranks
+
+    def _loss_of_step(self, losses: list[torch.Tensor]) -> torch.Tensor:
+        args = self._trainer.args
+        if not losses:
+            return torch.zeros((), device=args.device)
+        stacked = torch.stack(losses) * (1 if self._source.is_repeated_everywhere else self._factor)
+        if not args.logging_nan_inf_filter:
+            return stacked.sum()
+        # The mean over a micro-batch without labels is NaN, for which the trainer would discard the others' losses.
+        return torch.where(stacked.isnan().all(), stacked.sum(), stacked.nansum())
 
     def _micro_batches_of_step(self) -> list[MicroBatch]:
         source = self._source
-        source.expect_steps(self._trainer.state.max_steps)
         if self._reason_for_equal_parts and not source.communicates:
             source.communicates = True
             if self._rank == 0:
@@ -311,64 +381,47 @@ class DividedTrainer:
             return _in_equal_parts(self._collected, self._num_ranks)
         return self._collected
 
-    def _compute(self, training_step: Callable[..., Any], micro_batches: list[MicroBatch]) -> torch.Tensor:
+    def _run_pass(
+        self,
+        training_step: Callable[..., Any],
+        micro_batch: MicroBatch,
+        inputs: Any,
+        seed: int,
+        *,
+        is_last: bool,
+    ) -> tuple[torch.Tensor, dict[str, Any]]:
+        """Runs the trainer's own step on the inputs, and returns its loss and what it would have logged.
+
+        Args:
+            seed: A number that no other pass of this step has.
+        """
         trainer = self._trainer
         accelerator = trainer.accelerator
-        losses = []
-
-        def run(micro_batch: MicroBatch, index: int) -> None:
-            # The trainer may remove the labels from its inputs, and these may be used again.
-            inputs = send_to_device(copy(micro_batch.inputs), trainer.args.device, accelerator.non_blocking)
-            # A script's own step reads this to recognise the rank's last pass.
-            accelerator.sync_gradients = index >= len(micro_batches) - self._num_ranks
-            with self._as_in_one_process(micro_batch, index):
-                losses.append(micro_batch.weight * training_step(inputs, micro_batch.num_items))
-
-        factor = 1 if self._generates_batches else self._num_ranks
-        self._accumulate(micro_batches, run, factor)
-        accelerator.sync_gradients = True
-        if not losses:
-            return torch.zeros((), device=trainer.args.device)
-        stacked = factor * torch.stack(losses)
-        if not trainer.args.logging_nan_inf_filter:
-            return stacked.sum()
-        # The mean over a micro-batch without labels is NaN, for which the trainer would discard the others' losses.
-        return torch.where(stacked.isnan().all(), stacked.sum(), stacked.nansum())
-
-    def _accumulate(
-        self, micro_batches: list[MicroBatch], run: Callable[[MicroBatch, int], None], factor: int
-    ) -> None:
-        self._source.accumulate(len(micro_batches), lambda index: run(micro_batches[index], index), factor)
+        inputs = send_to_device(inputs, trainer.args.device, accelerator.non_blocking)
+        accelerator.sync_gradients = is_last
+        if self._generates_batches:
+            return training_step(inputs, micro_batch.num_items), {}
+        with (
+            self._as_in_one_process(micro_batch),
+            self._effects.seeded(trainer.args.device, trainer.args.seed, trainer.state.global_step, seed),
+            holding_back(trainer) as values,
+        ):
+            loss = training_step(inputs, micro_batch.num_items)
+        if NUM_TOKENS in values and not self._has_local_metrics:  # Each rank has counted those of all.
+            values[NUM_TOKENS] /= accelerator.num_processes
+        return loss, values
 
     @contextmanager
-    def _as_in_one_process(self, micro_batch: MicroBatch, index: int) -> Iterator[None]:
+    def _as_in_one_process(self, micro_batch: MicroBatch) -> Iterator[None]:
         """Gives a pass the loss that it has in one process, however the trainer and the model scale it."""
         trainer = self._trainer
-        if self._generates_batches:
-            yield
-            return
+        gathers = ("gather", "gather_for_metrics") if self._has_local_metrics else ()
         with (
             overriding(trainer, current_gradient_accumulation_steps=micro_batch.num_accumulated),
             overriding(trainer.args, gradient_accumulation_steps=self._job_accumulation),
             overriding(trainer.args, average_tokens_across_devices=False),
-            torch.random.fork_rng(devices=[]),
-            ExitStack() as stack,
+            overriding(trainer.accelerator, **dict.fromkeys(gathers, _without_gathering)),
         ):
-            # Dropout on a CPU would otherwise make the next epoch's order depend on the ranks' speeds.
-            seed = hash((trainer.args.seed, trainer.state.global_step, index))
-            torch.default_generator.manual_seed(seed)
-            if trainer.args.device.type == "cuda":  # Equal GPUs would draw the same masks.
-                torch.cuda.manual_seed(seed)
-            if self._has_local_metrics:
-                stack.enter_context(
-                    overriding(
-                        trainer.accelerator, gather_for_metrics=_without_gathering, gather=_without_gathering
-                    )
-                )
-            if micro_batch.weight != 1:
-                for each in trainer.model.parameters():
-                    if each.requires_grad:
-                        stack.enter_context(each.register_hook(partial(torch.mul, other=micro_batch.weight)))
             yield
 
     @property
@@ -376,19 +429,16 @@ class DividedTrainer:
         """Whether the passes skip gathering their metrics. An unknown loss may depend on what it gathers."""
         return self._has_known_loss and not self._reason_for_equal_parts
 
-    @contextmanager
-    def _counting_tokens(self) -> Iterator[None]:
-        """Makes the `num_tokens` that TRL logs count each micro-batch of the step once, whoever computes it."""
-        trainer = self._trainer
-        before = getattr(trainer, "_total_train_tokens", None)
-        yield
-        if before is None or self._whole_loader is None:
-            return
-        if not self._has_known_loss and trainer._total_train_tokens == before:  # This loss counts none.
-            return
-        inputs = [each.inputs for each in self._collected]
-        if all("attention_mask" in each for each in inputs):
-            trainer._total_train_tokens = before + sum(int(each["attention_mask"].sum()) for each in inputs)
-        elif all("position_ids" in each for each in inputs):
-            trainer._total_train_tokens = before + sum(each["position_ids"].size(1) for each in inputs)
-        trainer._metrics["train"]["num_tokens"] = [trainer._total_train_tokens]
+    # -- logging ---------------------------------------------------------------------------------------------------
+
+    def _before_log(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        self._logs.merge_if_due()
+        original(*arguments, **keywords)
+
+    def _end_training(self, unlogged: torch.Tensor) -> None:
+        """Averages the losses since the last log, which the trainer would add to `train_loss` as they are."""
+        self._logs.merge()
+        self._average(unlogged, "the end of train()")
+
+    def _average(self, loss: torch.Tensor, purpose: str) -> None:
+        loss.fill_(fmean(self._source.worker.coordinator.meet(purpose, float(loss))))

@@ -20,7 +20,7 @@ from pushreduce.algorithms.base.algorithm import WEIGHTED
 from pushreduce.algorithms.base.shares import fewest_rows, has_batch_statistics
 from pushreduce.communication.interface.errors import CoordinationError, UsageError
 from pushreduce.engine.automatic_choice import AutomaticChoice
-from pushreduce.engine.batches.divided import DividedScript
+from pushreduce.engine.batches.divided import DividedScript, differences_of_layers
 from pushreduce.engine.batches.loop.gradient_edits import GradientEdits
 from pushreduce.engine.batches.loop.iterations import Iteration, Iterations
 from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents
@@ -34,6 +34,11 @@ from pushreduce.engine.step_clock import StepClock
 T = TypeVar("T")
 _NUM_RECENT_STEPS = 3
 """The median of this many ignores a step that an evaluation has delayed."""
+_PARTS_OF_LOOP = (
+    "the loss sees only one rank's part of a batch, which matters if it compares samples, as in-batch negatives do, or "
+    "draws random numbers"
+)
+"""A loop cannot be run again for a trial, so only its author knows whether this is a difference."""
 
 
 class DividedLoop(DividedScript):
@@ -90,6 +95,8 @@ class DividedLoop(DividedScript):
         self._choose_least_rows()
         worker.coordinator.callers.append(self)
         send_passes_to(self.run_pass)
+        if automatic is not None or worker.algorithm.follows_shares:
+            self.note_difference("; ".join([*differences_of_layers(worker.model), _PARTS_OF_LOOP]))
 
     @property
     def _other_workers(self) -> set[GuardedWorker]:

@@ -1,0 +1,114 @@
+"""The closed list of losses of Transformers and TRL that are cut by rows without a trial.
+
+A trial cannot judge a model whose weights have 16 bits, as most language models do. The tests run the trial in
+float32 for every entry instead.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+from torch import nn
+
+from pushreduce import torch_private
+from pushreduce.algorithms.base.shares import has_batch_statistics
+from pushreduce.communication.runtime.host_facts import release
+from pushreduce.integrations.cutting.cut import MEAN_OVER_ROWS, Cut, Reduction
+from pushreduce.integrations.cutting.rows import Count, Layout
+from pushreduce.integrations.transformers_trainer.divided_trainer import own_method
+from pushreduce.integrations.transformers_trainer.pass_logs import NUM_TOKENS
+
+LANGUAGE_MODELS = (
+    "CohereForCausalLM FalconForCausalLM Gemma2ForCausalLM Gemma3ForCausalLM GemmaForCausalLM GPT2LMHeadModel "
+    "GPTNeoXForCausalLM GraniteForCausalLM LlamaForCausalLM MistralForCausalLM MixtralForCausalLM Olmo2ForCausalLM "
+    "OPTForCausalLM Phi3ForCausalLM PhiForCausalLM Qwen2ForCausalLM Qwen3ForCausalLM Qwen3MoeForCausalLM "
+    "SmolLM3ForCausalLM Starcoder2ForCausalLM"
+).split()
+"""Their loss is a mean over the next labels, under `Trainer` and `SFTTrainer`, unless it balances experts."""
+DPO_LOSSES = (
+    "sigmoid sigmoid_norm hinge ipo exo_pair nca_pair robust sppo_hard apo_zero apo_down discopop"
+).split()
+"""Each is a mean over the pairs of answers."""
+
+_LIBRARIES = ("torch", "transformers", "trl", "peft", "accelerate", "bitsandbytes", "liger_kernel")
+_METHODS_OF_LOSS = (
+    "training_step _prepare_inputs compute_loss _compute_loss get_batch_loss_metrics concatenated_forward dpo_loss"
+).split()
+_TRL_WITH_KNOWN_METRICS = (1, 17)
+"""Earlier releases take the means of some metrics over other tokens."""
+
+
+def layout_of(trainer: Any, inputs: Any) -> Layout:
+    """Returns the layout of a trainer's inputs. TRL 0.x keeps DPO's answers apart, and later ones concatenate them."""
+    is_paired = _derives_from(trainer, "DPOTrainer") and "chosen_input_ids" not in inputs
+    return Layout(2 if is_paired else 1)
+
+
+def known_cut(trainer: Any, inputs: Any) -> Cut | None:
+    """Returns the cut of the trainer's loss if that is on the list."""
+    if not (isinstance(inputs, Mapping) and _has_librarys_loss(trainer) and _is_listed(trainer.model)):
+        return None
+    layout = layout_of(trainer, inputs)
+    if _derives_from(trainer, "DPOTrainer"):
+        return Cut(layout, MEAN_OVER_ROWS, _metrics_of_dpo()) if _has_listed_dpo_loss(trainer) else None
+    if "labels" not in inputs or "shift_labels" in inputs:
+        return None
+    over_labels = Reduction("sum", Count("labels", "next labels"))
+    metrics = {NUM_TOKENS: Reduction("sum"), "mean_token_accuracy": over_labels}
+    if _derives_from(trainer, "SFTTrainer") and _has_known_metrics():
+        metrics["entropy"] = over_labels
+    return Cut(layout, over_labels, metrics)
+
+
+def _derives_from(trainer: Any, name: str) -> bool:
+    return any(each.__name__ == name for each in type(trainer).__mro__)
+
+
+def _has_librarys_loss(trainer: Any) -> bool:
+    has_own_method = own_method(trainer, *(each for each in _METHODS_OF_LOSS if hasattr(trainer, each)))
+    has_other_terms = trainer.label_smoother or getattr(trainer, "aux_loss_enabled", False)
+    return not (has_own_method or has_other_terms or trainer.compute_loss_func)
+
+
+def _is_listed(model: nn.Module) -> bool:
+    """Returns whether it is a listed language model, perhaps with adapters, without any code of the script's."""
+    base: Any = getattr(model, "get_base_model", lambda: model)()
+    if type(base).__name__ not in LANGUAGE_MODELS or getattr(base.config, "output_router_logits", False):
+        return False
+    if any(each.is_prompt_learning for each in getattr(model, "peft_config", {}).values()):
+        return False  # Their virtual tokens make each row's first label count too.
+    code = [base.loss_function, *torch_private.forward_hooks_of(base), *torch_private.forward_hooks_of(model)]
+    code += [inspect.unwrap(each.forward) for each in model.modules()]
+    return all(_is_of_library(each) for each in code) and not has_batch_statistics(model)
+
+
+def _is_of_library(function: Any) -> bool:
+    module = getattr(getattr(function, "func", function), "__module__", None) or ""
+    return module.partition(".")[0] in _LIBRARIES
+
+
+def _has_listed_dpo_loss(trainer: Any) -> bool:
+    args = trainer.args
+    names = [args.loss_type] if isinstance(args.loss_type, str) else args.loss_type
+    has_other_terms = getattr(args, "rpo_alpha", None) or getattr(args, "use_liger_loss", False)
+    return set(names) <= set(DPO_LOSSES) and not has_other_terms
+
+
+def _metrics_of_dpo() -> dict[str, Reduction]:
+    of_pairs = (
+        "rewards/chosen rewards/rejected rewards/accuracies rewards/margins logps/chosen logps/rejected"
+    )
+    metrics = {NUM_TOKENS: Reduction("sum"), **dict.fromkeys(of_pairs.split(), MEAN_OVER_ROWS)}
+    if _has_known_metrics():
+        blocks = {"entropy": None, "mean_token_accuracy": 0, "logits/chosen": 0, "logits/rejected": 1}
+        metrics |= {
+            name: Reduction("sum", Count("completion_mask", "nonzero", each)) for name, each in blocks.items()
+        }
+    return metrics
+
+
+def _has_known_metrics() -> bool:
+    major, minor, *_ = release("trl").split(".")
+    return (int(major), int(minor)) >= _TRL_WITH_KNOWN_METRICS

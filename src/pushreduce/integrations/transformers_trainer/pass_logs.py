@@ -1,0 +1,148 @@
+"""Gives the values that a trainer logs during its passes those of one machine, whichever rank computes a pass.
+
+TRL's trainers append metrics to a table, and a script's own loss may call `trainer.log`. Both are held back during a
+pass. The ranks merge them before the trainer next logs, evaluates or saves, and every rank then repeats what all
+passes have done.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+
+from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.integrations.cutting.cut import Piece
+from pushreduce.integrations.cutting.logged_values import LoggedValues
+from pushreduce.integrations.cutting.trial import as_logged
+from pushreduce.integrations.overrides import overriding
+from pushreduce.integrations.transformers_trainer.stages import stages_of
+
+_TABLES = ("_metrics", "_stored_metrics")
+_TOTAL_TOKENS = "_total_train_tokens"
+NUM_TOKENS = "num_tokens"
+"""The name of a pass's tokens among its values. TRL logs their running total under the same name."""
+_OF_LOG_CALL = ", from log() call "
+"""It stands between the name of a value that the script has logged itself and the number of that call in its pass."""
+
+
+def metrics_in(trainer: Any, mode: str) -> defaultdict[str, list[Any]] | None:
+    """Returns the lists in which a trainer of TRL collects its metrics between two logs, if it has those."""
+    name = _name_of_table(trainer)
+    lists: defaultdict[str, list[Any]] | None = getattr(trainer, name)[mode] if name else None
+    return lists
+
+
+def merged_attributes(trainer: Any) -> tuple[str, str]:
+    """Returns the names of the trainer's attributes that `PassLogs` gives one machine's values."""
+    return _name_of_table(trainer), _TOTAL_TOKENS
+
+
+def _name_of_table(trainer: Any) -> str:
+    """Returns the attribute with lists of metrics for each mode, or "". A script may use such a name otherwise."""
+    for name in _TABLES:
+        table = getattr(trainer, name, None)
+        if isinstance(table, defaultdict) and table.default_factory:
+            table = {"train": table.default_factory()}
+        if isinstance(table, dict) and isinstance(table.get("train"), defaultdict):
+            return name
+    return ""
+
+
+@contextmanager
+def holding_back(trainer: Any) -> Iterator[dict[str, Any]]:
+    """Returns a context in which a pass logs nothing. At its end, the yielded dictionary has the values by name."""
+    values: dict[str, Any] = {}
+    calls: list[Mapping[str, Any]] = []
+    lists = metrics_in(trainer, "train")
+    earlier = dict(lists or {})
+    with ExitStack() as stack:
+        stack.enter_context(
+            stages_of(trainer).serving("logs", log=lambda _, logs, *__, **___: calls.append(logs))
+        )
+        if hasattr(trainer, _TOTAL_TOKENS):
+            stack.enter_context(overriding(trainer, **{_TOTAL_TOKENS: 0}))
+        if lists is not None:
+            lists.clear()
+            stack.callback(lists.update, earlier)
+            stack.callback(lists.clear)
+        yield values
+        values |= {
+            name: _as_one_value(each) for name, each in (lists or {}).items() if each and name != NUM_TOKENS
+        }
+        if num_tokens := getattr(trainer, _TOTAL_TOKENS, 0):
+            values[NUM_TOKENS] = num_tokens
+    for number, logs in enumerate(calls, 1):
+        values |= {f"{name}{_OF_LOG_CALL}{number}": each for name, each in logs.items()}
+
+
+def _as_one_value(entries: list[Any]) -> Any:
+    """Returns the entries that a pass has appended to a list, as a tensor if they are numbers."""
+    values = [as_logged(each) for each in entries]
+    are_numbers = all(isinstance(each, torch.Tensor) and each.dim() == 0 for each in values)
+    return torch.stack(values) if are_numbers else entries
+
+
+class PassLogs:
+    """One rank's values that are held back, during one `train()`."""
+
+    def __init__(self, trainer: Any, source: WholeMicroBatches) -> None:
+        self._trainer = trainer
+        self._values = LoggedValues(source)
+        self._epoch_by_step: dict[int, float] = {}
+        self._merges_every_step = True
+        """It stays True after the first step only if the script calls `log`, which users expect to see at once."""
+
+    def begin_step(self) -> None:
+        state = self._trainer.state
+        self._epoch_by_step[state.global_step] = state.epoch
+
+    def add(self, piece: Piece, values: Mapping[str, Any]) -> None:
+        """Notes the result of `holding_back` for one of this rank's passes."""
+        self._values.add(self._trainer.state.global_step, piece, values)
+
+    def merge_if_due(self) -> None:
+        """Merges the values if the trainer is about to need them. All ranks call it after each step."""
+        control = self._trainer.control
+        if self._merges_every_step or control.should_log or control.should_evaluate or control.should_save:
+            self.merge()
+
+    def merge(self) -> None:
+        """Repeats on this rank what the passes of all ranks have logged. It is collective."""
+        if not self._epoch_by_step:
+            return
+        self._merges_every_step = False
+        for origin, values in self._values.merge().items():
+            calls: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+            for key, value in values.items():
+                name, is_of_call, number = key.partition(_OF_LOG_CALL)
+                plain = value.tolist() if isinstance(value, torch.Tensor) else value
+                if is_of_call:
+                    calls[number][name] = plain
+                else:
+                    self._append_metric(name, plain)
+            for logs in calls.values():
+                self._merges_every_step = True
+                self._log_in_step(origin.step, logs)
+        self._epoch_by_step.clear()
+
+    def _append_metric(self, name: str, value: Any) -> None:
+        trainer = self._trainer
+        lists = metrics_in(trainer, "train")
+        if name != NUM_TOKENS:
+            assert lists is not None
+            lists[name] += value
+            return
+        trainer._total_train_tokens += round(value)
+        if lists is not None:
+            lists[name] = [trainer._total_train_tokens]
+
+    def _log_in_step(self, step: int, logs: dict[str, Any]) -> None:
+        trainer = self._trainer
+        should_log = trainer.control.should_log  # Every call of `log` resets it.
+        with overriding(trainer.state, global_step=step, epoch=self._epoch_by_step[step]):
+            trainer.log(logs)
+        trainer.control.should_log = should_log

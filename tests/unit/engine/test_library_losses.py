@@ -1,0 +1,125 @@
+"""Every loss that `pushreduce run` cuts without a trial passes that trial in float32, with all its metrics."""
+
+import datasets
+import pytest
+import torch
+import transformers
+import trl
+from peft import LoraConfig
+from tiny_pretrained import save_model
+
+from pushreduce.integrations.attached.library_losses import DPO_LOSSES, LANGUAGE_MODELS, known_cut
+from pushreduce.integrations.cutting.trial import try_cut
+from pushreduce.integrations.transformers_trainer.pass_logs import holding_back
+
+pytestmark = pytest.mark.slow
+COMMON = {"use_cpu": True, "bf16": False, "report_to": [], "per_device_train_batch_size": 6}
+ANSWERS = [f" {each}" + " indeed" * (each % 4) for each in range(6)]
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return str(save_model(tmp_path_factory.mktemp("listed") / "model"))
+
+
+def first_inputs(trainer):
+    return next(iter(trainer.get_train_dataloader()))
+
+
+def assert_cut_passes_trial(trainer):
+    inputs = first_inputs(trainer)
+    cut = known_cut(trainer, inputs)
+    trainer.current_gradient_accumulation_steps = 1
+
+    def run(rows):
+        with holding_back(trainer) as values:
+            trainer.training_step(trainer.model, rows)
+        return values
+
+    verdict = try_cut(cut.layout, inputs, run, trainer.model, [trainer])
+    assert cut.gradient in verdict.gradient, verdict
+    assert cut.values.keys() >= verdict.values.keys()
+    assert all(cut.values[name] in fits for name, fits in verdict.values.items()), verdict
+
+
+def plain_trainer(model, tmp_path, kind=transformers.Trainer):
+    tokens = torch.randint(3, 30, (6, 7))
+    data = [
+        {"input_ids": each, "labels": each.masked_fill(torch.arange(7) > row, -100)}
+        for row, each in enumerate(tokens, 1)
+    ]
+    return kind(model, transformers.TrainingArguments(str(tmp_path), **COMMON), train_dataset=data)
+
+
+def tiny(name, **settings):
+    torch.manual_seed(0)
+    kind = getattr(transformers, name)
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    sizes |= {
+        "num_key_value_heads": 2,
+        "vocab_size": 30,
+        "pad_token_id": 0,
+        "bos_token_id": 1,
+        "eos_token_id": 2,
+    }
+    return kind(kind.config_class(**sizes, **settings))
+
+
+@pytest.mark.parametrize("name", LANGUAGE_MODELS)
+def test_a_listed_model(name, tmp_path):
+    assert_cut_passes_trial(plain_trainer(tiny(name), tmp_path))
+
+
+def sft_trainer(folder, tmp_path, adapters=None, **options):
+    data = datasets.Dataset.from_list([{"prompt": "say", "completion": each} for each in ANSWERS])
+    arguments = trl.SFTConfig(str(tmp_path), **COMMON, **options)
+    return trl.SFTTrainer(folder, arguments, train_dataset=data, peft_config=adapters)
+
+
+@pytest.mark.parametrize("loss_type", ["nll", "dft"])
+def test_supervised_fine_tuning(loss_type, folder, tmp_path):
+    adapters = LoraConfig(task_type="CAUSAL_LM", lora_dropout=0.1)
+    assert_cut_passes_trial(sft_trainer(folder, tmp_path, adapters, loss_type=loss_type))
+
+
+def dpo_trainer(folder, tmp_path, *loss_types):
+    pairs = zip(ANSWERS, [" no" * (1 + each % 3) for each in range(6)], strict=True)
+    data = datasets.Dataset.from_list(
+        [{"prompt": "say", "chosen": good, "rejected": bad} for good, bad in pairs]
+    )
+    arguments = trl.DPOConfig(str(tmp_path), **COMMON, loss_type=list(loss_types), label_smoothing=0.1)
+    trainer = trl.DPOTrainer(folder, args=arguments, train_dataset=data)
+    torch.manual_seed(0)
+    for (
+        each
+    ) in trainer.model.parameters():  # All pairs have the same loss until the model leaves its reference.
+        each.data += 0.2 * torch.randn_like(each)
+    return trainer
+
+
+@pytest.mark.parametrize("loss_type", DPO_LOSSES)
+def test_a_listed_loss_of_dpo(loss_type, folder, tmp_path):
+    assert_cut_passes_trial(dpo_trainer(folder, tmp_path, loss_type))
+
+
+def test_any_change_to_a_loss_takes_it_off_the_list(folder, tmp_path):
+    class Subclass(transformers.Trainer):
+        def training_step(self, *arguments):
+            return super().training_step(*arguments)
+
+    class Layer(torch.nn.Linear):
+        def forward(self, inputs):
+            return super().forward(inputs - inputs.mean(0))
+
+    with_hook, with_layer, with_loss = (tiny("LlamaForCausalLM") for _ in range(3))
+    with_hook.register_forward_hook(lambda *_: None)
+    with_layer.lm_head = Layer(16, 30)
+    with_loss.loss_function = lambda *_, **__: None
+    models = with_hook, with_layer, with_loss, tiny("MixtralForCausalLM", output_router_logits=True)
+    trainers = [
+        *(plain_trainer(each, tmp_path) for each in models),
+        plain_trainer(tiny("LlamaForCausalLM"), tmp_path, Subclass),
+        dpo_trainer(folder, tmp_path, "sigmoid", "sft"),
+        dpo_trainer(folder, tmp_path, "aot"),
+    ]
+    assert [known_cut(each, first_inputs(each)) for each in trainers] == [None] * len(trainers)
