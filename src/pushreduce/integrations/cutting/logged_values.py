@@ -11,7 +11,7 @@ import torch
 
 from pushreduce.engine.batches.micro_batches import WholeMicroBatches
 from pushreduce.integrations.cutting.cut import MEAN_OVER_ROWS, Operation, Piece, Reduction, combined
-from pushreduce.integrations.cutting.trial import as_logged
+from pushreduce.integrations.cutting.trial import as_logged, is_zero
 
 
 class Origin(NamedTuple):
@@ -48,11 +48,12 @@ class LoggedValues:
             value = as_logged(given)
             known = Reduction("first") if piece.cut is None else piece.cut.values.get(name)
             reduction = known or (MEAN_OVER_ROWS if isinstance(value, torch.Tensor) else Reduction("first"))
+            is_exact = known is not None or is_zero(value)
             if reduction.divisor is not None:
                 weight = piece.weight_in(reduction)
                 value = weight * value if weight else torch.zeros_like(value)  # A mean over nothing is NaN.
             origin = Origin(step, piece.number)
-            self._terms.append(_Term(origin, piece.rows.start, name, reduction.operation, value, bool(known)))
+            self._terms.append(_Term(origin, piece.rows.start, name, reduction.operation, value, is_exact))
 
     def merge(self) -> dict[Origin, dict[str, Any]]:
         """Returns each micro-batch's values by name, in the order of one machine. It is collective."""

@@ -86,11 +86,18 @@ def try_cut(
     of_values = {}
     for name, value in whole.values.items():
         parts = [each.values.get(name) for each in outcomes]
+        if all(map(is_zero, (value, *parts))):  # Every reduction would fit.
+            continue
         if isinstance(value, torch.Tensor):
             of_values[name] = [each for each in every if _fits(each, pieces, parts, value, _VALUE_TOLERANCE)]
         else:
             of_values[name] = [Reduction("first")] if all(each == value for each in parts) else []
     return Verdict(of_gradient, of_values)
+
+
+def is_zero(value: Any) -> bool:
+    """Returns whether a result of `as_logged` is the number 0."""
+    return isinstance(value, torch.Tensor) and value.numel() == 1 and not value.any()
 
 
 def as_logged(value: Any) -> Any:
