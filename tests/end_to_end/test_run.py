@@ -296,3 +296,54 @@ def test_only_one_host_uploads(hosts, tmp_path):
     script.write_text(UPLOAD)
     outputs = finish(hosts.start_both(*EXACT, str(script), FINETUNE))
     assert [each.count("a request for the Hub") for each in outputs] == [3, 0]
+
+
+@pytest.mark.slow
+def test_a_host_that_cannot_know_whether_the_first_uploads_leaves_that_to_the_user(hosts, tmp_path):
+    script = tmp_path / "upload.py"
+    script.write_text(UPLOAD)
+    words = [*EXACT, str(script), FINETUNE]
+    (hosts.disk(0) / "hold4").touch()
+    first, second = hosts.start_both(*words)
+    await_text(first, "step 4 done")
+    first.kill()
+    (output,) = finish([second])
+    assert "a request for the Hub" not in output
+    assert re.search("finished apart from 127.0.0.1.*--min-hosts 1", output)
+    (output,) = finish([hosts.start(1, "--min-hosts", "1", *words)])
+    assert output.count("a request for the Hub") == 3
+    assert not re.search(r"step \d+ done", output)
+
+
+@pytest.mark.slow
+def test_a_host_that_returns_after_the_end_does_not_start_the_job_again(hosts, tmp_path):
+    script = tmp_path / "upload.py"
+    script.write_text(UPLOAD)
+    words = [*EXACT, str(script), FINETUNE]
+    (hold := hosts.disk(0) / "hold4").touch()
+    first, second = hosts.start_both(*words)
+    await_text(first, "step 4 done")
+    first.terminate()
+    await_text(first, "pushreduce: stopping")
+    hold.unlink()
+    assert "The job goes on with" in finish([first], 143)[0]
+    assert finish([second])[0].count("a request for the Hub") == 3
+    assert "take the model from one of them" in finish([hosts.start(0, *words)], 2)[0]
+    for output in finish(hosts.start_both(*words), 2):
+        assert "has finished this job without" in output
+
+
+@pytest.mark.slow
+def test_a_loop_is_refused_for_a_setting_of_its_model_and_warned_of_its_options(hosts):
+    for host in range(2):
+        text = (
+            (SCRIPTS / "loop.py")
+            .read_text()
+            .replace("loader = D", "model.scale = len(sys.argv[-1])\nloader = D")
+        )
+        (hosts.disk(host) / "loop.py").write_text(text)
+    jobs = [hosts.start(host, "loop.py", "prepared", "--token", "hush" * (host + 1)) for host in range(2)]
+    for output in finish(jobs, 2):
+        assert re.search("error: the model's scale is 4 on .* but 8 on", output)
+        assert output.count("warning: the hosts' commands differ in --token.") == 1
+        assert "hush" not in output

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import shlex
 import sys
 from typing import Any
 
 from pushreduce import algorithms
 from pushreduce.cli.entry import fail
-from pushreduce.cluster.run.options import Options, command_of, visible_gpus
+from pushreduce.cluster.run.options import Options, command_of, is_launcher, visible_gpus
 from pushreduce.cluster.run.rendezvous import MAX_RANKS
 from pushreduce.communication.encrypted.addresses import parse_hosts
 from pushreduce.communication.interface.errors import UsageError
@@ -27,6 +28,8 @@ from pushreduce.communication.runtime.health import outage
 from pushreduce.settings.command_line import Parser
 
 _LIMITS = {"min_hosts": (1, MAX_HOSTS), "processes": (1, MAX_RANKS), "seed": (0, 2**32 - 1)}
+_PORTS_OF_SERVICES = (21, 22, 23, 25, 53)
+"""A firewall may leave only one of these open. Any other number up to `MAX_RANKS` counts processes."""
 
 
 def build_parser() -> Parser:
@@ -110,11 +113,13 @@ def _options_of(arguments: argparse.Namespace) -> Options:
             )
     if problem := outage.find_problem():
         raise UsageError(problem)
+    _refuse_slots(arguments.hosts)
     gpus = visible_gpus()
     own_words = [each for each in sys.argv[1 : -len(words)] if each not in ("-m", "--module")]
     return Options(
         hosts=arguments.hosts,
-        words=[sys.executable, "-m", *words] if arguments.module else command_of(words),
+        words=[sys.executable, "-m", *words] if arguments.module else _command_after(arguments.hosts, words),
+        arguments=words[1:],
         typed=f"{sys.argv[0]} {shlex.join(own_words)}",
         gpus=gpus,
         num_ranks=arguments.processes or len(gpus) or 1,
@@ -124,6 +129,36 @@ def _options_of(arguments: argparse.Namespace) -> Options:
         algorithm=arguments.algorithm,
         settings=_checked(arguments.algorithm or algorithms.AUTO, dict(map(_setting_of, arguments.setting))),
     )
+
+
+def _refuse_slots(hosts: str) -> None:
+    """Raises UsageError for a list in horovodrun's form, whose numbers would be taken for ports."""
+    for entry in hosts.replace(",", " ").split():
+        found = re.fullmatch(r"([^:]+|\[.+\]):([0-9]{1,2})", entry)
+        if found and int(found[2]) <= MAX_RANKS and int(found[2]) not in _PORTS_OF_SERVICES:
+            raise UsageError(
+                f"{entry[:80]!a} in --hosts looks like Horovod's slots, but a number after the colon is a port here: "
+                "list only the names. Each GPU gets a process, unless you give --processes"
+            )
+
+
+def _command_after(hosts: str, words: list[str]) -> list[str]:
+    """Returns the command of one rank. If there is none, its first word may be the rest of the list of hosts."""
+    try:
+        return command_of(words)
+    except UsageError as error:
+        has_loose_comma = hosts.endswith(",") or words[0].startswith(",")
+        precedes_script = any(each.endswith(".py") for each in words[1:2])
+        if words[0].endswith(".py") or not (has_loose_comma or precedes_script) or is_launcher(words[0]):
+            raise
+        if not has_loose_comma:
+            raise UsageError(
+                f"{error}. If it is a host, add it to --hosts with a comma and no space"
+            ) from error
+        raise UsageError(
+            f"the list of --hosts ends at the space after {hosts!r}, so {words[0]!r} was taken for the script: "
+            "write the list without spaces, as in --hosts node0,node1"
+        ) from error
 
 
 def _checked(algorithm: str, settings: dict[str, Any]) -> dict[str, Any]:

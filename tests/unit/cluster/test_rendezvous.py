@@ -1,11 +1,13 @@
 """The rules by which the hosts of `pushreduce run` form a worker group."""
 
+import itertools
 import math
 
 import pytest
 from msgspec.structs import replace
 
 from pushreduce.cluster.run import rendezvous
+from pushreduce.cluster.run.options import Options
 from pushreduce.cluster.run.rendezvous import Member, Status
 
 
@@ -59,3 +61,91 @@ def test_a_newcomer_is_told_why_it_is_left_out(entries, num_failures, seconds_le
     reason = rendezvous.obstacle(own, host("b"), num_failures, seconds_left, 60.0)
     assert reason.startswith(text)
     assert bool(reason) == bool(text)
+
+
+def elect(statuses, group):
+    """Lets the hosts of `group` complete a round among themselves, and returns whether they may upload."""
+    members = tuple(statuses[each].member for each in group)
+    known = [each for name, each in statuses.items() if name in group or each.is_leaving]
+    electorate, missing = rendezvous.election(members, known)
+    statuses.update({each: replace(statuses[each], electorate=electorate) for each in group})
+    return not missing
+
+
+def started(hosts):
+    statuses = {each: host(each) for each in hosts}
+    assert elect(statuses, hosts)
+    return statuses
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc", "abcd", "abcde"])
+def test_exactly_one_side_of_any_partition_uploads(hosts):
+    for size in range(1, len(hosts)):
+        for side in itertools.combinations(hosts, size):
+            statuses = started(hosts)
+            assert elect(statuses, side) != elect(statuses, [each for each in hosts if each not in side])
+
+
+def test_the_upload_outlasts_the_loss_of_the_first_of_three_hosts_and_then_of_the_last():
+    statuses = started("abc")
+    assert elect(statuses, "bc")
+    assert elect(statuses, "b")
+    assert not elect(statuses, "ac")
+
+
+def test_the_second_of_two_hosts_uploads_only_if_the_first_has_said_that_it_leaves():
+    statuses = started("ab")
+    assert not elect(statuses, "b")
+    statuses["a"] = replace(statuses["a"], is_leaving=True)
+    assert elect(statuses, "b")
+
+
+def test_newcomers_give_no_majority_but_the_lost_hosts_return_does():
+    statuses = started("ab") | {"x": host("x"), "y": host("y"), "r": replace(host("r"), identity="a")}
+    assert not elect(statuses, "bxy")
+    assert elect(statuses, "br")
+
+
+def test_a_restarted_host_cannot_vote_a_second_time():
+    statuses = started("abc") | {"r": replace(host("r"), identity="b")}
+    assert elect(statuses, "ab")
+    assert not elect(statuses, "cr")
+
+
+def test_of_two_groups_that_will_not_join_the_one_that_may_upload_goes_on():
+    entitled = host("b", "training", group=(host("b").member,), refusals={"a": "too late"})
+    apart = host("a", "training", group=(host("a").member,), refusals={"b": "too late"}, is_apart=True)
+    assert rendezvous.has_to_leave(apart, entitled)
+    assert not rendezvous.has_to_leave(entitled, apart)
+
+
+def test_a_finished_job_is_not_resumed_from_a_late_hosts_state():
+    finished = host("a", "waiting", finished_note="the note")
+    late = host("b", "waiting", state_folder="the folder")
+    assert rendezvous.finished_before([late, finished]).startswith("vm has finished this job without vm (2)")
+    assert not rendezvous.finished_before([host("b", "waiting"), finished])
+    assert not rendezvous.finished_before([late, finished, host("c", "training", num_rounds=1)])
+
+
+def with_options(name, text):
+    words = text.split()
+    options = Options("", ["python", "a.py", *words], words, "", [], 1, 2, False, 0, None, {})
+    return host(name, options=options.of_script)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "names"),
+    [
+        ("--a 1 --b=2", "--b 2 --a=1", ""),
+        ("--rate -1 --out x --same", "--rate -2 --out y --same --flag", "--rate, --out and --flag"),
+        ("--token -hush", "--token -shush", "--token"),
+        ("--token=hush", "", "--token"),
+        ("-phush -lr 1", "-pshush -lr 2", "-p and -lr"),
+        ("hush== model.depth=1", "shush== model.depth=2", "argument 1 and model.depth"),
+    ],
+)
+def test_differing_options_are_named_without_their_values(first, second, names):
+    hosts = [with_options("a", first), with_options("b", second)]
+    warning = rendezvous.differing_options(hosts)
+    assert warning.partition(". ")[0] == (names and f"warning: the hosts' commands differ in {names}")
+    assert "hush" not in repr(hosts)

@@ -4,7 +4,10 @@
 | --- | --- |
 | `options` | The user's command, and this host's GPUs |
 | `script` | One start of the script's processes |
+| `relay` | The script's output, which may be closed at any time |
 | `rendezvous` | The hosts' statuses, and the rules by which they form a worker group |
+| `quorum` | Which worker group may upload after a partition |
+| `job_folder` | What a command leaves in `.pushreduce/` |
 | `agent` | What a host does, from its start to its exit |
 
 `integrations/attached` is the side inside the script.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import socket
 import sys
@@ -19,7 +18,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from pushreduce.algorithms import AUTO
-from pushreduce.cluster.run import rendezvous
+from pushreduce.cluster.run import quorum, rendezvous
+from pushreduce.cluster.run.job_folder import JobFolder
 from pushreduce.cluster.run.options import Options
 from pushreduce.cluster.run.rendezvous import MAX_FAILURES, Member, Status, WorkerGroup
 from pushreduce.cluster.run.script import Script
@@ -40,6 +40,8 @@ _OUTAGE_SECONDS_IF_RESUMABLE = 10
 _SECONDS_TO_TELL_OTHERS = 5.0
 _SECONDS_TO_EXPLAIN = 10.0
 _SECONDS_TO_FORGIVE = 3600.0
+_SECONDS_TO_FIND_JOB = 12.0
+"""A host that has left a running job looks for it this long when it returns."""
 _MAX_ERROR_LENGTH = 20_000
 _CRASHED = "the script has crashed on this host"
 _CANNOT_RESUME = (
@@ -90,12 +92,24 @@ class Agent:
         identity = host_facts.digest(
             ascii([socket.gethostname(), uuid.getnode(), network.entry, os.getcwd()]).encode()
         )
-        self._own = Status(Member(network.name, "0", network.label, options.num_ranks), identity)
+        self._folder = folder = JobFolder(options.folder)
+        self._own = Status(
+            Member(network.name, "0", network.label, options.num_ranks),
+            identity,
+            options=options.of_script,
+            state_folder=os.path.relpath(folder.path) if folder.has_states else "",
+            finished_note=os.path.relpath(folder.finished_note) if folder.finished_note.exists() else "",
+        )
         self._signals: list[int] = []
         self._seen: dict[str, tuple[Status, float]] = {}
         """The last status of each host, and when it was last present."""
         self._failures: defaultdict[str, list[float]] = defaultdict(list)
+        self._partners: set[str] = set()
+        """The identities of all hosts with which this one has trained."""
+        self._missing_voters: list[quorum.Voter] = []
+        """The absent hosts because of which the worker group must not upload."""
         self._last_line = ""
+        self._warning_of_options = ""
 
     def run(self) -> int:
         """Starts the script as often as the job needs, and returns the exit code."""
@@ -149,10 +163,28 @@ class Agent:
             self._end_with_failed_host(others)
             if (position := [*network.listed, ""].index(network.entry)) != self._own.position:
                 self._publish(position=position)
-            if time.monotonic() < began_at + _SECONDS_TO_LOOK_AROUND:
+            seconds = time.monotonic() - began_at
+            if seconds < _SECONDS_TO_LOOK_AROUND:
                 continue
-            if not self._lacks_hosts(others):
+            self._refuse_finished_job(others)
+            if not (others or network.difference) and self._folder.left_note.exists():
+                self._look_for_job_that_was_left(seconds)
+            elif not self._lacks_hosts(others):
                 return
+
+    def _refuse_finished_job(self, others: Statuses) -> None:
+        if reason := rendezvous.finished_before([self._own, *others.values()]):
+            raise _refusal(reason, ends_job=True)
+
+    def _look_for_job_that_was_left(self, seconds: float) -> None:
+        """Gives up after a while, because the others have probably finished. The next start waits for them."""
+        self._say("looking for the hosts that went on when this one left")
+        if seconds > _SECONDS_TO_FIND_JOB:
+            self._folder.remove_notes()
+            raise _refusal(
+                "the job went on after this host had left, and no other host answers now. If the job has finished, "
+                "take the model from one of them. Only if they were stopped before its end, start all hosts again"
+            )
 
     def _lacks_hosts(self, others: Statuses) -> bool:
         hosts = rendezvous.active([self._own, *others.values()])
@@ -160,12 +192,17 @@ class Agent:
             return False
         self._say(
             f"waiting for {self._options.min_hosts} hosts (--min-hosts), of which {len(hosts)} can be reached. "
-            + (
-                self._network.difference
-                or f"Run the same command on the others, and open {self._port_to_open()}"
-            )
+            + (self._network.difference or self._advice_for_waiting())
         )
         return True
+
+    def _advice_for_waiting(self) -> str:
+        if not self._own.state_folder:
+            return f"Run the same command on the others, and open {self._port_to_open()}"
+        return (
+            "This host has the state of an earlier start. If another has finished the job since, take the model from "
+            f"there and stop this command. Only if none has, start the others again, and open {self._port_to_open()}"
+        )
 
     def _port_to_open(self) -> str:
         network = self._network
@@ -184,7 +221,7 @@ class Agent:
                 return False
             self._train(script)
             if script.has_finished:
-                self._finish()
+                self._finish(script)
             return script.has_finished
 
     def _rendezvous(self, script: Script) -> bool:
@@ -200,6 +237,7 @@ class Agent:
                 break
             self._end_with_failed_host(others)
             self._leave_if_unwanted(others)
+            self._refuse_finished_job(others)
             if (ready := script.ready) is None:
                 continue
             if self._own.phase == "loading":
@@ -216,7 +254,7 @@ class Agent:
                 break
             self._publish(group=wanted)
             if group := rendezvous.agreed_group(self._own, others):
-                self._assign_ranks(script, group)
+                self._enter_group(script, group)
                 return True
             if not self._lacks_hosts(others) and not wanted and script.seconds_ready > _SECONDS_TO_EXPLAIN:
                 self._say("this host is ready, and waits for the others")
@@ -267,8 +305,33 @@ class Agent:
                     f"the job has ended without this host: take the model from {each.member.label}"
                 )
 
+    def _enter_group(self, script: Script, group: WorkerGroup) -> None:
+        """Completes a rendezvous. The right to upload is settled before the script goes on."""
+        known = [self._network.last_status(name) or status for name, (status, _) in self._seen.items()]
+        members = rendezvous.statuses_of(group, [self._own, *known])
+        self._partners.update(each.identity for each in members)
+        self._folder.remove_notes()
+        electorate, self._missing_voters = rendezvous.election(group, [self._own, *known])
+        if self._missing_voters:
+            script.upload_ban.impose()
+        self._publish(
+            phase="training",
+            group=group,
+            num_rounds=self._own.num_rounds + 1,
+            electorate=electorate,
+            is_apart=bool(self._missing_voters),
+        )
+        if (warning := rendezvous.differing_options(members)) not in ("", self._warning_of_options):
+            self._warning_of_options = warning
+            self._say(warning)
+        self._assign_ranks(script, group)
+        if self._missing_voters:
+            self._say(f"the job may also be going on at {self._absent_hosts()}, so this side will not upload")
+
+    def _absent_hosts(self) -> str:
+        return listed([each.label for each in self._missing_voters], "and")
+
     def _assign_ranks(self, script: Script, group: WorkerGroup) -> None:
-        self._publish(phase="training", group=group, num_rounds=self._own.num_rounds + 1)
         if self._own.resumption == "none":
             self._network.patience_seconds = outage.given_seconds() or outage.DEFAULT_SECONDS
         labels = dict(zip((each.name for each in group), rendezvous.labels_of(group), strict=True))
@@ -292,6 +355,7 @@ class Agent:
         for others in self._ticks(script):
             if script.has_finished:
                 return
+            self._publish(is_leaving=bool(self._signals))
             self._update_stop(stop, script, others)
             if stop.is_due:
                 is_final = bool(self._signals) or stop.error is not None
@@ -320,7 +384,7 @@ class Agent:
             return
         stop.reason = self._planned_stop(script, others) or lost_rank
         if stop.reason:
-            self._publish(phase="stopping", is_leaving=bool(self._signals))
+            self._publish(phase="stopping")
             self._say(stop.reason)
 
     def _count_lost_members(self) -> None:
@@ -399,24 +463,50 @@ class Agent:
     # -- the end ---------------------------------------------------------------------------------------------------
 
     def _leave_if_signalled(self) -> None:
-        if self._signals:
-            line = "pushreduce: stopped" + ". The same command resumes" * self._options.folder.is_dir()
-            raise _ExitError(Failed(line, 128 + self._signals[0], is_printed=False), ends_job=False)
+        if not self._signals:
+            return
+        line = "pushreduce: stopped"
+        if others := self._hosts_that_go_on():
+            line += f". The job goes on with {listed(others, 'and')}. Until it has finished, the same command resumes"
+        elif self._folder.has_states:
+            line += ". The same command resumes"
+        raise _ExitError(Failed(line, 128 + self._signals[0], is_printed=False), ends_job=False)
 
-    def _finish(self) -> None:
+    def _hosts_that_go_on(self) -> list[str]:
+        """Returns the labels of the hosts that continue the job if this one, which has trained in it, leaves."""
+        if not self._own.num_rounds or self._own.resumption == "none":
+            return []
+        return [
+            each.member.label
+            for each in rendezvous.active(self._network.statuses().values())
+            if each.num_rounds
+        ]
+
+    def _finish(self, script: Script) -> None:
         """Waits while other members may need this host's messages or its relay, and deletes the states."""
         self._publish(phase="finished")
-        if not self._own.reports:
-            self._say(f"finished. The job's reports are on {rendezvous.labels_of(self._own.group)[0]}")
+        group = self._own.group
+        lacks_upload = script.upload_ban.has_stopped_upload
+        if self._missing_voters:
+            self._say(self._finished_apart(lacks_upload=lacks_upload))
+        elif not self._own.reports:
+            self._say(f"finished. The job's reports are on {rendezvous.labels_of(group)[0]}")
         for others in self._ticks():
-            if self._signals or all(
-                each.group != self._own.group for each in rendezvous.active(others.values())
-            ):
+            if self._signals or all(each.group != group for each in rendezvous.active(others.values())):
                 break
-        folder = self._options.folder
-        shutil.rmtree(folder, ignore_errors=True)  # Hosts may share it.
-        with suppress(OSError):  # Other commands may have their folders there.
-            folder.parent.rmdir()
+        if not lacks_upload:  # A script that only uploads has no other copy of its model.
+            self._folder.remove_states()
+        if len(group) < max(len(self._partners), len(self._network.listed)):
+            self._folder.add_note(self._folder.finished_note)
+
+    def _finished_apart(self, *, lacks_upload: bool) -> str:
+        line = f"finished apart from {self._absent_hosts()}, where the job may have gone on too"
+        if not lacks_upload:
+            return line
+        line += ", so the script's upload was left out. If the job has not uploaded from there, "
+        if self._folder.has_states:
+            return f"{line}run the same command here with --min-hosts 1, which uploads without training again"
+        return f"{line}upload the files that the script has saved here, as with `hf upload`"
 
     def _publish_failure(self, failed: Failed) -> None:
         text = failed.message[-_MAX_ERROR_LENGTH:].encode(errors="replace").decode()
@@ -426,6 +516,9 @@ class Agent:
         if not error.failed.is_printed:
             _print(error.failed.message)
         if not error.ends_job:
+            self._publish(is_leaving=True)
+            if self._hosts_that_go_on():
+                self._folder.add_note(self._folder.left_note)
             return
         self._publish_failure(error.failed)
         deadline = time.monotonic() + _SECONDS_TO_TELL_OTHERS
@@ -442,6 +535,10 @@ def _failure_of(other: Status) -> _ExitError:
 
 def _print(text: str) -> None:
     """Prints a line if the terminal is still open. Another host's words must not control that terminal."""
-    with suppress(OSError):
-        sys.stderr.write("".join(each if each.isprintable() or each == "\n" else "?" for each in text) + "\n")
-        sys.stderr.flush()
+    line = "".join(each if each.isprintable() or each == "\n" else "?" for each in text) + "\n"
+    # Python's own stream would keep what it cannot write, and change the exit code because of that.
+    with (
+        suppress(OSError),
+        open(sys.stderr.fileno(), "w", errors="backslashreplace", closefd=False) as stream,
+    ):
+        stream.write(line)

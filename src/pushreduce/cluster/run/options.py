@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -20,6 +21,13 @@ from pushreduce.communication.runtime.job import job_facts
 _SECONDS_TO_LIST_GPUS = 60
 _OF_OPTIONS = (".yaml", ".yml", ".toml", ".json", ".sh")
 _MAX_BYTES_OF_OPTIONS = 1 << 20
+_OPTION = re.compile(
+    r"(?:(?P<long>--[A-Za-z][\w.-]*)(?:=|$)|(?P<short>-[A-Za-z]{1,3})(?:=|$)|(?P<letter>-[A-Za-z]))(?P<value>.*)",
+    re.ASCII | re.DOTALL,
+)
+_SECRET_OPTION = re.compile("token|key|secret|password", re.IGNORECASE)
+_ASSIGNMENT = re.compile(r"\+*(?P<name>[A-Za-z_][\w.]*)=[^=]", re.ASCII)
+"""Hydra and LLaMA-Factory take options in this form."""
 _LAUNCHERS = ("torchrun", "mpirun", "mpiexec", "horovodrun", "deepspeed", "srun")
 
 
@@ -28,6 +36,8 @@ class Options:
     hosts: str
     words: Sequence[str]
     """The command of one rank."""
+    arguments: Sequence[str]
+    """Its words after the script."""
     typed: str
     """The user's words before that command."""
     gpus: Sequence[str]
@@ -55,6 +65,14 @@ class Options:
         files = {f"the file {name}": digest(content) for name, content in self._files_of_options}
         return {**files, "the path of the program": ascii(self.words[0]), job_facts.SEED: str(self.seed)}
 
+    @property
+    def of_script(self) -> dict[str, str]:
+        """A digest of the value of each of the script's options, and of each configuration file."""
+        values = _values_by_option(self.arguments)
+        for name, content in self._files_of_options:
+            values[f"the content of {os.path.basename(name)}"] = [ascii(content.splitlines())]
+        return {name: digest(ascii(each).encode()) for name, each in values.items()}
+
     @cached_property
     def _files_of_options(self) -> list[tuple[str, bytes]]:
         """The name and the content of each configuration file in the command, as it was at the start."""
@@ -64,10 +82,32 @@ class Options:
         return [(ascii(str(each))[1:-1], each.read_bytes()) for each in small]
 
 
+def _values_by_option(words: Sequence[str]) -> dict[str, list[str]]:
+    """Groups a script's words by the names of their options. A value must not pass for a name, as it may be secret."""
+    values: dict[str, list[str]] = {}
+    option = ""
+    for index, word in enumerate(words):
+        is_awaited_secret = _SECRET_OPTION.search(option) and not values[option] and not word.startswith("--")
+        if not is_awaited_secret and (found := _OPTION.fullmatch(word)):
+            option = found["long"] or found["short"] or found["letter"]
+            values.setdefault(option, []).extend(filter(None, [found["value"]]))
+        elif option:
+            values[option].append(word)
+        elif found := _ASSIGNMENT.match(word):
+            values.setdefault(found["name"], []).append(word)
+        else:
+            values[f"argument {index + 1}"] = [word]
+    return values
+
+
+def is_launcher(program: str) -> bool:
+    return os.path.basename(program) in _LAUNCHERS
+
+
 def command_of(words: Sequence[str]) -> list[str]:
     """Returns the command that runs a file or an installed program, or raises UsageError."""
     name, *arguments = words
-    if os.path.basename(name) in _LAUNCHERS:
+    if is_launcher(name):
         raise UsageError(f"pushreduce run takes the place of {name}: give it the command for one GPU")
     is_python = name.endswith(".py")
     if os.path.isfile(name) and (is_python or not os.access(name, os.X_OK)):

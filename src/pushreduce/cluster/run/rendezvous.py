@@ -12,10 +12,12 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from pushreduce.cluster.run import quorum
+from pushreduce.cluster.run.quorum import Electorate, Voter
 from pushreduce.communication.interface.agent_messages import Resumption
 from pushreduce.communication.interface.peer_messages import Count, Label, Name
 from pushreduce.communication.runtime.job import job_facts
-from pushreduce.settings.error_text import numbered
+from pushreduce.settings.error_text import listed, numbered
 
 MAX_RANKS = 64
 MAX_FAILURES = 3
@@ -70,13 +72,24 @@ class Status(Struct, frozen=True):
     reports: bool = False
     """Whether the host's script has been started as the one that reports and uploads."""
     is_leaving: bool = False
-    """Whether the host stops because of a signal, and will not take part in the next round."""
+    """Whether the host has said that it will not take part in another round, as after a signal."""
     facts: dict[str, str] = {}
+    """What must be the same on all hosts. See `job_facts`."""
+    options: dict[str, str] = {}
+    """A digest of the value of each option of the script. These may differ."""
     resumption: Resumption = "none"
     group: WorkerGroup = ()
     """The worker group that a ready host proposes, or with which the host trains."""
     refusals: dict[Name, str] = {}
     """The reasons for which this host leaves out others, by their attempt IDs."""
+    electorate: Electorate = Electorate()
+    """The last worker group that could upload, as far as the host knows."""
+    is_apart: bool = False
+    """Whether the host's group must not upload, because other hosts may be training without it."""
+    state_folder: str = ""
+    """The folder in which the host has found states of its command at its start, if any."""
+    finished_note: str = ""
+    """The file which says that the host has finished the command's job without some other host, if it exists."""
     error: str = ""
     exit_code: Annotated[int, Meta(ge=0, le=255)] = 0
 
@@ -124,9 +137,61 @@ def agreed_group(own: Status, others: Mapping[str, Status]) -> WorkerGroup:
     )
 
 
+def statuses_of(group: WorkerGroup, known: Collection[Status]) -> list[Status]:
+    """Returns the members' statuses in the group's order, as far as they are known."""
+    by_name = {each.member.name: each for each in known}
+    return [by_name[each.name] for each in group if each.name in by_name]
+
+
+def election(group: WorkerGroup, known: Collection[Status]) -> tuple[Electorate, list[Voter]]:
+    """Returns the electorate of the next round, and the absent voters because of which a new group must not upload.
+
+    Args:
+        known: the last status of every host that this one has seen, including its own.
+    """
+    members = statuses_of(group, known)
+    for each in members:
+        if (
+            each.phase == "training" and each.group == group and not each.is_apart
+        ):  # It has held this election.
+            return each.electorate, []
+    before = max((each.electorate for each in known), key=lambda each: each.number)
+    voters = tuple(Voter(each.member.name, each.identity, each.member.label) for each in members)
+    leavers = {each.member.name for each in known if each.is_leaving}
+    if missing := quorum.missing_voters(before, voters, leavers):
+        return before, missing
+    return Electorate(before.number + 1, voters), []
+
+
 def difference(first: Status, second: Status) -> str:
     """Returns why two hosts whose scripts are ready cannot train together, or ""."""
     return job_facts.difference(first.facts, second.facts, labels_of([first.member, second.member]))
+
+
+def differing_options(members: Sequence[Status]) -> str:
+    """Returns a warning that names the script's options in which the hosts differ, or "". It shows no value."""
+    names = dict.fromkeys(name for each in members for name in each.options)
+    differing = [name for name in names if len({each.options.get(name) for each in members}) > 1]
+    if not differing:
+        return ""
+    return (
+        f"warning: the hosts' commands differ in {listed(differing, 'and')}. That is harmless for a path or the number "
+        "of loader workers. If it changes the training, stop the job and give all hosts the same value"
+    )
+
+
+def finished_before(statuses: Collection[Status]) -> str:
+    """Returns why hosts must not start, if one would resume a job that another has finished, or ""."""
+    finished = next((each for each in statuses if each.finished_note), None)
+    late = next((each for each in statuses if each.state_folder and not each.finished_note), None)
+    if finished is None or late is None or has_begun(statuses):
+        return ""
+    labels = labels_of([finished.member, late.member])
+    return (
+        f"{labels[0]} has finished this job without {labels[1]}: take the model from {labels[0]}. To train again and "
+        f"replace it, delete {late.state_folder} on {labels[1]}. To resume that state instead, delete "
+        f"{finished.finished_note} on {labels[0]}"
+    )
 
 
 def unreliability(num_failures: int) -> str:
@@ -143,7 +208,8 @@ def obstacle(
         return found
     if own.resumption != "on demand":
         return (
-            "the job has begun, and its script cannot hand over its state: start all hosts with --min-hosts"
+            "the job has begun, and its script cannot hand over its state: to use this host, start the job again with "
+            "a --min-hosts that counts it"
         )
     if found := unreliability(num_failures):
         return found
@@ -166,9 +232,10 @@ def wants_to_join(other: Status, group: WorkerGroup) -> bool:
 
 
 def has_to_leave(own: Status, other: Status) -> bool:
-    """Returns whether this host's group must end. Of two that will not join, the larger or earlier one goes on."""
+    """Returns whether this host's group must end. Of two that will not join, the one that may upload goes on."""
     is_mutual = own.member.attempt_id in other.refusals and other.member.attempt_id in own.refusals
-    return is_mutual and (-len(other.group), other.precedence) < (-len(own.group), own.precedence)
+    first = min(own, other, key=lambda each: (each.is_apart, -len(each.group), each.precedence))
+    return is_mutual and first is other
 
 
 def labels_of(members: Sequence[Member]) -> list[str]:

@@ -14,6 +14,7 @@ import msgspec
 import psutil
 
 from pushreduce.cluster.run.options import Options
+from pushreduce.cluster.run.relay import Outputs
 from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 from pushreduce.communication.encrypted.switchboard import Switchboard
@@ -27,6 +28,7 @@ from pushreduce.communication.interface.agent_messages import (
     Ready,
     Stopped,
 )
+from pushreduce.communication.runtime.agent import UploadBan
 from pushreduce.communication.runtime.launch import AGENT_VARIABLE
 from pushreduce.integrations.attached import STARTUP_FOLDER, UNATTACHED
 from pushreduce.settings.section import BAD_INPUT
@@ -75,8 +77,11 @@ class Script:
         self._started_at = time.monotonic()
         self._interruption: Interruption | None = None
         self._was_terminated = False
+        self.upload_ban = UploadBan(socket)
+        self.upload_ban.lift()
+        self._outputs = Outputs()
         self._ranks = [
-            _Rank(_start(options, socket, each, reports=reports and each == 0))
+            _Rank(_start(options, socket, each, self._outputs, reports=reports and each == 0))
             for each in range(options.num_ranks)
         ]
 
@@ -157,9 +162,12 @@ class Script:
                     os.killpg(rank.process.pid, signal.SIGKILL)
                 rank.process.wait()
         self.switchboard.close()
+        self._outputs.close()
 
 
-def _start(options: Options, socket: str, local_rank: int, *, reports: bool) -> subprocess.Popen[bytes]:
+def _start(
+    options: Options, socket: str, local_rank: int, outputs: Outputs, *, reports: bool
+) -> subprocess.Popen[bytes]:
     assignment = Assignment(
         socket,
         local_rank,
@@ -188,8 +196,12 @@ def _start(options: Options, socket: str, local_rank: int, *, reports: bool) -> 
         variables["CUDA_VISIBLE_DEVICES"] = options.gpus[local_rank % len(options.gpus)]
     if not reports:
         variables["WANDB_MODE"] = "disabled"
-    terminal = subprocess.DEVNULL if local_rank else None
     # In a session of its own, it does not get a Ctrl-C before it has saved its state.
     return subprocess.Popen(
-        options.words, env=variables, stdin=terminal, stdout=terminal, start_new_session=True
+        options.words,
+        env=variables,
+        stdin=subprocess.DEVNULL if local_rank else None,
+        stdout=subprocess.DEVNULL if local_rank else outputs.stdout,
+        stderr=outputs.stderr,
+        start_new_session=True,
     )

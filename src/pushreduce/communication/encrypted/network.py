@@ -109,6 +109,10 @@ class EncryptedNetwork(HostNetwork):
     def statuses(self) -> Mapping[str, Any]:
         return self._statuses
 
+    def last_status(self, name: str) -> Any:
+        """Returns the last status of a host that may have gone since, or None if it is no longer known."""
+        return self._cards.get(name, (None, None))[1]
+
     def has_departed(self, name: str) -> bool:
         return name in self._departed
 

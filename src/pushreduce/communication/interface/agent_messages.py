@@ -33,7 +33,7 @@ class Assignment(Struct, frozen=True):
     socket: str
     local_rank: int
     reports: bool
-    """Whether it is the one rank that reports to W&B and uploads."""
+    """Whether it is the one rank that reports to W&B, and that uploads unless its agent forbids that."""
     seed: int
     algorithm: str | None
     """It is None if the user has named none."""

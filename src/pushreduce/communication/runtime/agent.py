@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from typing import NoReturn
 
 import msgspec
@@ -61,6 +62,30 @@ class Connection:
         return data
 
 
+class UploadBan:
+    """A file beside the agent's socket that forbids uploads. Unlike a message, it reaches all the script's children."""
+
+    def __init__(self, socket_path: str) -> None:
+        self._path = Path(socket_path).with_name("upload_ban")
+
+    def impose(self) -> None:
+        self._path.write_text("")
+
+    def lift(self) -> None:
+        self._path.unlink(missing_ok=True)
+
+    def stops_upload(self) -> bool:
+        """Returns whether an upload must be left out, and if so, notes that for `has_stopped_upload`."""
+        if not self._path.exists():
+            return False
+        self._path.write_text("stopped")
+        return True
+
+    @property
+    def has_stopped_upload(self) -> bool:
+        return self._path.exists() and bool(self._path.read_text())
+
+
 class AgentClient:
     """It connects only when it has something to say, because any child process of the script may create one."""
 
@@ -87,6 +112,10 @@ class AgentClient:
         self.tell(Ready(self.facts, self.resumption))
         self.rendezvous = self._rendezvous_results.get()
         return self.rendezvous
+
+    def may_upload(self) -> bool:
+        """Returns whether this process is the one in the job that makes the upload which the script asks for."""
+        return self.assignment.reports and not UploadBan(self.assignment.socket).stops_upload()
 
     def tell(self, message: FromRank) -> None:
         try:

@@ -45,7 +45,7 @@ class EarlierStates:
         call = next(self._calls)
         self._of_first_trainer = self._of_first_trainer or of_trainer
         origin = Origin(self._assignment.command_id, call, dict(of_job), self._assignment.command_facts)
-        # Version 3aec090d recorded no facts, and gave its file this name without a suffix.
+        # Version 0.5.0 recorded no facts, and gave its file this name without a suffix.
         of_script = {**self._of_first_trainer, job_facts.SCRIPT: of_job[job_facts.SCRIPT]}
         stem = digest(ascii([of_script, of_trainer, call]).encode())
         usable = [each for each in sorted(self._folder.glob(f"{stem}*")) if not _changes(each, origin)]

@@ -22,10 +22,13 @@ _TRAINERS = {
     "pytorch_lightning": "lightning",
 }
 _UPLOADS = (
+    "transformers.trainer:Trainer.init_hf_repo",
+    "transformers.trainer:Trainer._push_from_checkpoint",
     "transformers.utils.hub:PushToHubMixin.push_to_hub",
     "huggingface_hub.hf_api:HfApi.create_commit",
     "huggingface_hub.hf_api:HfApi.upload_folder",
 )
+_PUSH_OF_TRAINER = "transformers.trainer:Trainer.push_to_hub"
 _MAX_LONE_PASSES = 100
 """Some scripts initialise their adapters from gradients, and some loops update the weights without an optimizer."""
 
@@ -42,8 +45,10 @@ def install() -> None:
     for library, module in _TRAINERS.items():
         patches.after_import(library, partial(_attach, module))
     patches.after_import("pushreduce.engine.optimizer", _compare_before_each_optimizer)
-    for target in _UPLOADS:
-        patches.after_import(target.partition(":")[0], partial(patches.install, target, _if_reporting))
+    replacements = dict.fromkeys(_UPLOADS, _if_uploading) | {_PUSH_OF_TRAINER: _push_or_only_save}
+    for target, replacement in replacements.items():
+        patch = partial(patches.install, target, replacement, layer="uploads")
+        patches.after_import(target.partition(":")[0], patch)
 
 
 def _attach(module: str) -> None:
@@ -66,8 +71,16 @@ def _compare_before_each_optimizer() -> None:
     kind.__init__ = construct
 
 
-def _if_reporting(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-    return original(*arguments, **keywords) if client().assignment.reports else None
+def _if_uploading(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    return original(*arguments, **keywords) if client().may_upload() else None
+
+
+def _push_or_only_save(original: Callable[..., Any], trainer: Any, *arguments: Any, **keywords: Any) -> Any:
+    """Runs `Trainer.push_to_hub`, on which a script may also rely for its local copy of the model."""
+    if client().may_upload():
+        return original(trainer, *arguments, **keywords)
+    trainer.save_model(_internal_call=True)
+    return None
 
 
 class _LoneTraining:

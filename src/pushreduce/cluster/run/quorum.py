@@ -1,0 +1,50 @@
+"""Decides which worker group may upload. A host cannot tell a dead host from one that trains on behind a partition.
+
+The voters are the hosts of the last group that could upload. A new group may upload if it has more than half of them,
+or exactly half including the first. Voters that have announced their leaving do not count. Two sides of a partition
+cannot both meet that condition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from msgspec import Struct
+
+from pushreduce.communication.interface.peer_messages import Count, Label, Name
+
+
+class Voter(Struct, frozen=True, array_like=True):
+    """One host of a worker group."""
+
+    name: Name
+    """The network's name for the host's agent."""
+    identity: Name
+    """A name that stays the same if the host's command is started again."""
+    label: Label
+
+
+class Electorate(Struct, frozen=True, array_like=True):
+    """The hosts of a worker group that could upload, in its order. There are none before the first rendezvous."""
+
+    number: Count = 0
+    """It grows with each such group."""
+    voters: tuple[Voter, ...] = ()
+
+
+def missing_voters(electorate: Electorate, group: Sequence[Voter], leavers: Collection[str]) -> list[Voter]:
+    """Returns the absent voters if they might upload themselves, and none if `group` may.
+
+    Args:
+        leavers: the names of the agents that have announced that they leave the job.
+    """
+    voters = [each for each in electorate.voters if each.name not in leavers]
+    names = {each.name for each in group}
+    absent = [each for each in voters if each.name not in names]
+    # A host that has been started again has forgotten its votes, so it counts only if no voter is elsewhere.
+    restarted = {each.identity for each in group} - {each.identity for each in voters if each.name in names}
+    if all(each.identity in restarted for each in absent):
+        return []
+    is_majority = 2 * len(absent) < len(voters)
+    wins_tie = 2 * len(absent) == len(voters) and voters[0] not in absent
+    return [] if is_majority or wins_tie else absent

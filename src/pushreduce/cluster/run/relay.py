@@ -1,0 +1,97 @@
+"""Copies a script's output to the terminal or pipe of `pushreduce run`, and discards it once that has been closed.
+
+A write to a closed output would raise in the script, whoever makes it, and end it before it has saved. The copying is
+a process of its own, because the script also saves after its agent has been killed. That process runs this file, which
+therefore imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+import signal
+import stat
+import subprocess
+import sys
+import termios
+import tty
+from contextlib import suppress
+
+_STDIN, _STDOUT, _STDERR = 0, 1, 2
+_CHUNK_BYTES = 1 << 16
+_WINDOW_SIZE_BYTES = 8
+_SECONDS_TO_DRAIN = 1.0
+"""The relay may have to stay longer, for a child of the script that is still uploading."""
+
+
+class Outputs:
+    """The file descriptors to which one start of the script writes."""
+
+    def __init__(self) -> None:
+        self._relays: list[subprocess.Popen[bytes]] = []
+        # Python has no stream for an output that was closed from the start.
+        self.stdout = self._in_front_of(_STDOUT) if sys.stdout else os.open(os.devnull, os.O_WRONLY)
+        if sys.stdout and os.path.sameopenfile(_STDOUT, _STDERR):  # Two relays would mix up the lines' order.
+            self.stderr = os.dup(self.stdout)
+        else:
+            self.stderr = self._in_front_of(_STDERR)
+
+    def _in_front_of(self, target: int) -> int:
+        """Returns a descriptor that leads to `target`. It is a terminal if that is one, for progress bars' sake."""
+        if stat.S_ISREG(os.fstat(target).st_mode):
+            return os.dup(target)
+        if os.isatty(target):
+            source, entry = os.openpty()
+            tty.setraw(entry)  # The real terminal converts the line ends.
+            _copy_window_size(target, source)
+        else:
+            source, entry = os.pipe()
+        relay = subprocess.Popen(
+            [sys.executable, "-I", "-S", __file__],
+            stdin=source,
+            stdout=target,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        self._relays.append(relay)
+        os.close(source)
+        return entry
+
+    def close(self) -> None:
+        """Lets the script's last lines through. Call it after the script has ended."""
+        os.close(self.stdout)
+        os.close(self.stderr)
+        for relay in self._relays:
+            with suppress(subprocess.TimeoutExpired):
+                relay.wait(_SECONDS_TO_DRAIN)
+
+
+def _copy_window_size(source: int, target: int) -> None:
+    with suppress(OSError):  # They may be pipes, or the terminal may have been closed.
+        fcntl.ioctl(
+            target, termios.TIOCSWINSZ, fcntl.ioctl(source, termios.TIOCGWINSZ, bytes(_WINDOW_SIZE_BYTES))
+        )
+
+
+def _write(data: bytes) -> None:
+    while data:
+        try:
+            data = data[os.write(_STDOUT, data) :]
+        except BlockingIOError:  # Another program that shares the output has made it non-blocking.
+            select.select([], [_STDOUT], [])
+
+
+def _relay() -> None:
+    # A machine's shutdown signals every process, and the script saves then.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    with suppress(OSError):  # A terminal reports the end of its input as an error.
+        while data := os.read(_STDIN, _CHUNK_BYTES):
+            _copy_window_size(_STDOUT, _STDIN)
+            with suppress(OSError):  # The output has been closed.
+                _write(data)
+
+
+if __name__ == "__main__":
+    _relay()
