@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -26,11 +26,20 @@ class _Term(NamedTuple):
 
     origin: Origin
     first_row: int
+    num_rows: int
     name: str
-    operation: Operation
+    operation: Operation | None
+    """It is None if no trial has shown it."""
+    weight: float | None
+    """The piece's share in a mean. Without an operation, it is the share of the rows."""
     value: Any
-    """It is weighted already."""
-    is_exact: bool
+
+    def weighted(self) -> Any:
+        if self.weight is None:
+            return self.value
+        return (
+            self.weight * self.value if self.weight else torch.zeros_like(self.value)
+        )  # A mean over nothing is NaN.
 
 
 class LoggedValues:
@@ -44,16 +53,17 @@ class LoggedValues:
         """Notes what one of this rank's passes has logged."""
         if self._source.is_repeated_everywhere and self._source.ranks.rank > 0:
             return
+        origin = Origin(step, piece.number)
         for name, given in values.items():
             value = as_logged(given)
-            known = Reduction("first") if piece.cut is None else piece.cut.values.get(name)
-            reduction = known or (MEAN_OVER_ROWS if isinstance(value, torch.Tensor) else Reduction("first"))
-            is_exact = known is not None or is_zero(value)
-            if reduction.divisor is not None:
-                weight = piece.weight_in(reduction)
-                value = weight * value if weight else torch.zeros_like(value)  # A mean over nothing is NaN.
-            origin = Origin(step, piece.number)
-            self._terms.append(_Term(origin, piece.rows.start, name, reduction.operation, value, is_exact))
+            is_divided = piece.cut is not None and isinstance(value, torch.Tensor)
+            known = piece.cut.values.get(name) if piece.cut and is_divided else Reduction("first")
+            reduction = known or MEAN_OVER_ROWS
+            weight = None if reduction.divisor is None else piece.weight_in(reduction)
+            operation = known.operation if known else None
+            self._terms.append(
+                _Term(origin, piece.rows.start, len(piece.rows), name, operation, weight, value)
+            )
 
     def merge(self) -> dict[Origin, dict[str, Any]]:
         """Returns each micro-batch's values by name, in the order of one machine. It is collective."""
@@ -62,12 +72,27 @@ class LoggedValues:
         terms: defaultdict[Origin, defaultdict[str, list[_Term]]] = defaultdict(lambda: defaultdict(list))
         for term in sorted((term for each in told for term in each), key=attrgetter("origin", "first_row")):
             terms[term.origin][term.name].append(term)
-            if not term.is_exact:
-                self._source.note_inexact_value(term.name)
         return {
-            origin: {
-                name: combined(each[0].operation, [term.value for term in each])
-                for name, each in by_name.items()
-            }
+            origin: {name: self._merged(each) for name, each in by_name.items()}
             for origin, by_name in terms.items()
         }
+
+    def _merged(self, terms: Sequence[_Term]) -> Any:
+        """Returns a micro-batch's value from those of its pieces."""
+        first = terms[0]
+        if first.operation is None:
+            if not all(is_zero(each.value) for each in terms):
+                self._source.note_inexact_value(first.name)
+            return _guessed(terms)
+        if first.operation == "first" and any(each.value != first.value for each in terms[1:]):
+            self._source.note_difference(f"the pieces of a micro-batch have disagreed on {first.name!r}")
+        return combined(first.operation, [each.weighted() for each in terms])
+
+
+def _guessed(terms: Sequence[_Term]) -> Any:
+    """Returns the value of the micro-batch, provided that it is a mean over the rows or has an entry for each."""
+    shapes = [each.value.shape for each in terms]
+    has_rows = all(shape[:1] == (each.num_rows,) for shape, each in zip(shapes, terms, strict=True))
+    if has_rows and len({each[1:] for each in shapes}) == 1:
+        return combined("concatenate", [each.value for each in terms])
+    return combined("sum", [each.weighted() for each in terms]) if len(set(shapes)) == 1 else terms[0].value

@@ -48,7 +48,6 @@ class CutRule:
         self._accumulation_option = accumulation_option
         self._num_micro_batches = source.batch_size
         self._is_whole = self._num_micro_batches >= _ENOUGH_MICRO_BATCHES * source.ranks.size
-        """Whether micro-batches stay whole for the rest of the training."""
         self._num_steps = 0
         self._next_trial = 1
         self._last_trial = 0
@@ -59,6 +58,11 @@ class CutRule:
         """The counts in which the pieces of a trial have differed."""
         self.cut: Cut | None = None
         """The cut of the present step, or None if its micro-batches are whole."""
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether micro-batches stay whole for the rest of the training."""
+        return self._is_whole
 
     def review(
         self, micro_batches: Sequence[Any], run: Callable[[int, Any], Any], *, is_last: bool = False

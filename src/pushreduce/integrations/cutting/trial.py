@@ -50,6 +50,8 @@ class _Outcome(NamedTuple):
     gradient: torch.Tensor
     values: dict[str, Any]
     changed_buffers: list[str]
+    counters: set[str]
+    """The names of the values that are whole numbers by their type."""
 
 
 def rows_of_pieces(num_rows: int) -> list[range]:
@@ -86,18 +88,17 @@ def try_cut(
     of_values = {}
     for name, value in whole.values.items():
         parts = [each.values.get(name) for each in outcomes]
-        if all(map(is_zero, (value, *parts))):  # Every reduction would fit.
-            continue
-        if isinstance(value, torch.Tensor):
-            of_values[name] = [each for each in every if _fits(each, pieces, parts, value, _VALUE_TOLERANCE)]
-        else:
+        if not isinstance(value, torch.Tensor):
             of_values[name] = [Reduction("first")] if all(each == value for each in parts) else []
+            continue
+        fits = [each for each in every if _fits(each, pieces, parts, value, _VALUE_TOLERANCE)]
+        if len(fits) <= 1 or not is_zero(value) or not all(map(is_zero, parts)):
+            of_values[name] = fits
+        elif (
+            name in whole.counters
+        ):  # Zeros fit a mean and a sum alike, and so show nothing. But a counter is no mean.
+            of_values[name] = [each for each in fits if each.divisor is None]
     return Verdict(of_gradient, of_values)
-
-
-def is_zero(value: Any) -> bool:
-    """Returns whether a result of `as_logged` is the number 0."""
-    return isinstance(value, torch.Tensor) and value.numel() == 1 and not value.any()
 
 
 def as_logged(value: Any) -> Any:
@@ -107,6 +108,15 @@ def as_logged(value: Any) -> Any:
     if isinstance(value, int | float) or hasattr(value, "__array__"):
         return torch.tensor(value, dtype=torch.float64, device="cpu")
     return value
+
+
+def is_zero(value: Any) -> bool:
+    """Returns whether a logged value is a tensor of zeros."""
+    return isinstance(value, torch.Tensor) and not value.any()
+
+
+def _is_whole_number(value: Any) -> bool:
+    return not value.is_floating_point() if isinstance(value, torch.Tensor) else isinstance(value, int)
 
 
 def _outcome_of(piece: Piece, run: TrialPass, model: nn.Module, state: SavedState) -> _Outcome:
@@ -119,9 +129,11 @@ def _outcome_of(piece: Piece, run: TrialPass, model: nn.Module, state: SavedStat
             without_gradients(parameters),
             _without_noise(model),
         ):
-            values = {name: as_logged(each) for name, each in run(piece.inputs()).items()}
+            given = run(piece.inputs())
+            values = {name: as_logged(each) for name, each in given.items()}
             gradient = torch.cat([_sample_of_gradient(each) for each in parameters])
-        return _Outcome(gradient, values, state.changed_buffers())
+        counters = {name for name, each in given.items() if _is_whole_number(each)}
+        return _Outcome(gradient, values, state.changed_buffers(), counters)
     finally:
         state.restore()
 

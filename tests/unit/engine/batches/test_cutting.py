@@ -77,6 +77,15 @@ def test_a_trial_finds_what_the_loss_is_a_mean_over(loss, reduction, inputs):
     assert verdict.gradient == ([reduction] if reduction else [])
 
 
+def test_a_counter_that_is_zero_in_a_trial_is_no_mean(inputs):
+    def log(*_):
+        return {"misses": torch.zeros(3, dtype=torch.int64), "rates": torch.zeros(3)}
+
+    values = verdict_on(of_rows, inputs, log=log).values
+    assert values.keys() == {"misses"}
+    assert values["misses"][0] == Reduction("sum")
+
+
 def test_a_trial_finds_the_reduction_of_each_logged_value(inputs):
     def log(scores, inputs):
         return {
