@@ -7,17 +7,14 @@ per device. Libraries such as torchmetrics use the process group of `pushreduce.
 
 from __future__ import annotations
 
-import copy
 import os
 import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import cached_property
 from typing import Any
 
 import torch
-from torch import nn
 
 from pushreduce.settings.error_text import explain_missing_extras
 
@@ -42,12 +39,9 @@ from pushreduce.communication.runtime.launch import (
     this_launch,
 )
 from pushreduce.engine import process
-from pushreduce.engine.guards.unfreezing import move_to_consensus
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.integrations.lightning_consensus import ConsensusStrategy
 from pushreduce.integrations.lightning_fit import SKIPPED, DividedFit
 from pushreduce.integrations.lightning_loader import TrainingLoader
-from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
-from pushreduce.integrations.unsupported import refuse_in_trainer
 
 
 class _Ranks(TorchElasticEnvironment):
@@ -106,7 +100,7 @@ def _is_subgroup(group: Any) -> bool:
     return group is not None and torch.distributed.get_world_size(group) != process.size()
 
 
-class PushReduceStrategy(ParallelStrategy):
+class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
     """A Lightning strategy that replaces `strategy="ddp"`.
 
     Create it on every rank. It calls `pushreduce.init()`. Under mpirun, horovodrun, torchrun or srun, the launcher
@@ -141,10 +135,7 @@ class PushReduceStrategy(ParallelStrategy):
     def __init__(
         self, *, worker: Any = "process", checkpoint_io: CheckpointIO | None = None, **arguments: Any
     ) -> None:
-        self._worker, self._arguments = worker, arguments
-        super().__init__(cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
-        self._is_fitting = self._has_failed = False
-        self._running: list[DistributedOptimizer] = []
+        super().__init__(worker, arguments, cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
         self._divided: DividedFit | None = None
         self.num_nodes = 1  # The trainer sets it.
         if _has_launcher():
@@ -155,10 +146,6 @@ class PushReduceStrategy(ParallelStrategy):
     def _connect(self) -> None:
         process.init(worker=self._worker)
         rank_zero_only.rank = process.rank()  # Loggers read the rank from here.
-
-    @cached_property
-    def _rendezvous(self) -> Rendezvous:
-        return Rendezvous(process.own_communicator())
 
     def _configure_launcher(self) -> None:
         """Starts the other ranks of this host if no launcher has. The constructor of the trainer calls this."""
@@ -232,9 +219,6 @@ class PushReduceStrategy(ParallelStrategy):
         if not any(isinstance(callback, _FirstCallback) for callback in trainer.callbacks):
             trainer.callbacks.insert(0, _FirstCallback())
 
-    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        self.follow_optimizers(self.lightning_module.trainer)  # The module's own hook has just run.
-
     def _divide_batches(self, trainer: Any) -> None:
         self._divided = DividedFit(trainer, self._gather)
         if (loaded := trainer.fit_loop._combined_loader) is None:
@@ -255,53 +239,6 @@ class PushReduceStrategy(ParallelStrategy):
         output = super().training_step(*arguments, **keywords)
         may_skip = self._divided is not None and self.lightning_module.automatic_optimization
         return SKIPPED if output is None and may_skip else output
-
-    def follow_optimizers(self, trainer: Any) -> None:
-        """Wraps the optimizers, also if a hook has replaced them during the fit. All ranks must do that together."""
-        if self.optimizers == self._running:
-            return
-        for each in self._running:
-            if each not in self.optimizers and not each.is_closed:
-                each.finish()
-                move_to_consensus(each.algorithm)
-                each.close()
-        self._running = [each if each in self._running else self._wrap(each) for each in self.optimizers]
-        for each in self._running:
-            refuse_in_trainer(each.part_keeper.worker)
-        self.optimizers = list(self._running)
-        self._rendezvous = Rendezvous(process.own_communicator(), self._running, trainer.callbacks)
-        self._let_lightning_unscale()
-
-    def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
-        if isinstance(optimizer, DistributedOptimizer):
-            if self._arguments:
-                raise UsageError(
-                    "both PushReduceStrategy and configure_optimizers choose the algorithm: return the plain "
-                    "optimizer from configure_optimizers"
-                )
-            return optimizer
-        wrapper = DistributedOptimizer(
-            optimizer, self.lightning_module, worker=self._worker, **self._arguments
-        )
-        vars(wrapper)["optimizer"] = optimizer  # LearningRateMonitor names its metrics after this class.
-        return wrapper
-
-    def _let_lightning_unscale(self) -> None:
-        """Tells only the scaler that the optimizer handles overflows, or Lightning would refuse to clip."""
-        for optimizer in self.optimizers:
-            optimizer.trainer_unscales = True
-        scaler = getattr(self.precision_plugin, "scaler", None)
-        if scaler is None:
-            return
-
-        def step(optimizer: Any, *arguments: Any, **keywords: Any) -> Any:
-            optimizer.trainer_unscales = False
-            try:
-                return type(scaler).step(scaler, optimizer, *arguments, **keywords)
-            finally:
-                optimizer.trainer_unscales = True
-
-        scaler.step = step
 
     @contextmanager
     def block_backward_sync(self) -> Iterator[None]:
@@ -370,72 +307,17 @@ class PushReduceStrategy(ParallelStrategy):
             return torch.stack(all_gather(tensor.contiguous()))
         return torch.stack(self._gather("all_gather", tensor.detach().cpu().clone())).to(tensor.device)
 
-    # -- the consensus model ---------------------------------------------------------------------------------------
-
-    def on_validation_start(self) -> None:
-        if (
-            self._is_fitting
-            and not self._rendezvous.is_in_consensus
-            and self._rendezvous.meet(VALIDATION) is not None
-        ):
-            self._rendezvous.enter_consensus()
-
-    def leave_consensus(self) -> None:
-        self._rendezvous.leave_consensus()
-
-    def on_validation_end(self) -> None:  # It runs after the callbacks, which may save a checkpoint.
-        self._rendezvous.leave_consensus()
-
-    def end_training(self) -> None:
-        """Waits until all ranks have stopped, and enters the consensus model."""
-        self._rendezvous.end()
-        self._rendezvous.enter_consensus()
-
-    def on_train_end(self) -> None:
-        self.end_training()  # It also releases a rank whose callbacks have made a collective call alone.
-        self._rendezvous.keep(self.lightning_module)
-
-    def lightning_module_state_dict(self) -> dict[str, Any]:
-        """Returns the state dictionary of the consensus model. During training, all ranks must call it."""
-        model: nn.Module = self.lightning_module
-        if (
-            not self._is_fitting
-            or self._rendezvous.is_in_consensus
-            or self._rendezvous.meet("checkpoint") is None
-        ):
-            return model.state_dict()
-        self._rendezvous.enter_consensus()
-        try:
-            return {
-                name: each.clone() if isinstance(each, torch.Tensor) else copy.deepcopy(each)
-                for name, each in model.state_dict().items()
-            }
-        finally:
-            self._rendezvous.leave_consensus()
-
-    def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
-        own = getattr(optimizer, "_optimizer", optimizer)  # Removes Lightning's wrapper.
-        # A hook may have just replaced it by a plain one.
-        return own.consensus_state_dict() if isinstance(own, DistributedOptimizer) else own.state_dict()
+    # -- checkpoints and the end ---------------------------------------------------------------------------------------
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         # Once another rank has finished, the checkpoint would hold this rank's model instead of the consensus model.
         if not self._rendezvous.others_ended:
             super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
 
-    def on_exception(self, exception: BaseException) -> None:
-        self._has_failed = True
-
     def teardown(self) -> None:
-        # After a failure, the other ranks would not join close().
-        if self._is_fitting and not self._has_failed:
-            for optimizer in self._running:
-                optimizer.close()
-            if self._layer_sync is not None:
-                self.model = self._layer_sync.revert(self.model)
+        if self._is_fitting and not self._has_failed and self._layer_sync is not None:
+            self.model = self._layer_sync.revert(self.model)
         if self._divided is not None:
             self._divided.close()
         self._divided = None
-        self._is_fitting = False
-        self._rendezvous = Rendezvous(process.own_communicator())  # No messages are in flight at this point.
         super().teardown()
