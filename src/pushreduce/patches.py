@@ -58,6 +58,9 @@ TARGETS = (
     "huggingface_hub.hf_api:HfApi.create_commit",
     "huggingface_hub.hf_api:HfApi.upload_folder",
     "lightning.pytorch.trainer.trainer:Trainer.__init__",
+    "lightning.pytorch.trainer.trainer:Trainer._run",
+    "pytorch_lightning.trainer.trainer:Trainer.__init__",
+    "pytorch_lightning.trainer.trainer:Trainer._run",
 )
 """The only functions that may be replaced. A test checks that the manual lists them all."""
 

@@ -13,14 +13,14 @@
 | `last_step` | Saves and restores its last complete step |
 | `earlier_states` | Which state the job may resume, and why not the others |
 | `state_file` | The file with that state, and its way to other hosts |
-| `lightning`, `lightning_strategy` | The same for Lightning's `Trainer`, without restarts |
+| `lightning/` | The same for Lightning's `Trainer`, without restarts |
 """
 
 from pathlib import Path
 
 STARTUP_FOLDER = Path(__file__).with_name("startup")
 UNATTACHED = (
-    "pushreduce run found no Trainer of transformers or lightning.pytorch in it, so each host would get its own model. "
+    "pushreduce run found no Trainer of transformers or Lightning in it, so each host would get its own model. "
     "Add these lines before the training loop:\n"
     "    import pushreduce\n"
     "    pushreduce.init()\n"

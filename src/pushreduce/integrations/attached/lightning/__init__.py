@@ -1,0 +1,59 @@
+"""Runs a Lightning script for one device on all hosts. Its `Trainer` sees only its own process.
+
+| Module | Subject |
+| --- | --- |
+| `package` | The script's package, which is `lightning.pytorch` or `pytorch_lightning` |
+| `strategy` | Connects the hosts, and replaces the script's strategy |
+| `facts` | What the hosts compare before the first step |
+| `fit` | Keeps the hosts' data and decisions the same between the steps |
+| `steps` | Holds the micro-batches of a step until the last one has come |
+| `division` | Runs this rank's passes of them |
+| `records` | Takes what a pass logs and collects, and gives it to all ranks |
+| `metric_states` | The same for the metrics of torchmetrics |
+| `outlines` | Separates nested values into their shape and their numbers |
+| `files` | Which process writes checkpoints and logs |
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from pushreduce import patches
+from pushreduce.integrations.attached.lightning import files
+from pushreduce.integrations.attached.lightning.package import Package
+
+_attached: set[str] = set()
+
+
+def install() -> None:
+    """Attaches to each of Lightning's packages that has been imported since the last call."""
+    for name in ("lightning.pytorch", "pytorch_lightning"):
+        if name not in _attached and hasattr(sys.modules.get(name), "Trainer"):
+            _attached.add(name)
+            package = Package(name)
+            patches.install(f"{name}.trainer.trainer:Trainer.__init__", partial(_with_strategy, package))
+            patches.install(f"{name}.trainer.trainer:Trainer._run", _run)
+            files.make_loggers_mutable(package)
+
+
+def _with_strategy(package: Package, original: Callable[..., None], self: Any, **keywords: Any) -> None:
+    # The script may be importing these modules itself when this one is loaded.
+    from pushreduce.integrations.attached.lightning.strategy import strategy_for
+    from pushreduce.integrations.lightning_consensus import ConsensusStrategy
+
+    if not isinstance(keywords.get("strategy"), ConsensusStrategy):
+        keywords["strategy"] = strategy_for(package)
+    original(self, **keywords)
+
+
+def _run(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
+    """Wraps the method in which `fit`, `validate`, `test` and `predict` do their work."""
+    from pushreduce.integrations.attached.lightning.strategy import UnawareStrategy
+
+    if not isinstance(self.strategy, UnawareStrategy):
+        return original(self, *arguments, **keywords)
+    with self.strategy.running(self):
+        return original(self, *arguments, **keywords)

@@ -1,0 +1,228 @@
+"""Runs a rank's passes of a Lightning module by the rule of all trainers, and names what differs from one machine."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import torch
+from lightning_utilities import apply_to_collection
+
+from pushreduce.engine.batches.random_state import Generators, reseed
+from pushreduce.engine.membership.description import describe_sample
+from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.integrations.attached.lightning.package import Package
+from pushreduce.integrations.attached.lightning.records import Record, Recorder, is_empty
+from pushreduce.integrations.cutting.cut import Piece, weighing_gradients
+from pushreduce.integrations.cutting.logged_values import LoggedValues, Origin
+from pushreduce.integrations.cutting.rows import Layout
+from pushreduce.integrations.cutting.rule import CutRule
+from pushreduce.integrations.cutting.side_effects import SideEffects
+from pushreduce.integrations.overrides import overriding
+from pushreduce.settings.error_text import listed
+
+_READERS_OF_OUTPUTS = ("tuner.lr_finder", "callbacks.spike")
+_BETWEEN_PASSES = ("on_train_batch_start", "on_after_backward", "on_train_batch_end")
+_OF_GRADIENTS = ("on_before_optimizer_step", "configure_gradient_clipping")
+
+
+class MicroBatch(NamedTuple):
+    """A micro-batch as Lightning has handed it over."""
+
+    arguments: dict[str, Any]
+    """The arguments of `training_step`."""
+    batch_idx: int
+    progress: Any
+    """A copy of Lightning's counters of batches at that time."""
+
+    @property
+    def inputs(self) -> Any:
+        return self.arguments["batch"]
+
+    @contextmanager
+    def as_current(self, epoch_loop: Any) -> Iterator[None]:
+        """Returns a context in which the script and `self.log` take this for Lightning's present batch."""
+        with (
+            overriding(epoch_loop, batch_progress=self.progress),
+            overriding(epoch_loop._results, batch=self.inputs, batch_size=None),
+        ):
+            yield
+
+
+class Division:
+    """One rank's side of the steps of one optimizer. All ranks call `review` and then `compute` for each step."""
+
+    def __init__(self, package: Package, trainer: Any, optimizer: DistributedOptimizer) -> None:
+        self._package = package
+        self._trainer = trainer
+        self._loop = trainer.fit_loop.epoch_loop
+        self._module = trainer.lightning_module
+        self.optimizer = optimizer
+        self.source = optimizer.batches.divide_micro_batches(trainer.accumulate_grad_batches)
+        self.source.communicates = False
+        self._num_job_steps = trainer.estimated_stepping_batches
+        if math.isfinite(self._num_job_steps):
+            self.source.expect_steps(self._num_job_steps)
+        schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
+        owners = [*trainer.callbacks, *schedulers, SimpleNamespace(param_groups=optimizer.param_groups)]
+        self._rule = CutRule(self.source, Layout(), None, owners, "accumulate_grad_batches")
+        self._side_effects = SideEffects(owners)
+        self._recorder = Recorder(package, trainer)
+        self._logged = LoggedValues(self.source)
+        self._num_steps = 0
+        self._has_logged = False
+        """Whether any pass has logged or collected something. From then on, the ranks merge that in every step."""
+        self._has_unmerged = False
+        self.is_in_pass = False
+        self._repeat_if_indivisible()
+        if len(trainer.strategy.parallel_devices) > 1:
+            self.source.note_difference(
+                "each step has the batch of one device, and not of all the Trainer's devices"
+            )
+
+    def _repeat_if_indivisible(self) -> None:
+        is_in_signature = self._package.module("utilities.signature_utils").is_param_in_hook_signature
+        if not self._module.automatic_optimization:
+            cause = "with manual optimization, training_step takes the step itself"
+            remedy = "return the loss from it and use automatic optimization"
+        elif is_in_signature(self._module.training_step, "dataloader_iter", explicit=True):
+            cause = "training_step draws its batches itself"
+            remedy = "let it take a batch instead of dataloader_iter"
+        else:
+            return
+        self.source.repeat_everywhere()
+        self.source.note_idle_ranks(cause, remedy)
+
+    # -- a step ----------------------------------------------------------------------------------------------------
+
+    def review(self, micro_batches: Sequence[MicroBatch]) -> None:
+        """Decides how the step is divided. Afterwards the source may say that every rank computes all of it."""
+        inputs = [each.inputs for each in micro_batches]
+        if self._num_steps == 0:
+            self._compare_first_batch(inputs[0])
+        self._num_steps += 1
+        is_last = self._trainer.global_step + 1 == self._num_job_steps
+        self._rule.review(inputs, partial(self._run_trial, micro_batches), is_last=is_last)
+        # Only one rank could compute anyway, and like this all have what a pass keeps in the module.
+        if self._rule.is_whole and self._trainer.accumulate_grad_batches == 1:
+            self.source.repeat_everywhere()
+
+    def compute(self, micro_batches: Sequence[MicroBatch]) -> list[Record | None]:
+        """Computes the step's gradient, and returns the record of each micro-batch, or None if nothing needs them."""
+        optimization = self._loop.automatic_optimization
+        if zero_grad := optimization._make_zero_grad_fn(micro_batches[0].batch_idx, self.optimizer):
+            zero_grad()
+        scaler = getattr(self._trainer.precision_plugin, "scaler", None)
+        if scaler is not None:  # Its first call creates the scale, which a rank without a part needs too.
+            scaler.scale(torch.ones((), device=self._module.device))
+        inputs = [each.inputs for each in micro_batches]
+        with self._side_effects.watching(self.source):
+            self._rule.compute(inputs, partial(self._run_piece, micro_batches), self.source.ranks.size)
+        self._note_hooks(len(micro_batches))
+        self._has_unmerged = True
+        # A pass may begin to log at any step, which the other ranks must learn before their loggers write.
+        is_due = self._num_steps == 1 or self._trainer._logger_connector.should_update_logs
+        may_skip_step = scaler is not None and len(micro_batches) > 1
+        if not (self._has_logged or self._reads_outputs or is_due or may_skip_step):
+            return [None] * len(micro_batches)
+        records = self._merge()
+        present = [records.pop(Origin(self._num_steps, number)) for number in range(len(micro_batches))]
+        self._deliver_late(list(records.values()))
+        return list(present)
+
+    def deliver(self, record: Record | None) -> dict[str, Any]:
+        """Repeats what a micro-batch's pass has logged and collected, and returns the `outputs` for the hooks."""
+        if record is None:
+            return {}
+        self._has_logged |= not is_empty(record)
+        return self._recorder.replay(record, self.source.note_difference)
+
+    def deliver_late_records(self) -> None:
+        """Delivers the records of the steps in which the ranks have not merged them. It is collective."""
+        if self._has_unmerged:
+            self._deliver_late(list(self._merge().values()))
+
+    def _merge(self) -> dict[Origin, Record]:
+        self._has_unmerged = False
+        return self._logged.merge()
+
+    def _deliver_late(self, records: Sequence[Record]) -> None:
+        if not all(map(is_empty, records)):
+            self.source.note_difference(
+                "the first values that training_step has logged arrived some steps late"
+            )
+        for each in records:
+            self.deliver(each)
+
+    @property
+    def _reads_outputs(self) -> bool:
+        """Whether any hook may read what `training_step` returns."""
+        has_own = partial(self._package.has_own_hook, self._trainer)
+        return has_own("on_train_batch_end", _READERS_OF_OUTPUTS) or has_own("optimizer_step")
+
+    # -- a pass ----------------------------------------------------------------------------------------------------
+
+    def _run_trial(self, micro_batches: Sequence[MicroBatch], number: int, inputs: Any) -> Record:
+        # The script may change its batch in place, and the step needs it again.
+        return self._run_pass(micro_batches[number], apply_to_collection(inputs, torch.Tensor, torch.clone))
+
+    def _run_piece(self, micro_batches: Sequence[MicroBatch], piece: Piece) -> None:
+        device = self._module.device
+        position = self._trainer.global_step, piece.number
+        # The loaders of all ranks draw from these generators, so a pass must leave them as they are.
+        with (
+            Generators().restoring(),
+            torch.random.fork_rng(devices=[device] if device.type == "cuda" else []),
+        ):
+            reseed(hash(position) % (1 << 31), (True, True, False))
+            with (
+                self._side_effects.seeded(device, torch.initial_seed(), *position, piece.rows.start),
+                weighing_gradients(self._module, piece.weight),
+            ):
+                record = self._run_pass(micro_batches[piece.number], piece.inputs())
+        self._logged.add(self._num_steps, piece, record)
+
+    def _run_pass(self, micro_batch: MicroBatch, inputs: Any) -> Record:
+        optimization = self._loop.automatic_optimization
+
+        @torch.enable_grad()
+        def run() -> dict[str, Any]:
+            result = optimization._training_step({**micro_batch.arguments, "batch": inputs})
+            if result.closure_loss is None:
+                return {}
+            if backward := optimization._make_backward_fn(self.optimizer):
+                backward(result.closure_loss)
+            outputs: dict[str, Any] = result.asdict()
+            return outputs
+
+        with micro_batch.as_current(self._loop), overriding(self, is_in_pass=True):
+            return self._recorder.record(run, with_outputs=self._reads_outputs)
+
+    # -- differences from one machine ------------------------------------------------------------------------------
+
+    def _compare_first_batch(self, inputs: Any) -> None:
+        if len(set(self.source.worker.coordinator.meet("the first batch", describe_sample(inputs)))) > 1:
+            self.source.note_difference(
+                "each host draws its own batches, because the seed does not fix the loader's"
+            )
+
+    def _note_hooks(self, num_micro_batches: int) -> None:
+        has_own = partial(self._package.has_own_hook, self._trainer)
+        if num_micro_batches > 1 and (names := list(filter(has_own, _BETWEEN_PASSES))):
+            self.source.note_difference(
+                f"the calls of {listed(names, 'and')} do not alternate with all passes of a step"
+            )
+        early = self.source.worker.early_average
+        if early is not None and early.is_averaged:
+            return
+        names = list(filter(has_own, _OF_GRADIENTS))
+        if self._trainer.gradient_clip_val and self._trainer.gradient_clip_algorithm == "value":
+            names.append("clipping by value")
+        if names:
+            self.source.note_difference(
+                f"each host's own part of the gradient goes to {listed(names, 'and')}"
+            )

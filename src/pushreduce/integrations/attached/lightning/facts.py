@@ -1,0 +1,82 @@
+"""Compares the job of a Lightning `Trainer` between the hosts before the first step."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime.job import job_facts, own_code
+from pushreduce.engine.membership.description import describe_samples
+from pushreduce.integrations.attached.facts import (
+    _describe_data,
+    _describe_in_worker,
+    _describe_model,
+    compare,
+    of_model,
+)
+
+_ARGUMENTS = (
+    "max_epochs min_epochs max_steps min_steps accumulate_grad_batches precision gradient_clip_val "
+    "gradient_clip_algorithm limit_train_batches limit_val_batches val_check_interval check_val_every_n_epoch "
+    "num_sanity_val_steps log_every_n_steps reload_dataloaders_every_n_epochs"
+).split()
+_OF_OPTIMIZERS = ("lr", "weight_decay", "momentum", "betas", "eps")
+_OF_MONITORS = (
+    "monitor",
+    "mode",
+    "patience",
+    "min_delta",
+    "save_top_k",
+    "every_n_epochs",
+    "_every_n_train_steps",
+)
+
+
+def compare_set_up(trainer: Any, ranks: Communicator) -> None:
+    """Raises UsageError on all ranks if their code, models or trainers differ. It is collective."""
+    module = trainer.lightning_module
+    monitors = [*trainer.early_stopping_callbacks, *trainer.checkpoint_callbacks]
+    own = {
+        **own_code.facts(),
+        **of_model(module),
+        job_facts.MODEL: _describe_model(module),
+        **{name: str(getattr(trainer, name)) for name in _ARGUMENTS},
+        **{
+            f"{type(each).__name__}'s {name.lstrip('_')}": str(getattr(each, name))
+            for each in monitors
+            for name in _OF_MONITORS
+            if hasattr(each, name)
+        },
+    }
+    compare(own, ranks, "fit()")
+
+
+def compare_training(trainer: Any, ranks: Communicator) -> None:
+    """Does the same for what is known only when training starts, which includes the effect of a checkpoint."""
+    loop = trainer.fit_loop
+    training = loop._combined_loader.flattened
+    validation = getattr(loop.epoch_loop.val_loop._combined_loader, "flattened", [])
+    groups = [group for each in trainer.optimizers for group in each.param_groups]
+    own = {
+        "the step of the checkpoint in ckpt_path": str(trainer.global_step),
+        job_facts.TRAINING_SET: _describe_sets(training),
+        job_facts.EVALUATION_SET: _describe_sets(validation),
+        "the training loader's batch_size": str([getattr(each, "batch_size", None) for each in training]),
+        "the number of batches in an epoch": str(trainer.num_training_batches),
+        **{f"the optimizer's {name}": _describe_setting(groups, name) for name in _OF_OPTIMIZERS},
+    }
+    compare(own, ranks, "the start of training")
+
+
+def _describe_sets(loaders: list[Any]) -> str:
+    described = []
+    for each in loaders:
+        read = _describe_in_worker if getattr(each, "num_workers", 0) else describe_samples
+        described.append(_describe_data(getattr(each, "dataset", iter(())), read))
+    return ", ".join(described) or "missing"
+
+
+def _describe_setting(groups: list[dict[str, Any]], name: str) -> str:
+    """A tensor's own text would name its device."""
+    values: list[Any] = [each.get(name) for each in groups]
+    return str([each.tolist() if hasattr(each, "tolist") else each for each in values])

@@ -1,0 +1,123 @@
+"""Gives each host its own checkpoints and logs, leaves a shared file to one process, and trackers to one in the job."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.shared_folder import first_ranks_of
+from pushreduce.integrations.attached.lightning.package import Package
+from pushreduce.integrations.overrides import overriding, wrapping
+
+_OF_FILES = ("CSVLogger", "TensorBoardLogger")
+_OF_TRACKERS = ("CometLogger", "LitLogger", "MLFlowLogger", "NeptuneLogger")
+"""`pushreduce run` turns W&B off through the environment, which also reaches the script's own calls."""
+_IS_MUTED = "_pushreduce_is_muted"
+
+
+def make_loggers_mutable(package: Package) -> None:
+    """Lets a logger act as on a further rank of DDP, although the script sees rank 0."""
+    rank_zero_only = package.module("utilities.rank_zero").rank_zero_only
+    rank_zero_only.rank = 0  # Lightning has taken it from variables such as Slurm's.
+
+    def mutable(method: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(method)
+        def call(self: Any, *arguments: Any, **keywords: Any) -> Any:
+            with overriding(rank_zero_only, rank=1) if getattr(self, _IS_MUTED, False) else nullcontext():
+                return method(self, *arguments, **keywords)
+
+        return call
+
+    loggers = vars(package.module("loggers"))
+    for kind in (loggers[name] for name in (*_OF_FILES, *_OF_TRACKERS) if name in loggers):
+        for name in (each for each in dir(kind) if each == "__init__" or not each.startswith("_")):
+            member = inspect.getattr_static(kind, name)
+            if isinstance(member, property) and name == "experiment" and member.fget:
+                setattr(kind, name, member.getter(mutable(member.fget)))
+            elif inspect.isfunction(member):
+                setattr(kind, name, mutable(member))
+        if kind.__name__ in _OF_TRACKERS:
+            setattr(kind, _IS_MUTED, not client().assignment.reports)
+
+
+@contextmanager
+def sharing_logs(package: Package, trainer: Any, ranks: Communicator) -> Iterator[None]:
+    """Returns a context in which one process writes to each folder of logs, and after which all can read them."""
+    kinds = tuple(getattr(package.module("loggers"), name) for name in _OF_FILES)
+    loggers = [each for each in trainer.loggers if isinstance(each, kinds)]
+    if trainer.state.fn != "fit" and all(_IS_MUTED in vars(each) for each in loggers):
+        yield  # A test after the fit does not need the other hosts.
+        return
+    folders = [
+        each.log_dir for each in loggers
+    ]  # This chooses the versions, before any rank creates a folder.
+    if len(set(_meet(ranks, "the loggers' folders", len(folders)))) > 1:
+        raise UsageError(
+            "the hosts differ in their CSV and TensorBoard loggers: give all the same kinds of logger"
+        )
+    for logger, folder in zip(loggers, folders, strict=True):
+        setattr(logger, _IS_MUTED, not _is_writer(folder, "", ranks))
+    yield
+    _meet(ranks, "the end of the logs")
+
+
+@contextmanager
+def writing_once(path: Any, ranks: Communicator | None) -> Iterator[bool]:
+    """Returns a context that tells whether this process must write the file. Afterwards all can read it.
+
+    Args:
+        ranks: If it is None, the call is not collective, and each process writes. Lightning replaces a file at once.
+    """
+    if ranks is None:
+        yield not _is_remote(path) or client().assignment.reports
+        return
+    folder, _, name = (
+        str(path).rpartition("/") if _is_remote(path) else (Path(path).parent, "", Path(path).name)
+    )
+    yield _is_writer(folder, name, ranks)
+    _meet(ranks, "the end of a checkpoint")
+
+
+def preparing_data_in_turn(trainer: Any, ranks: Communicator) -> AbstractContextManager[None]:
+    """Returns a context in which one process at a time runs `prepare_data`, since they may share its downloads."""
+
+    def in_turn(original: Callable[[], None]) -> None:
+        for turn in range(ranks.size):
+            if turn == ranks.rank:
+                original()
+            _meet(ranks, "prepare_data()")
+
+    return wrapping(trainer._data_connector, prepare_data=in_turn)
+
+
+def _is_writer(folder: Any, name: str, ranks: Communicator) -> bool:
+    """Returns whether this is the first rank with that file. It is collective, and each rank names its own."""
+    if _is_remote(folder):
+        place = str(folder)
+    else:
+        place = str(first_ranks_of(Path(folder).absolute(), ranks, [], _unwritable)[ranks.rank])
+    return _meet(ranks, "the name of a file", [place, name]).index([place, name]) == ranks.rank
+
+
+def _is_remote(path: Any) -> bool:
+    return "://" in str(path)
+
+
+def _unwritable(error: OSError) -> UsageError:
+    return UsageError(
+        f"the folder for Lightning's logs or checkpoints cannot be written ({error}): choose another"
+    )
+
+
+def _meet(ranks: Communicator, purpose: str, value: Any = None) -> list[Any]:
+    # The script may be importing the engine itself when this module is loaded.
+    from pushreduce.engine.collectives.coordinator import coordinator_of
+
+    return coordinator_of(ranks).meet(purpose, value, detail=purpose)

@@ -1,0 +1,100 @@
+"""Keeps the ranks of one fit in step, so that they draw the same data and take the same decisions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.integrations.attached.lightning import facts
+from pushreduce.integrations.attached.lightning.package import Package
+from pushreduce.integrations.attached.lightning.steps import DividedSteps
+from pushreduce.integrations.overrides import wrapping
+
+
+class SharedFit:
+    """One rank's side of one fit.
+
+    It wraps the function with which Lightning calls the callbacks. A callback of its own would be dropped by the
+    learning-rate finder, and could not act both before the other callbacks and before those that monitor a value.
+    """
+
+    def __init__(self, package: Package, trainer: Any, ranks: Communicator) -> None:
+        self._package = package
+        self._trainer = trainer
+        self._ranks = ranks
+        self._meet = coordinator_of(ranks).meet
+        self._steps = DividedSteps(package, trainer)
+
+    @contextmanager
+    def installed(self) -> Iterator[SharedFit]:
+        """Returns the context in which the trainer's loops run."""
+        with (
+            self._steps.installed(),
+            wrapping(self._package.module("trainer.call"), _call_callback_hooks=self._call_callbacks),
+            wrapping(self._trainer.fit_loop.epoch_loop, _should_check_val_fx=self._is_validation_due),
+        ):
+            yield self
+
+    def share_generators(self) -> None:
+        """Gives all ranks the global generators of rank 0, from which the loaders draw. It is collective."""
+        seeds = self._package.module("utilities.seed")
+        own = None if self._ranks.rank else seeds._collect_rng_states(include_cuda=False)
+        seeds._set_rng_states(self._meet("the order of the data", own)[0])
+
+    def decide(self, decision: bool) -> bool:
+        """Returns the decision of rank 0. It is collective, except inside a pass, which only some ranks run."""
+        if self._steps.is_in_pass:
+            return decision
+        return bool(self._meet("a decision of the trainer", bool(decision))[0])
+
+    def _is_validation_due(self, original: Callable[..., bool], *arguments: Any) -> bool:
+        is_due = original(*arguments)
+        is_by_clock = getattr(self._trainer, "_val_check_time_interval", None) is not None
+        return self.decide(is_due) if is_by_clock else is_due
+
+    def _call_callbacks(
+        self, original: Callable[..., None], trainer: Any, hook: str, *arguments: Any, **keywords: Any
+    ) -> None:
+        if trainer is self._trainer:
+            self._before(hook, are_monitors=bool(keywords.get("monitoring_callbacks")))
+        original(trainer, hook, *arguments, **keywords)
+
+    def _before(self, hook: str, *, are_monitors: bool) -> None:
+        strategy = self._trainer.strategy
+        match hook:
+            case "on_train_start":
+                facts.compare_training(self._trainer, self._ranks)
+            case "on_train_epoch_start":
+                strategy.leave_consensus()
+                self.share_generators()
+            case "on_train_batch_start":
+                strategy.follow_optimizers(self._trainer)
+            case "on_validation_start":
+                self._steps.before_validation()
+                strategy.on_validation_start()
+            case "on_validation_end":
+                self._share_monitored_values()
+            case "on_train_epoch_end" if are_monitors:
+                self._share_monitored_values()
+            case "on_train_epoch_end":
+                self._steps.end_epoch()
+                strategy.end_epoch()
+            case "on_train_end":
+                strategy.leave_consensus()
+                strategy.end_training()
+
+    def _share_monitored_values(self) -> None:
+        """Gives all ranks rank 0's values of the epoch, because another device may round differently."""
+        trainer = self._trainer
+        monitored = trainer.callback_metrics  # This computes them.
+        metrics = {key: each for key, each in trainer._results.valid_items() if each._computed is not None}
+        own = {key: each._computed for key, each in metrics.items()}
+        told = self._meet("the logged values of an epoch", [own, trainer.should_stop])
+        values, wishes_to_stop = zip(*told, strict=True)
+        trainer.should_stop = any(wishes_to_stop)
+        for key in own.keys() & values[0].keys():
+            metrics[key]._computed = values[0][key].to(own[key].device)
+        monitored.update(trainer._logger_connector.metrics["callback"])

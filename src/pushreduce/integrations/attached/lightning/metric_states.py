@@ -1,0 +1,97 @@
+"""Takes the part of a torchmetrics metric's state that one pass adds, and adds that of a whole micro-batch instead."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+from torchmetrics import Metric, MetricCollection
+from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_min, dim_zero_sum
+
+from pushreduce.integrations.overrides import overriding, wrapping
+
+
+def mergeable_metrics(model: nn.Module) -> dict[str, Any]:
+    """Returns the model's metrics whose state follows from those of their single updates, by their paths."""
+    return {
+        path: each for path, each in model.named_modules() if isinstance(each, Metric) and _is_mergeable(each)
+    }
+
+
+def _is_mergeable(metric: Any) -> bool:
+    is_wrapper = any(isinstance(each, Metric) for each in metric.children())
+    return not is_wrapper and all(
+        reduction in (dim_zero_sum, dim_zero_max, dim_zero_min, dim_zero_cat)
+        or (reduction is None and isinstance(metric._defaults[name], list))
+        for name, reduction in metric._reductions.items()
+    )
+
+
+@contextmanager
+def emptied(metric: Any, on_reading: Callable[[], None]) -> Iterator[None]:
+    """Returns a context in which the metric is as new. It calls `on_reading` if the script computes its value."""
+
+    def compute(original: Callable[[], Any]) -> Any:
+        if not metric._enable_grad:  # Otherwise `forward` computes the value of its own batch.
+            on_reading()
+        return original()
+
+    empty = {
+        name: [] if isinstance(each, list) else each.to(metric.device, copy=True)
+        for name, each in metric._defaults.items()
+    }
+    with (
+        overriding(metric, **empty, _update_count=0, _computed=None, _forward_cache=None),
+        wrapping(metric, compute=compute),
+    ):
+        yield
+
+
+@contextmanager
+def ungrouped(model: nn.Module) -> Iterator[None]:
+    """Returns a context in which a collection updates all its metrics. Each rank might find other groups of them."""
+    with ExitStack() as stack:
+        for each in model.modules():
+            if isinstance(each, MetricCollection):
+                stack.enter_context(
+                    overriding(each, _enable_compute_groups=False, _groups_checked=False, _groups={})
+                )
+        yield
+
+
+def addition_to(metric: Any) -> dict[str, Any]:
+    """Returns what a pass has done to an emptied metric."""
+    state = dict(metric.metric_state)
+    for name, value in state.items():
+        if isinstance(value, list) and value and metric._reductions[name] is dim_zero_cat:
+            state[name] = [dim_zero_cat(value)]
+    return {"state": state, "updates": metric._update_count, "has_value": metric._forward_cache is not None}
+
+
+@torch.no_grad()
+def add(metric: Any, addition: dict[str, Any]) -> None:
+    """Changes a metric as the pass did whose addition this is."""
+    earlier = dict(metric.metric_state)
+    for name, value in addition["state"].items():
+        setattr(metric, name, value)
+    metric._update_count += addition["updates"]
+    metric._computed = None
+    if addition["has_value"]:
+        metric._forward_cache = metric.compute()
+        metric._computed = None
+    metric._reduce_states(earlier)
+
+
+def keep_from_syncing(model: nn.Module) -> None:
+    """Keeps the metrics from adding up the ranks' equal states, if the script has started a process group."""
+    if torch.distributed.is_available() and torch.distributed.is_initialized():
+        for each in model.modules():
+            if isinstance(each, Metric):
+                each.distributed_available_fn = _is_never_available
+
+
+def _is_never_available() -> bool:
+    return False

@@ -1,0 +1,63 @@
+"""Separates nested values into an outline, which all pieces of a micro-batch share, and named arrays of numbers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+import torch
+
+
+class _Leaf(NamedTuple):
+    """The place of a named array in an outline."""
+
+    name: str
+    kind: Literal["tensor", "numpy", "python"]
+    dtype: torch.dtype
+
+
+def outline_of(value: Any, name: str, arrays: dict[str, Any]) -> Any:
+    """Returns the outline of a value, and adds its numbers to `arrays` under names that begin with `name`.
+
+    Raises:
+        TypeError: If the value has anything but numbers, texts, arrays, dictionaries, lists and tuples.
+    """
+    if value is None or isinstance(value, bool | str):
+        return value
+    if isinstance(value, torch.Tensor):
+        return _leaf_of(value.detach(), name, "tensor", arrays)
+    if isinstance(value, np.ndarray | np.generic):
+        return _leaf_of(torch.tensor(value, device="cpu"), name, "numpy", arrays)
+    types = set(map(type, value)) if type(value) is list else {type(value)}
+    if types in ({int}, {float}):
+        return _leaf_of(torch.tensor(np.asarray(value), device="cpu"), name, "python", arrays)
+    if type(value) is dict and all(isinstance(key, str | int) for key in value):
+        return {key: outline_of(each, f"{name}.{key}", arrays) for key, each in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(outline_of(each, f"{name}[{index}]", arrays) for index, each in enumerate(value))
+    raise TypeError(f"{name} has a {type(value).__name__}")
+
+
+def filled(outline: Any, arrays: Mapping[str, Any], devices: Mapping[str, torch.device]) -> Any:
+    """Returns the value with this outline and these arrays, whose tensors go to the devices with their names."""
+    if isinstance(outline, _Leaf):
+        array = arrays[outline.name]
+        array = (array if outline.dtype.is_floating_point else array.round()).to(outline.dtype)
+        if outline.kind == "tensor":
+            return array.to(devices[outline.name])
+        return array.numpy()[()] if outline.kind == "numpy" else array.tolist()
+    if isinstance(outline, dict):
+        return {key: filled(each, arrays, devices) for key, each in outline.items()}
+    if isinstance(outline, list | tuple):
+        return type(outline)(filled(each, arrays, devices) for each in outline)
+    return outline
+
+
+def _leaf_of(array: torch.Tensor, name: str, kind: Any, arrays: dict[str, Any]) -> _Leaf:
+    if array.is_complex() or array.layout != torch.strided:
+        raise TypeError(f"{name} has a complex or sparse tensor")
+    while name in arrays:  # A pass may log the same name several times.
+        name += "+"
+    arrays[name] = array
+    return _Leaf(name, kind, array.dtype)

@@ -1,0 +1,28 @@
+"""Gives access to the package of Lightning that the script uses. The other one may not be installed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from importlib import import_module
+from typing import Any, NamedTuple
+
+
+class Package(NamedTuple):
+    """`lightning.pytorch` or `pytorch_lightning`, which have the same modules with different classes."""
+
+    name: str
+
+    def module(self, path: str) -> Any:
+        """Returns a module by its path in the package, such as "trainer.call"."""
+        return import_module(f"{self.name}.{path}")
+
+    def has_own_hook(self, trainer: Any, hook: str, also_of: Collection[str] = ()) -> bool:
+        """Returns whether the module or a callback has this hook from outside Lightning.
+
+        Args:
+            also_of: The paths of those modules of the package whose hooks count too.
+        """
+        methods = (getattr(each, hook, None) for each in (trainer.lightning_module, *trainer.callbacks))
+        origins = (getattr(each, "__module__", None) or "" for each in methods if each is not None)
+        prefix = f"{self.name}."
+        return any(not each.startswith(prefix) or each.removeprefix(prefix) in also_of for each in origins)

@@ -1,0 +1,163 @@
+"""Takes what a pass of a Lightning module logs and collects out of the module, and repeats that on any rank.
+
+That covers `self.log`, the module's metrics of torchmetrics, what is appended to its lists, the outputs of
+`training_step`, and a wish to stop. In between, the records of a micro-batch's pieces are merged into one.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+
+from pushreduce.integrations.attached.lightning import metric_states
+from pushreduce.integrations.attached.lightning.outlines import filled, outline_of
+from pushreduce.integrations.attached.lightning.package import Package
+from pushreduce.integrations.overrides import overriding
+
+Record = dict[str, Any]
+"""The named arrays of a pass, and its `_Outline`."""
+_OUTLINE = "what training_step logs or returns"
+_MAX_SEARCHED_KEYS = 100
+"""A larger dictionary holds data, such as a vocabulary."""
+
+_Path = tuple[Any, ...]
+"""The name of an attribute that is a list, or the name of a dictionary and the key of a list in it."""
+
+
+class _Log(NamedTuple):
+    """One call of `self.log`, with Lightning's defaults filled in. The value is None for a metric of torchmetrics."""
+
+    hook: str
+    name: str
+    value: Any
+    batch_size: Any
+    options: dict[str, Any]
+
+
+class _Outline(NamedTuple):
+    """All of a record but its arrays."""
+
+    logs: list[_Log]
+    metrics: dict[str, Any]
+    appended: list[tuple[_Path, Any]]
+    differences: list[str]
+    """Clauses that name what the record lacks."""
+    outputs: dict[str, Any]
+    has_loss: bool = False
+    stops: bool = False
+
+
+def is_empty(record: Record) -> bool:
+    """Returns whether the pass has left nothing but its outputs."""
+    outline = record[_OUTLINE]
+    return not (outline.logs or outline.metrics or outline.appended or outline.stops)
+
+
+class Recorder:
+    """Records and replays the passes of a trainer's module."""
+
+    def __init__(self, package: Package, trainer: Any) -> None:
+        self._trainer = trainer
+        self._module = module = trainer.lightning_module
+        self._results = trainer.fit_loop.epoch_loop._results
+        self._batch_size_of = package.module("utilities.data").extract_batch_size
+        self._metrics = metric_states.mergeable_metrics(module)
+        self._devices: dict[str, torch.device] = defaultdict(lambda: module.device)
+        """Where this rank's own passes have kept each array. Another host may have another kind of device."""
+
+    def record(self, run: Callable[[], dict[str, Any]], *, with_outputs: bool) -> Record:
+        """Runs a pass that returns its outputs, and takes out what it has left in the module and the trainer."""
+        arrays: dict[str, Any] = {}
+        outline = _Outline([], {}, [], [], {})
+        ends = {path: (len(each), each[-1:]) for path, each in self._lists().items()}
+        with ExitStack() as stack:
+            stack.enter_context(overriding(self._results, log=partial(self._take_log, outline, arrays)))
+            stack.enter_context(overriding(self._trainer, should_stop=self._trainer.should_stop))
+            was_stopping = self._trainer.should_stop
+            stack.enter_context(metric_states.ungrouped(self._module))
+            for path, metric in self._metrics.items():
+                clause = f"{path}.compute() in training_step covers only its own pass"
+                stack.enter_context(
+                    metric_states.emptied(metric, partial(outline.differences.append, clause))
+                )
+            outputs = run()
+            for path, metric in self._metrics.items():
+                if metric.update_called:
+                    outline.metrics[path] = outline_of(metric_states.addition_to(metric), path, arrays)
+            stops = bool(self._trainer.should_stop) and not was_stopping
+        self._take_appended(ends, outline, arrays)
+        for name, value in outputs.items() if with_outputs else ():
+            try:
+                outline.outputs[name] = outline_of(value, name, arrays)
+            except TypeError as error:
+                outline.outputs[name] = None
+                outline.differences.append(f"hooks get None for an output of training_step, because {error}")
+        self._devices.update({name: each.device for name, each in arrays.items()})
+        return {**arrays, _OUTLINE: outline._replace(has_loss=bool(outputs), stops=stops)}
+
+    def replay(self, record: Record, note_difference: Callable[[str], None]) -> dict[str, Any]:
+        """Leaves in the module and the trainer what the recorded pass did, and returns its outputs."""
+        outline: _Outline = record[_OUTLINE]
+        fill = partial(filled, arrays=record, devices=self._devices)
+        for clause in outline.differences:
+            note_difference(clause)
+        for path, addition in outline.metrics.items():
+            metric_states.add(self._metrics[path], fill(addition))
+        for (name, *keys), items in outline.appended:
+            container = getattr(self._module, name)
+            (container.setdefault(*keys, []) if keys else container).extend(fill(items))
+        for log in outline.logs:
+            path = log.options["metric_attribute"]
+            value = self._module.get_submodule(path) if log.value is None else fill(log.value)
+            self._results.log(log.hook, log.name, value, batch_size=fill(log.batch_size), **log.options)
+        self._trainer.should_stop |= outline.stops
+        return {"loss": torch.zeros(()), **fill(outline.outputs)} if outline.has_loss else {}
+
+    def _take_log(
+        self, outline: _Outline, arrays: dict[str, Any], hook: str, name: str, value: Any, **options: Any
+    ) -> None:
+        """Replaces the method to which `self.log` passes a value that it has checked."""
+        del options["sync_dist_fn"], options["sync_dist_group"]
+        options["reduce_fx"] = getattr(options["reduce_fx"], "__name__", options["reduce_fx"])
+        is_tensor = isinstance(value, torch.Tensor)
+        size = options.pop("batch_size")
+        if size is not None:
+            size = outline_of(size, f"the batch_size of {name}", arrays)
+        elif is_tensor and options["on_epoch"] and options["reduce_fx"] in ("mean", "avg"):
+            size = self._batch_size_of(self._results.batch)  # That is the whole micro-batch.
+        value = outline_of(value, name, arrays) if is_tensor else None
+        outline.logs.append(_Log(hook, name, value, size, options))
+
+    def _lists(self) -> dict[_Path, list[Any]]:
+        """Returns the lists among the module's attributes, and in those that are dictionaries."""
+        found: dict[_Path, Any] = {}
+        for name, value in vars(self._module).items():
+            found[name,] = value
+            if isinstance(value, dict) and len(value) <= _MAX_SEARCHED_KEYS:
+                found.update({(name, key): each for key, each in value.items() if isinstance(key, str | int)})
+        return {path: each for path, each in found.items() if type(each) is list}
+
+    def _take_appended(
+        self, ends: dict[_Path, tuple[int, list[Any]]], outline: _Outline, arrays: dict[str, Any]
+    ) -> None:
+        """Removes the new items from the module's lists, given each one's earlier length and last item."""
+        for path, items in self._lists().items():
+            if path not in ends and len(path) == 1:  # The pass has assigned it.
+                continue
+            name = ".".join(map(str, path))
+            length, last = ends.get(path, (0, []))
+            own = f"the values in {type(self._module).__name__}.{name} come from each host's own passes"
+            if len(items) < length or (last and items[length - 1] is not last[0]):
+                outline.differences.append(own)
+            elif len(items) > length:
+                try:
+                    outline.appended.append((path, outline_of(items[length:], name, arrays)))
+                except TypeError:
+                    outline.differences.append(own)
+                else:
+                    del items[length:]

@@ -1,0 +1,164 @@
+"""Changes Lightning's loop so that the ranks can divide the micro-batches of each step.
+
+Every rank draws all micro-batches. Lightning hands them over one at a time, so they are held until the last one of the
+step has come. Each rank then computes its pieces, and all get what the passes have logged. Only then do the held
+micro-batches reach `on_train_batch_end`. If the work cannot be divided, every rank runs Lightning's own loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from copy import deepcopy
+from functools import partial
+from typing import Any
+
+import torch
+
+from pushreduce.integrations.attached.lightning.division import Division, MicroBatch
+from pushreduce.integrations.attached.lightning.package import Package
+from pushreduce.integrations.overrides import overriding, wrapping
+
+_BATCH_END = "on_train_batch_end"
+
+
+class DividedSteps:
+    """One rank's changes to Lightning's steps, for one fit. A method that takes `original` wraps Lightning's."""
+
+    def __init__(self, package: Package, trainer: Any) -> None:
+        self._package = package
+        self._trainer = trainer
+        self._loop = trainer.fit_loop.epoch_loop
+        self._optimization = self._loop.automatic_optimization
+        self._division: Division | None = None
+        self._held: list[MicroBatch] = []
+        self._skips_batch_end = False
+        """Whether Lightning's coming calls of `on_train_batch_end` are for a micro-batch that is held."""
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Returns the context in which the trainer's loops run."""
+        with ExitStack() as stack:
+            if self._trainer.optimizers[0].batches.is_announced:
+                call = self._package.module("trainer.call")
+                stack.enter_context(wrapping(call, _call_callback_hooks=self._call_hook))
+                stack.enter_context(wrapping(call, _call_lightning_module_hook=self._call_hook))
+                stack.enter_context(wrapping(self._loop, advance=self._advance))
+                stack.enter_context(wrapping(self._optimization, run=self._run))
+                stack.enter_context(wrapping(self._trainer.strategy, optimizer_step=self._optimizer_step))
+            yield
+
+    @property
+    def is_in_pass(self) -> bool:
+        """Whether the caller is inside a pass that not all ranks run."""
+        return self._division is not None and self._division.is_in_pass
+
+    def before_validation(self) -> None:
+        """Delivers what has been logged so far. It is collective."""
+        if self._division is not None:
+            self._division.deliver_late_records()
+            if self._held:
+                self._division.source.note_difference(
+                    "a validation in the middle of a step comes before the passes of that step"
+                )
+
+    def end_epoch(self) -> None:
+        """Completes the epoch's passes, and delivers what they have logged. It is collective."""
+        self._run_held_everywhere()
+
+    def _divided(self) -> Division:
+        """Returns the division for the present optimizer, which a hook may have replaced."""
+        (optimizer,) = self._trainer.optimizers
+        if self._division is None or self._division.optimizer is not optimizer:
+            self._division = Division(self._package, self._trainer, optimizer)
+        return self._division
+
+    def _advance(self, original: Callable[..., None], fetcher: Any) -> None:
+        self._skips_batch_end = False
+        if (
+            self._held and self._loop._accumulated_batches_reached()
+        ):  # The last one was None, so no step came.
+            self._run_held_everywhere()
+        original(fetcher)
+
+    def _call_hook(
+        self, original: Callable[..., Any], trainer: Any, hook: str, *rest: Any, **keywords: Any
+    ) -> Any:
+        if trainer is self._trainer and hook == _BATCH_END and self._skips_batch_end:
+            return None
+        return original(trainer, hook, *rest, **keywords)
+
+    # -- divided steps ---------------------------------------------------------------------------------------------
+
+    def _run(self, original: Callable[..., Any], optimizer: Any, batch_idx: int, arguments: Any) -> Any:
+        """Takes one micro-batch of automatic optimization, and returns the `outputs` for the hooks."""
+        division = self._divided()
+        if not division.source.is_repeated_everywhere:
+            own = MicroBatch(arguments, batch_idx, deepcopy(self._loop.batch_progress))
+            if self._loop._should_accumulate():
+                self._held.append(own)
+                self._skips_batch_end = True
+                return {}
+            division.review([*self._held, own])
+            if not division.source.is_repeated_everywhere:
+                return self._step(division, own)
+            self._run_held_everywhere()
+        with optimizer.no_sync():
+            return original(optimizer, batch_idx, arguments)
+
+    def _step(self, division: Division, last: MicroBatch) -> dict[str, Any]:
+        outputs: dict[str, Any] = {}
+
+        def closure() -> torch.Tensor | None:
+            nonlocal outputs
+            *held, _ = micro_batches = [*self._held, last]
+            self._held = []
+            *earlier_records, last_record = division.compute(micro_batches)
+            for micro_batch, record in zip(held, earlier_records, strict=True):
+                with micro_batch.as_current(self._loop):
+                    self._end_batch(micro_batch, division.deliver(record))
+            outputs = division.deliver(last_record)
+            # With None, Lightning's `GradScaler` skips the step, which it must do on all ranks or on none.
+            if last_record is not None:
+                return outputs.get("loss")
+            return torch.zeros(()) if division.source.worker.gradients else None
+
+        self._optimization._optimizer_step(last.batch_idx, closure)
+        return outputs
+
+    def _end_batch(self, micro_batch: MicroBatch, outputs: Any) -> None:
+        call = self._package.module("trainer.call")
+        arguments = self._trainer, _BATCH_END, outputs, micro_batch.inputs, micro_batch.batch_idx
+        with overriding(self, _skips_batch_end=False):
+            call._call_callback_hooks(*arguments)
+            call._call_lightning_module_hook(*arguments)
+
+    # -- steps that every rank computes ----------------------------------------------------------------------------
+
+    def _run_held_everywhere(self) -> None:
+        if self._division is None:
+            return
+        self._division.deliver_late_records()
+        held, self._held = self._held, []
+        optimizer = self._division.optimizer
+        run = partial(type(self._optimization).run, self._optimization, optimizer)
+        for micro_batch in held:
+            with micro_batch.as_current(self._loop):
+                with optimizer.no_sync():
+                    outputs = run(micro_batch.batch_idx, micro_batch.arguments)
+                self._end_batch(micro_batch, outputs)
+
+    def _optimizer_step(
+        self, original: Callable[..., Any], optimizer: Any, closure: Callable[[], Any], **keywords: Any
+    ) -> Any:
+        """Takes a step of automatic or manual optimization."""
+        source = self._divided().source
+        if not source.is_repeated_everywhere:
+            return original(optimizer, closure, **keywords)
+
+        def repeated() -> Any:
+            results = []
+            source.accumulate(1, lambda _: results.append(closure()), source.ranks.size)
+            return results[0]
+
+        return original(optimizer, repeated, **keywords)

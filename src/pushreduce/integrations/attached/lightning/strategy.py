@@ -1,0 +1,142 @@
+"""The strategy of a Lightning `Trainer` that sees one process with one device, while all hosts train together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import torch
+
+from pushreduce.algorithms import AUTO
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.agent import client
+from pushreduce.engine import process
+from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.integrations.attached.lightning import facts, files
+from pushreduce.integrations.attached.lightning.fit import SharedFit
+from pushreduce.integrations.attached.lightning.metric_states import keep_from_syncing
+from pushreduce.integrations.attached.lightning.package import Package
+from pushreduce.integrations.lightning_consensus import ConsensusStrategy
+from pushreduce.integrations.overrides import wrapping
+
+
+def strategy_for(package: Package) -> UnawareStrategy:
+    """Returns a strategy for a `Trainer` of this package."""
+    base = package.module("strategies").SingleDeviceStrategy
+    kind: type[UnawareStrategy] = type(UnawareStrategy.__name__, (UnawareStrategy, base), {})
+    return kind(package)
+
+
+class UnawareStrategy(ConsensusStrategy):
+    """A mixin for Lightning's `SingleDeviceStrategy`. Outside `fit`, each process computes everything by itself."""
+
+    def __init__(self, package: Package) -> None:
+        given = client().assignment
+        super().__init__("process", {"algorithm": given.algorithm or AUTO, **given.settings})
+        self._package = package
+        self._fit: SharedFit | None = None
+        self._has_saved = True
+        """Whether this process has written the last checkpoint itself."""
+        self.parallel_devices: list[torch.device] = []  # The trainer sets them.
+        # Lightning would otherwise look for a launcher, which starts MPI.
+        self.cluster_environment = package.module("plugins.environments").LightningEnvironment()
+
+    @property
+    def root_device(self) -> torch.device:
+        return self.parallel_devices[0]
+
+    @contextmanager
+    def running(self, trainer: Any) -> Iterator[None]:
+        """Returns the context of one call of `fit`, `validate`, `test` or `predict`."""
+        is_fit = trainer.state.fn == "fit"
+        is_first = not process.is_initialised()
+        if is_first or is_fit:
+            client().is_attached = True
+        if is_first:
+            process.init(worker="host", process_group=False)
+        if not client().is_attached:  # The script knows of the ranks, and only some of them may be here.
+            yield
+            return
+        ranks = process.own_communicator()
+        with ExitStack() as self._changes:
+            if is_first or is_fit:
+                self._changes.enter_context(files.preparing_data_in_turn(trainer, ranks))
+            self._changes.enter_context(files.sharing_logs(self._package, trainer, ranks))
+            yield
+
+    def setup(self, trainer: Any) -> None:
+        keep_from_syncing(self.lightning_module)
+        if process.local_rank() > 0 and trainer.progress_bar_callback is not None:
+            trainer.progress_bar_callback.disable()
+        if trainer.state.fn != "fit":
+            super().setup(trainer)
+            return
+        ranks = process.own_communicator()
+        facts.compare_set_up(trainer, ranks)
+        fit = SharedFit(self._package, trainer, ranks)
+        fit.share_generators()  # `configure_optimizers` may begin to load the data.
+        super().setup(trainer)
+        self._is_fitting = True
+        self._running = []
+        self._arguments["divide_batches"] = ranks.size > 1
+        self.follow_optimizers(trainer)
+        self._fit = self._changes.enter_context(fit.installed())
+        for each in trainer.checkpoint_callbacks:
+            if hasattr(each, "_link_checkpoint"):
+                self._changes.enter_context(wrapping(each, _link_checkpoint=self._link_own_checkpoint))
+
+    def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
+        if len(self.optimizers) > 1 and process.size() > 1:
+            raise UsageError(
+                "the hosts cannot divide the steps of a module with several optimizers: return one optimizer with "
+                "several parameter groups from configure_optimizers, or run the script on one machine"
+            )
+        if isinstance(optimizer, DistributedOptimizer):
+            raise UsageError(
+                "configure_optimizers returns a DistributedOptimizer, but pushreduce run wraps the optimizer itself: "
+                "return the plain one, and name the algorithm with --algorithm"
+            )
+        return super()._wrap(optimizer)
+
+    def end_epoch(self) -> None:
+        """Gives the script's hooks at the end of an epoch the consensus model."""
+        trainer = self.lightning_module.trainer
+        may_read = self._package.has_own_hook(trainer, "on_train_epoch_end", ["callbacks.weight_averaging"])
+        self._rendezvous.end_epoch(wants_consensus=may_read)
+
+    def teardown(self) -> None:
+        self._fit = None
+        super().teardown()
+
+    # -- decisions -------------------------------------------------------------------------------------------------
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Lightning broadcasts paths, which each host keeps, and decisions by the clock, which all must share."""
+        return self._decide(obj) if isinstance(obj, bool) else obj
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # Lightning's name
+        """Lightning asks with `all` whether a checkpoint is the best, and without it whether a file exists here."""
+        return self._decide(decision) if all else decision
+
+    def _decide(self, decision: bool) -> bool:
+        return decision if self._fit is None else self._fit.decide(decision)
+
+    # -- checkpoints -----------------------------------------------------------------------------------------------
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        if self._rendezvous.others_ended:  # It would hold this rank's model instead of the consensus model.
+            return
+        ranks = process.own_communicator() if self._is_fitting and not self._has_failed else None
+        with files.writing_once(filepath, ranks) as self._has_saved:
+            if self._has_saved:
+                super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        if self._has_saved:
+            with suppress(FileNotFoundError):  # A process with the same folder may have removed it.
+                super().remove_checkpoint(filepath)
+
+    def _link_own_checkpoint(self, original: Callable[..., None], *arguments: Any) -> None:
+        if self._has_saved:
+            original(*arguments)
