@@ -30,12 +30,14 @@ def weights_in(folder):
 
 def test_auto_hides_a_slow_link_behind_a_forecast_and_gives_nearly_one_machines_model(hosts, monkeypatch):  # noqa: F811
     monkeypatch.setattr(test_run, "WITHOUT_COST", ON_SLOW_LINK)
-    jobs = hosts.start_both(SCRIPT, "0.05")
-    alone = run_command(python(SCRIPT, "0"), cwd=hosts.disk("alone"), timeout_seconds=SECONDS)
+    jobs = hosts.start_both(SCRIPT, "0.05", "1")
+    alone = run_command(python(SCRIPT, "0", "1", "2"), cwd=hosts.disk("alone"), timeout_seconds=SECONDS)
     assert alone.exit_code == 0, alone.output
     output, _ = finish(jobs)
     assert "you get nearly the same model as one machine's" in output
     assert "hides that time behind a forecast" in output, output
-    first, second, expected = (weights_in(hosts.disk(each) / "out") for each in (0, 1, "alone"))
+    first, second, expected = (weights_in(hosts.disk(each) / "out1") for each in (0, 1, "alone"))
+    reshuffled, untrained = (weights_in(hosts.disk("alone") / each) for each in ("out2", "first"))
     assert first.equal(second)
-    assert first.dist(expected) < 0.1 * expected.dist(weights_in(hosts.disk("alone") / "first"))
+    assert first.dist(expected) < 0.5 * reshuffled.dist(expected)
+    assert first.dist(expected) < 0.15 * untrained.dist(expected)

@@ -399,8 +399,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         # Without this, a scheduler warns about the order of calls if the first update is delayed.
         for each in parts_of(self.wrapped):
             torch_private.mark_as_stepped(each)
-        scaling = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
-        is_usable = self.algorithm.updater.unscale(*scaling)
+        found_inf = getattr(self, "found_inf", None)
+        if found_inf is not None:
+            self.batches.source.note_loss_scaling()
+        is_usable = self.algorithm.updater.unscale(getattr(self, "grad_scale", None), found_inf)
         self.batches.step(num_samples, is_usable=is_usable)
 
     @uncompiled

@@ -1,4 +1,7 @@
-"""A script for one machine that trains a small Llama. Its argument is the seconds that a GPU would need for a row."""
+"""A script for one machine that trains a small Llama.
+
+Its arguments are the seconds that a GPU would need for a row, and the seeds of the data's order, one for each training.
+"""
 
 import sys
 import time
@@ -16,17 +19,24 @@ def sample(first, stride, length):
     return {"input_ids": tokens, "labels": tokens.masked_fill(torch.arange(12) >= length, -100)}
 
 
-torch.manual_seed(1)
-rows = [sample(first, 1 + first % 3, length) for first, length in torch.randint(4, 32, (400, 2))]
-config = LlamaConfig(
-    vocab_size=32, hidden_size=64, intermediate_size=128, num_hidden_layers=1, num_attention_heads=2
-)
-model = LlamaForCausalLM(config)
-model.save_pretrained("first")
-model.register_forward_pre_hook(wait_for_gpu, with_kwargs=True)
-arguments = TrainingArguments(
-    "out", per_device_train_batch_size=16, learning_rate=3e-4, max_steps=20, report_to=[], use_cpu=True
-)
-trainer = Trainer(model, arguments, train_dataset=rows)
-trainer.train()
-trainer.save_model()
+for seed in map(int, sys.argv[2:]):
+    torch.manual_seed(1)
+    rows = [sample(first, 1 + first % 3, length) for first, length in torch.randint(4, 32, (400, 2))]
+    config = LlamaConfig(
+        vocab_size=32, hidden_size=64, intermediate_size=128, num_hidden_layers=1, num_attention_heads=2
+    )
+    model = LlamaForCausalLM(config)
+    model.save_pretrained("first")
+    model.register_forward_pre_hook(wait_for_gpu, with_kwargs=True)
+    arguments = TrainingArguments(
+        f"out{seed}",
+        per_device_train_batch_size=16,
+        learning_rate=3e-4,
+        max_steps=20,
+        seed=seed,
+        report_to=[],
+        use_cpu=True,
+    )
+    trainer = Trainer(model, arguments, train_dataset=rows)
+    trainer.train()
+    trainer.save_model()

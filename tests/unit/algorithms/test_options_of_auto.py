@@ -72,3 +72,24 @@ def test_the_promise_for_a_short_job_includes_its_start_and_its_last_drain():
 @pytest.mark.parametrize(("sending_rows", "bits"), [(0, 4), (2, 8), (8, 16)])
 def test_it_sends_more_bits_if_the_backward_pass_hides_them(sending_rows, bits):
     assert best_option(facts(32 / 0.3, job=Job(16, sending_rows=sending_rows))).candidate.bits == bits
+
+
+@pytest.mark.parametrize("link_bits", [2000, 9, 1.5])
+def test_a_known_difference_is_named_and_rules_out_the_same_model(link_bits):
+    given = facts(link_bits, job=Job(16, differences=("this differs", "so does that")))
+    line = reason_for(best_option(given), given)
+    assert "the same" not in line
+    assert ". Unlike on one machine, this differs; so does that. " in line
+
+
+def test_it_says_if_hosts_must_idle():
+    option = best_option(given := facts(2000, job=Job(1)))
+    assert "work for only 1 of the 2 processes, so the others must idle" in reason_for(option, given)
+    assert warning_about(option, given).endswith("a step would need a micro-batch for each process")
+
+
+def test_work_that_all_ranks_repeat_promises_no_gain():
+    option = best_option(given := facts(2000, job=Job(3, least_rows=6, computed_rows=6)))
+    assert "as fast as on the fastest host alone" in reason_for(option, given)
+    assert option.seconds >= given.batch.alone
+    assert warning_about(option, given)

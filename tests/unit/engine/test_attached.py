@@ -1,6 +1,8 @@
 """The parts of `pushreduce run` that work inside a script without any other host."""
 
+import os
 import subprocess
+import sys
 import venv
 
 import pytest
@@ -33,3 +35,18 @@ def test_a_state_is_read_as_it_was_written_or_called_damaged(damage, tmp_path):
     path.write_bytes(damage(path.read_bytes()))
     with pytest.raises(UsageError, match="is damaged"):
         state_file.read(path)
+
+
+@pytest.mark.slow
+def test_a_restart_continues_the_run_of_wandb_after_the_script_has_logged_in(tmp_path):
+    program = """if True:
+        import wandb
+        from pushreduce.integrations.attached.last_step import _continuing_wandb_run
+        wandb.login()
+        with _continuing_wandb_run("earlier1"):
+            assert wandb.init().id == "earlier1"
+        wandb.finish()
+        assert wandb.init().id != "earlier1"
+    """
+    variables = {**os.environ, "WANDB_MODE": "disabled", "WANDB_ERROR_REPORTING": "false"}
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=variables, check=True, timeout=200)

@@ -108,7 +108,7 @@ def test_a_busy_start_does_not_decide_the_job(capsys):
     _, apart = job.compared_on(2)
     assert job.names == ["allreduce", "pipesgd"]
     assert apart < 0.1
-    assert " on, you get nearly the same steps" in capsys.readouterr().err
+    assert " on, you get nearly one machine's steps" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -213,3 +213,23 @@ def test_a_review_never_loses_the_optimizer_state_of_an_only_worker(fast_rank, n
         2, ranks_per_host=1, average_seconds=lambda size, _: 8 * size / NUM_WEIGHTS / link.bits
     )
     assert cluster.run(body)[fast_rank] == (name, 40)
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "allreduce"])
+def test_a_prepared_loop_is_told_what_sees_only_a_part_of_its_batch(algorithm, capsys):
+    def train(ranks):
+        model = nn.Sequential(nn.Linear(16, 4), nn.BatchNorm1d(4))
+        optimizer = DistributedOptimizer(
+            torch.optim.SGD(model.parameters(), 0.1), model, algorithm, communicator=ranks
+        )
+        for inputs in optimizer.prepare(DataLoader(INPUTS[: 6 * BATCH_SIZE], BATCH_SIZE)):
+            ranks.clock.sleep(1.0)
+            optimizer.zero_grad()
+            model(inputs).sin().mean().backward()
+            optimizer.step()
+        optimizer.finish()
+
+    SimulatedCluster(2, ranks_per_host=1).run(train)
+    output = capsys.readouterr().err
+    assert "the same model" not in output
+    assert output.count("BatchNorm normalises each rank's part") == output.count("in-batch negatives") == 1

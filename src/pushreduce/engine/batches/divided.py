@@ -128,6 +128,9 @@ class DividedScript(DividedBatches, BatchSource):
         if not self._awaits_choice:
             self._say(f"unlike on one machine, {clause}")
 
+    def note_loss_scaling(self) -> None:
+        self.note_difference("an overflow in float16 may skip other samples, or shift the schedule by a step")
+
     @property
     def _awaits_choice(self) -> bool:
         return self._automatic is not None and not self._automatic.is_final

@@ -17,6 +17,9 @@ class BatchSource(ABC):
             is_usable: It is False if the gradients have overflowed.
         """
 
+    def note_loss_scaling(self) -> None:
+        """Runs before a step whose loss a `GradScaler` has scaled, if that is known."""
+
     def after_step(self) -> None:
         """Runs when the clock has timed that step."""
 

@@ -97,7 +97,9 @@ def combined(operation: Operation, values: Sequence[Any]) -> Any:
     if operation == "concatenate":
         return torch.cat(list(values))
     stacked = torch.stack(list(values))
-    return {"sum": stacked.sum, "max": stacked.amax, "min": stacked.amin}[operation](0)
+    if operation == "sum":
+        return stacked.sum(0)
+    return stacked.amax(0) if operation == "max" else stacked.amin(0)
 
 
 @contextmanager

@@ -318,6 +318,7 @@ class DividedTrainer:
         if (scaler := trainer.accelerator.scaler) is not None:
             # A scaler gets its scale at the first pass, but a rank without any needs it too.
             scaler.scale(torch.zeros((), device=trainer.args.device))
+            self._source.note_loss_scaling()
         self._source.expect_steps(trainer.state.max_steps)
         self._logs.begin_step()
         with self._effects.watching(self._source):
