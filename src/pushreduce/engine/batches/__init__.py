@@ -8,6 +8,6 @@ forward and backward pass computes. There are two policies:
 | `divided.py` | Take equal steps, and divide every batch by their speeds | `loop/divided_loop.py` |
 | `queued.py` | Take unequal steps, and are assigned their batches from a queue | `queued_loop.py` |
 
-`loader.py` connects a script's `DataLoader` to either. A trainer whose micro-batches cannot be cut uses
-`micro_batches.py`.
+`loader.py` connects a script's `DataLoader` to either. A trainer whose ranks all have the micro-batches of each
+step uses `micro_batches.py`.
 """

@@ -96,14 +96,14 @@ class DividedScript(DividedBatches, BatchSource):
         self.clock = clock
         self._automatic = automatic
         self._differences: list[str] = []
-        self._inexact_values: set[str] = set()
+        self._notices: set[str] = set()
         self.give_each(0)
         if automatic is not None:
             automatic.shares = self.shares
         elif not worker.algorithm.follows_shares:
             self._say(
-                "this algorithm divides each batch equally, and its result is not that of one machine: pass "
-                'algorithm="auto" for that'
+                "this algorithm divides each batch equally, and its result is not that of one machine: choose "
+                "the algorithm auto for that"
             )
 
     def give_each(self, least: int, computed_rows: int | None = None) -> None:
@@ -136,13 +136,17 @@ class DividedScript(DividedBatches, BatchSource):
         return self._automatic is not None and not self._automatic.is_final
 
     def note_inexact_value(self, name: str) -> None:
-        """Warns once of a logged value whose reduction over the pieces of a micro-batch is not known."""
-        if name not in self._inexact_values:
-            self._inexact_values.add(name)
-            self._say(
-                f"warning: the logged {name!r} may differ from one machine's, because it is taken for a mean over the "
-                "rows of each micro-batch. That does not change the gradients"
-            )
+        """Warns of a logged value whose reduction over the pieces of a micro-batch is not known."""
+        self.say_once(
+            f"warning: the logged {name!r} may differ from one machine's, because it is taken for a mean over the "
+            "rows of each micro-batch. That does not change the gradients"
+        )
+
+    def say_once(self, notice: str) -> None:
+        """Prints a notice on rank 0, unless it has been printed before."""
+        if notice not in self._notices:
+            self._notices.add(notice)
+            self._say(notice)
 
     def expect_steps(self, num_steps: float) -> None:
         """Tells `auto` the length of the job. It must be the same on all ranks."""

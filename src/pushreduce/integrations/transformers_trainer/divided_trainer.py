@@ -118,6 +118,8 @@ class DividedTrainer:
         """The epoch's last inputs, once they are drawn, if they may have fewer samples than the others."""
         self._exhausted: Iterator[Any] | None = None
         self._collected: list[MicroBatch] = []
+        self._has_mean_gradient = True
+        """Whether the trainer's clipping has seen the gradient of the whole last step."""
         self._effects = SideEffects([trainer], merged_attributes(trainer))
         self._changes = ExitStack()
 
@@ -323,6 +325,8 @@ class DividedTrainer:
         self._logs.begin_step()
         with self._effects.watching(self._source):
             losses = self._compute(partial(original, model))
+        early = self._source.worker.early_average
+        self._has_mean_gradient = early is not None and early.is_averaged
         trainer.accelerator.sync_gradients = True
         self._collected = []
         return self._loss_of_step(losses)
@@ -434,6 +438,11 @@ class DividedTrainer:
 
     def _before_log(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
         self._logs.merge_if_due()
+        if self._trainer.control.should_log and not self._has_mean_gradient:
+            self._source.say_once(
+                "the logged grad_norm is that of one rank's part of a step, because this algorithm has the mean "
+                "gradient only later"
+            )
         original(*arguments, **keywords)
 
     def _end_training(self, unlogged: torch.Tensor) -> None:
