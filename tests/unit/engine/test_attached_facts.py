@@ -3,6 +3,7 @@
 import dataclasses
 import importlib
 import sys
+import time
 from argparse import Namespace
 
 import pytest
@@ -94,6 +95,7 @@ def test_a_setting_of_a_plain_model_is_named(name, values, subject):
         ("hub_token", ("one", "another")),
         ("args", (Namespace(out="a"), Namespace(out="b"))),
         ("_seconds", (1, 2)),
+        ("began", (time.time(), time.time() + 5)),
     ],
 )
 def test_models_may_differ_in_what_describes_their_hosts(name, values):

@@ -40,7 +40,7 @@ _OUTAGE_SECONDS_IF_RESUMABLE = 10
 _SECONDS_TO_TELL_OTHERS = 5.0
 _SECONDS_TO_EXPLAIN = 10.0
 _SECONDS_TO_FORGIVE = 3600.0
-_SECONDS_TO_FIND_JOB = 12.0
+_SECONDS_TO_FIND_JOB = 7.0
 """A host that has left a running job looks for it this long when it returns."""
 _MAX_ERROR_LENGTH = 20_000
 _CRASHED = "the script has crashed on this host"

@@ -6,6 +6,7 @@ import dataclasses
 import inspect
 import os
 import re
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from enum import Enum
@@ -23,7 +24,8 @@ _Settings = Iterator[tuple[str, str]]
 
 _OF_HOST = re.compile(
     r"(^|_)(dirs?|directory|folder|path|file|root|workers|threads|devices?|gpus?|host|hostname|pid|rank|version|cache"
-    r"|dtype|checkpointing|flash|inplace|timestamp)(_|$)|^(training|architectures|run_name|start_time|is_main.*)$"
+    r"|dtype|checkpointing|flash|inplace|timestamp)(_|$)|^(training|architectures|run_name|is_(main|master).*)$"
+    r"|(^|_)(time|process|process_index)$"
 )
 """These names describe the machine, its libraries or a way to save memory. A low rank shows in the weights' shapes."""
 _OF_SECRET = re.compile(r"(^|_)(token|key|secret|password)$")
@@ -34,6 +36,7 @@ _OF_ADAPTERS = ("r", "lora_alpha", "lora_dropout", "use_rslora")
 _MAX_ENTRIES = 200
 """A larger collection holds data, such as a vocabulary, and not settings."""
 _MAX_DEPTH = 4
+_SECONDS_PER_DAY = 86_400
 _MAX_TEXT_LENGTH = 80
 
 
@@ -127,13 +130,14 @@ def _entries_in(value: object) -> Mapping[Any, Any]:
 
 
 def _text_of(value: object) -> str | None:
-    """Returns the text of a plain value, or None for a path, a device or any other object."""
+    """Returns the text of a plain value, or None for a path, a device, a time of day or any other object."""
     if isinstance(value, Enum):
         return _text_of(value.value)
     if isinstance(value, bool | None):
         return str(value)
     if isinstance(value, Real):
-        return f"{float(value):.12g}"
+        is_clock_reading = abs(float(value) - time.time()) < _SECONDS_PER_DAY
+        return None if is_clock_reading else f"{float(value):.12g}"
     if isinstance(value, str):
         return None if _PATH_OR_DEVICE.search(value) or os.path.exists(value) else value
     if inspect.isfunction(value) or inspect.isbuiltin(value):
