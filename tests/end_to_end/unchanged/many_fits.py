@@ -110,6 +110,12 @@ def accumulated_negatives():
 
 
 @job
+def shrinking_accumulation():
+    schedule = pl.callbacks.GradientAccumulationScheduler({0: 4, 1: 1})
+    return fit(Contrastive(), callbacks=[schedule])
+
+
+@job
 def batch_norm():
     module = Plain()
     module.net[1] = nn.Sequential(nn.Tanh(), nn.BatchNorm1d(8), nn.Dropout(0.2))
@@ -153,6 +159,17 @@ def manual_optimization():
     module = Module()
     module.automatic_optimization = False
     return fit(module)
+
+
+@job
+def rate_set_in_step():
+    class Module(Plain):
+        def training_step(self, batch, batch_idx):
+            self.optimizers().param_groups[0]["lr"] = 0.01 * (self.global_step + 1)
+            self.trainer.should_stop = self.global_step == 2
+            return super().training_step(batch, batch_idx)
+
+    return fit(Module(), DataLoader(DATA, 43))  # The last batch has a single row.
 
 
 @job
@@ -263,6 +280,16 @@ def counter():
             return super().training_step(batch, batch_idx)
 
     return fit(Module())
+
+
+@job
+def direct_log():
+    class Module(Plain):
+        def training_step(self, batch, batch_idx):
+            self.logger.experiment.add_scalar("rows", len(batch[0]))
+            return super().training_step(batch, batch_idx)
+
+    return fit(Module(), logger=pl.loggers.TensorBoardLogger("direct"))
 
 
 @job

@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
@@ -68,9 +67,9 @@ class Division:
         if math.isfinite(self._num_job_steps):
             self.source.expect_steps(self._num_job_steps)
         schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
-        owners = [*trainer.callbacks, *schedulers, SimpleNamespace(param_groups=optimizer.param_groups)]
-        self._rule = CutRule(self.source, Layout(), None, owners, "accumulate_grad_batches")
-        self._side_effects = SideEffects(owners)
+        self._owners = [*trainer.callbacks, *schedulers]
+        self._begin_rule()
+        self._side_effects = SideEffects(self._owners)
         self._recorder = Recorder(package, trainer)
         self._logged = LoggedValues(self.source)
         self._num_steps = 0
@@ -83,6 +82,12 @@ class Division:
             self.source.note_difference(
                 "each step has the batch of one device, and not of all the Trainer's devices"
             )
+
+    def _begin_rule(self) -> None:
+        """Starts the rule for the present number of micro-batches in a step, which a callback may change."""
+        self._accumulation: int = self._trainer.accumulate_grad_batches
+        self.source.count_rows(self._accumulation)
+        self._rule = CutRule(self.source, Layout(), None, self._owners, "accumulate_grad_batches")
 
     def _repeat_if_indivisible(self) -> None:
         is_in_signature = self._package.module("utilities.signature_utils").is_param_in_hook_signature
@@ -104,11 +109,13 @@ class Division:
         inputs = [each.inputs for each in micro_batches]
         if self._num_steps == 0:
             self._compare_first_batch(inputs[0])
+        if self._accumulation != self._trainer.accumulate_grad_batches:
+            self._begin_rule()
         self._num_steps += 1
         is_last = self._trainer.global_step + 1 == self._num_job_steps
         self._rule.review(inputs, partial(self._run_trial, micro_batches), is_last=is_last)
         # Only one rank could compute anyway, and like this all have what a pass keeps in the module.
-        if self._rule.is_whole and self._trainer.accumulate_grad_batches == 1:
+        if self._rule.is_whole and self._accumulation == 1:
             self.source.repeat_everywhere()
 
     def compute(self, micro_batches: Sequence[MicroBatch]) -> list[Record | None]:
@@ -139,7 +146,8 @@ class Division:
         if record is None:
             return {}
         self._has_logged |= not is_empty(record)
-        return self._recorder.replay(record, self.source.note_difference)
+        with self._trainer.precision_plugin.train_step_context():  # It may set the type of a metric's value.
+            return self._recorder.replay(record, self.source.note_difference)
 
     def deliver_late_records(self) -> None:
         """Delivers the records of the steps in which the ranks have not merged them. It is collective."""

@@ -1,14 +1,16 @@
 """Takes what a pass of a Lightning module logs and collects out of the module, and repeats that on any rank.
 
 That covers `self.log`, the module's metrics of torchmetrics, what is appended to its lists, the outputs of
-`training_step`, and a wish to stop. In between, the records of a micro-batch's pieces are merged into one.
+`training_step`, learning rates that it sets, and a wish to stop. In between, the records of a micro-batch's pieces are
+merged into one.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,11 +19,16 @@ import torch
 from pushreduce.integrations.attached.lightning import metric_states
 from pushreduce.integrations.attached.lightning.outlines import filled, outline_of
 from pushreduce.integrations.attached.lightning.package import Package
-from pushreduce.integrations.overrides import overriding
+from pushreduce.integrations.overrides import overriding, wrapping
 
 Record = dict[str, Any]
 """The named arrays of a pass, and its `_Outline`."""
 _OUTLINE = "what training_step logs or returns"
+_REDUCTIONS: dict[str, Any] = {
+    f"{each.__module__}.{each.__name__}": each
+    for each in (torch.mean, torch.sum, torch.max, torch.min, sum, max, min)
+}
+"""The functions that Lightning accepts as `reduce_fx`, by names that can be sent."""
 _MAX_SEARCHED_KEYS = 100
 """A larger dictionary holds data, such as a vocabulary."""
 
@@ -48,6 +55,8 @@ class _Outline(NamedTuple):
     differences: list[str]
     """Clauses that name what the record lacks."""
     outputs: dict[str, Any]
+    settings: list[tuple[int, str, Any]]
+    """The entries of the optimizer's groups that the pass has assigned, each with the number of its group."""
     has_loss: bool = False
     stops: bool = False
 
@@ -55,7 +64,7 @@ class _Outline(NamedTuple):
 def is_empty(record: Record) -> bool:
     """Returns whether the pass has left nothing but its outputs."""
     outline = record[_OUTLINE]
-    return not (outline.logs or outline.metrics or outline.appended or outline.stops)
+    return not (outline.logs or outline.metrics or outline.appended or outline.settings or outline.stops)
 
 
 class Recorder:
@@ -73,12 +82,14 @@ class Recorder:
     def record(self, run: Callable[[], dict[str, Any]], *, with_outputs: bool) -> Record:
         """Runs a pass that returns its outputs, and takes out what it has left in the module and the trainer."""
         arrays: dict[str, Any] = {}
-        outline = _Outline([], {}, [], [], {})
+        outline = _Outline(logs=[], metrics={}, appended=[], differences=[], outputs={}, settings=[])
+        groups = [dict(each) for each in self._groups]
         ends = {path: (len(each), each[-1:]) for path, each in self._lists().items()}
         with ExitStack() as stack:
             stack.enter_context(overriding(self._results, log=partial(self._take_log, outline, arrays)))
             stack.enter_context(overriding(self._trainer, should_stop=self._trainer.should_stop))
             was_stopping = self._trainer.should_stop
+            stack.enter_context(_noting_direct_logs(self._trainer.loggers, outline.differences))
             stack.enter_context(metric_states.ungrouped(self._module))
             for path, metric in self._metrics.items():
                 clause = f"{path}.compute() in training_step covers only its own pass"
@@ -91,6 +102,7 @@ class Recorder:
                     outline.metrics[path] = outline_of(metric_states.addition_to(metric), path, arrays)
             stops = bool(self._trainer.should_stop) and not was_stopping
         self._take_appended(ends, outline, arrays)
+        self._take_settings(groups, outline, arrays)
         for name, value in outputs.items() if with_outputs else ():
             try:
                 outline.outputs[name] = outline_of(value, name, arrays)
@@ -111,10 +123,15 @@ class Recorder:
         for (name, *keys), items in outline.appended:
             container = getattr(self._module, name)
             (container.setdefault(*keys, []) if keys else container).extend(fill(items))
+        for number, name, setting in outline.settings:
+            self._groups[number][name] = fill(setting)
         for log in outline.logs:
             path = log.options["metric_attribute"]
             value = self._module.get_submodule(path) if log.value is None else fill(log.value)
-            self._results.log(log.hook, log.name, value, batch_size=fill(log.batch_size), **log.options)
+            # Lightning compares these with the options of a later call that is not recorded.
+            options = {**log.options, "sync_dist_fn": self._trainer.strategy.reduce}
+            options["reduce_fx"] = _REDUCTIONS.get(options["reduce_fx"], options["reduce_fx"])
+            self._results.log(log.hook, log.name, value, batch_size=fill(log.batch_size), **options)
         self._trainer.should_stop |= outline.stops
         return {"loss": torch.zeros(()), **fill(outline.outputs)} if outline.has_loss else {}
 
@@ -123,15 +140,33 @@ class Recorder:
     ) -> None:
         """Replaces the method to which `self.log` passes a value that it has checked."""
         del options["sync_dist_fn"], options["sync_dist_group"]
-        options["reduce_fx"] = getattr(options["reduce_fx"], "__name__", options["reduce_fx"])
+        reduction = options["reduce_fx"]
+        if not isinstance(reduction, str):  # Lightning refuses any other function when the call is replayed.
+            options["reduce_fx"] = next(
+                (key for key, each in _REDUCTIONS.items() if each is reduction), "custom"
+            )
         is_tensor = isinstance(value, torch.Tensor)
         size = options.pop("batch_size")
         if size is not None:
             size = outline_of(size, f"the batch_size of {name}", arrays)
-        elif is_tensor and options["on_epoch"] and options["reduce_fx"] in ("mean", "avg"):
+        elif is_tensor and options["on_epoch"] and reduction in ("mean", "avg", torch.mean):
             size = self._batch_size_of(self._results.batch)  # That is the whole micro-batch.
         value = outline_of(value, name, arrays) if is_tensor else None
         outline.logs.append(_Log(hook, name, value, size, options))
+
+    @property
+    def _groups(self) -> list[dict[str, Any]]:
+        return list(self._trainer.optimizers[0].param_groups)
+
+    def _take_settings(
+        self, earlier: list[dict[str, Any]], outline: _Outline, arrays: dict[str, Any]
+    ) -> None:
+        """Gives the optimizer's groups their earlier entries back, such as their learning rates."""
+        for number, (group, before) in enumerate(zip(self._groups, earlier, strict=False)):
+            for name, value in before.items():
+                if group[name] is not value:
+                    outline.settings.append((number, name, outline_of(group[name], name, arrays)))
+                    group[name] = value
 
     def _lists(self) -> dict[_Path, list[Any]]:
         """Returns the lists among the module's attributes, and in those that are dictionaries."""
@@ -161,3 +196,25 @@ class Recorder:
                     outline.differences.append(own)
                 else:
                     del items[length:]
+
+
+@contextmanager
+def _noting_direct_logs(loggers: list[Any], differences: list[str]) -> Iterator[None]:
+    """Returns a context that notices the use of a logger without `self.log`, whose values cannot be merged."""
+    clause = "what training_step gives to a logger without self.log comes from the writing host's own passes"
+
+    def noting(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        if clause not in differences:
+            differences.append(clause)
+        return original(*arguments, **keywords)
+
+    with ExitStack() as stack:
+        for logger in loggers:
+            stack.enter_context(wrapping(logger, log_metrics=noting))
+            if isinstance(experiment := getattr(type(logger), "experiment", None), property):
+                stack.enter_context(
+                    overriding(type(logger), experiment=property(partial(noting, experiment.__get__)))
+                )
+        if hasattr(wandb := sys.modules.get("wandb"), "log"):
+            stack.enter_context(wrapping(wandb, log=noting))
+        yield
