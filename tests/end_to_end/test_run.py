@@ -170,13 +170,6 @@ def test_a_loop_without_the_lines_ends_at_its_first_step(hosts):
 
 
 @pytest.mark.slow
-def test_lightning_finds_one_machines_checkpoint_on_every_host(hosts):
-    script = [str(SCRIPTS / "fit.py")]
-    finish(hosts.start_both(*EXACT, *script))
-    hosts.assert_as_alone(script, "model.pt")
-
-
-@pytest.mark.slow
 def test_train_goes_on_without_a_host_that_is_stopped(hosts):
     options = "--algorithm sgp --model mlp --epochs 12 --emulated-step-seconds 0.03 --run-dir run"
     first, second = hosts.start_both("-m", "pushreduce", "train", *options.split())

@@ -18,7 +18,7 @@ LINES = {
     "shrinking_accumulation": [f"{IDLE}, because micro-batches cannot be cut"],
     "batch_norm": [f"{IDLE}, .* updates net.1.1.running_mean"],
     "skipped_batches": [],
-    "scaled_loss": [f"{IDLE}, .* a single row"],
+    "scaled_loss": [f"{IDLE}, .* a single row", "an overflow in float16"],
     "manual_optimization": [f"{IDLE}, because with manual optimization"],
     "rate_set_in_step": [],
     "stream": [],
@@ -83,6 +83,20 @@ def test_a_line_names_each_difference_and_nothing_else(jobs, name):
     assert len(lines) == len(LINES[name]), lines
     for pattern, line in zip(LINES[name], lines, strict=True):
         assert re.search(pattern, line)
+
+
+def test_a_step_exchanges_values_once_if_it_logs_and_otherwise_not(jobs):
+    _, outputs = jobs
+    # The two epochs have 12 steps. Without logs, the ranks check after the first one and after each epoch.
+    for output in outputs:
+        assert "exchanges of Plain: 3\n" in output
+        assert "exchanges of Logging: 12\n" in output
+
+
+def test_several_optimizers_are_refused_with_a_remedy(jobs):
+    _, outputs = jobs
+    for output in outputs:
+        assert re.search("refused: .* several optimizers: return one optimizer", output)
 
 
 def test_pytorch_lightning_runs_without_the_other_package_until_the_hosts_data_differ(tmp_path, alone):

@@ -10,12 +10,15 @@ import sys
 import time
 from importlib import import_module
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 import torchmetrics
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+
+from pushreduce.integrations.cutting.logged_values import LoggedValues
 
 OTHER_PACKAGE = {"lightning.pytorch": "pytorch_lightning", "pytorch_lightning": "lightning"}[sys.argv[1]]
 sys.modules[OTHER_PACKAGE] = None  # Importing it now fails, as if it were not installed.
@@ -162,6 +165,20 @@ def manual_optimization():
 
 
 @job
+def several_optimizers():
+    class Module(Plain):
+        def configure_optimizers(self):
+            return [torch.optim.SGD(self.net[each].parameters(), 0.1) for each in (0, 2)]
+
+    module = Module()
+    module.automatic_optimization = False
+    try:
+        fit(module)
+    except ValueError as error:
+        print(f"refused: {error}", file=sys.stderr)
+
+
+@job
 def rate_set_in_step():
     class Module(Plain):
         def training_step(self, batch, batch_idx):
@@ -290,6 +307,14 @@ def direct_log():
             return super().training_step(batch, batch_idx)
 
     return fit(Module(), logger=pl.loggers.TensorBoardLogger("direct"))
+
+
+@job
+def exchanges():
+    for module in (Plain(), Logging()):
+        with patch.object(LoggedValues, "merge", autospec=True, side_effect=LoggedValues.merge) as merge:
+            fit(module, log_every_n_steps=50)
+        print(f"exchanges of {type(module).__name__}: {merge.call_count}", file=sys.stderr)
 
 
 @job

@@ -100,6 +100,7 @@ class Division:
         else:
             return
         self.source.repeat_everywhere()
+        self.source.give_each(self.source.ranks.size, self.source.ranks.size)
         self.source.note_idle_ranks(cause, remedy)
 
     # -- a step ----------------------------------------------------------------------------------------------------
@@ -126,6 +127,7 @@ class Division:
         scaler = getattr(self._trainer.precision_plugin, "scaler", None)
         if scaler is not None:  # Its first call creates the scale, which a rank without a part needs too.
             scaler.scale(torch.ones((), device=self._module.device))
+            self.source.note_loss_scaling()
         inputs = [each.inputs for each in micro_batches]
         with self._side_effects.watching(self.source):
             self._rule.compute(inputs, partial(self._run_piece, micro_batches), self.source.ranks.size)

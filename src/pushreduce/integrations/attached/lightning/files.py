@@ -76,7 +76,7 @@ def writing_once(path: Any, ranks: Communicator | None) -> Iterator[bool]:
         ranks: If it is None, the call is not collective, and each process writes. Lightning replaces a file at once.
     """
     if ranks is None:
-        yield not _is_remote(path) or client().assignment.reports
+        yield not _is_remote(path) or client().may_upload()
         return
     folder, _, name = (
         str(path).rpartition("/") if _is_remote(path) else (Path(path).parent, "", Path(path).name)

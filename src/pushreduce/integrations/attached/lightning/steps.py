@@ -153,7 +153,8 @@ class DividedSteps:
     ) -> Any:
         """Takes a step of automatic or manual optimization."""
         source = self._divided().source
-        if not source.is_repeated_everywhere:
+        # With manual optimization the passes are over already, so the source could not time them.
+        if not (source.is_repeated_everywhere and self._trainer.lightning_module.automatic_optimization):
             return original(optimizer, closure, **keywords)
 
         def repeated() -> Any:

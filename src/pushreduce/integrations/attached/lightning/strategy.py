@@ -67,8 +67,6 @@ class UnawareStrategy(ConsensusStrategy):
 
     def setup(self, trainer: Any) -> None:
         keep_from_syncing(self.lightning_module)
-        if process.local_rank() > 0 and trainer.progress_bar_callback is not None:
-            trainer.progress_bar_callback.disable()
         if trainer.state.fn != "fit":
             super().setup(trainer)
             return
