@@ -123,5 +123,7 @@ def test_a_configuration_is_compared_as_far_as_both_versions_of_transformers_hav
 def test_a_gpu_without_bfloat16_is_a_reason_to_use_float16_on_all_hosts():
     of_weights = difference(facts.of_model(Model().half()), facts.of_model(Model().bfloat16()))
     of_arguments = difference({"fp16": "True"}, {"fp16": "False"})
+    of_lightning = difference({"precision": "16-mixed"}, {"precision": "bf16-mixed"})
     assert of_weights.endswith("use float16 on all hosts")
     assert of_arguments.endswith("use float16 on all hosts")
+    assert of_lightning.endswith("use float16 on all hosts")

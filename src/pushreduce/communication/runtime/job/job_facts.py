@@ -34,6 +34,7 @@ _REMEDIES = {
     EVALUATION_SET: _FOR_DATA,
     PRECISION: _FOR_PRECISION,
     "fp16": _FOR_PRECISION,
+    "precision": _FOR_PRECISION,
 }
 
 
