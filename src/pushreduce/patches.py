@@ -77,7 +77,7 @@ TrainerClient = Literal[
     "evaluation",  # Divides an evaluation.
     "last step",  # Saves and restores the last complete step.
     "finished job",  # Skips the epochs of a training that was complete before a restart.
-    "outputs",  # Leaves files and uploads to one process.
+    "outputs",  # Leaves files to one process.
 ]
 TRAINER_METHODS: dict[str, tuple[TrainerClient, ...]] = {
     # Before the first step
@@ -111,7 +111,6 @@ TRAINER_METHODS: dict[str, tuple[TrainerClient, ...]] = {
     "_save": ("division",),
     "_save_rng_state": ("data order",),
     "_load_best_model": ("consensus",),
-    "is_world_process_zero": ("outputs",),
 }
 """The only methods of a script's Transformers `Trainer` that may be wrapped, with their clients from the outermost."""
 TRAINER_VALUES = (

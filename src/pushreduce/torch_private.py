@@ -99,8 +99,8 @@ def buffer_of(module: nn.Module, name: str) -> torch.Tensor | None:
 
 
 def forward_hooks_of(module: nn.Module) -> list[Callable[..., Any]]:
-    """Returns the hooks that run after the module's own `forward`, and may replace its output."""
-    return list(module._forward_hooks.values())
+    """Returns the hooks that run before and after the module's own `forward`."""
+    return [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]
 
 
 def unsaved_buffer_names(model: nn.Module) -> set[str]:

@@ -51,7 +51,7 @@ def test_the_habits_of_gpu_scripts(hosts):  # noqa: F811
     assert "pushreduce: unlike" not in texts["WithOwnLoaderAndInputs"]
     assert "WithOwnStep has its own training_step" in texts["WithOwnStep"]
     assert "an overflow in float16" in texts["InFloat16"]
-    assert "3 steps were cut by rows before a trial showed" in texts["WithLateTerm"]
+    assert "from step 5 on, until a trial in step 8 showed" in texts["WithLateTerm"]
     assert "the values in WithCounter.num_passes" in texts["WithCounter"]
     rows = (json.loads((hosts.disk(each) / "rows.json").read_text())["WithOwnStep"] for each in (0, 1))
     assert sum(rows) == 30, "no micro-batch is computed twice"

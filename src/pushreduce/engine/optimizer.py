@@ -130,6 +130,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     ) -> None:
         self.communicator = ranks = communicator or process.own_communicator()
         coordinator = coordinator_of(ranks)
+        for check in trainers.model_checks:
+            check(model, ranks)
         unsaved_by_rank = coordinator.meet("DistributedOptimizer()", unsaved_buffers(model))
         keep_unmatched_local(model, unsaved_by_rank)
         wrapped: Any = build_on_all(

@@ -7,6 +7,7 @@ set-up must be checked in that case too.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from functools import cache, partial
 from importlib import import_module
 from weakref import WeakSet
@@ -14,6 +15,7 @@ from weakref import WeakSet
 import torch
 
 from pushreduce import patches
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.engine.resuming import plain_optimizer
 
 _SUPPORT = {
@@ -27,6 +29,8 @@ LAUNCHER_SIZES = {"PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys()
 
 optimizers: WeakSet[torch.optim.Optimizer] = WeakSet()
 """The distributed optimizers of this process."""
+model_checks: list[Callable[[torch.nn.Module, Communicator], object]] = []
+"""The collective checks that precede each new optimizer. `pushreduce run` adds its comparison of the hosts."""
 
 
 def register(optimizer: torch.optim.Optimizer) -> None:

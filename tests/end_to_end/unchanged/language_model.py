@@ -10,8 +10,9 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
 
-def wait_for_gpu(_model, _arguments, inputs):
-    time.sleep(float(sys.argv[1]) * len(inputs["input_ids"]))
+def wait_for_gpu(module, inputs):
+    if isinstance(module, torch.nn.Embedding):
+        time.sleep(float(sys.argv[1]) * len(inputs[0]))
 
 
 def sample(first, stride, length):
@@ -19,6 +20,8 @@ def sample(first, stride, length):
     return {"input_ids": tokens, "labels": tokens.masked_fill(torch.arange(12) >= length, -100)}
 
 
+# A hook on the model itself would take its loss off the list of those that are cut without a trial.
+torch.nn.modules.module.register_module_forward_pre_hook(wait_for_gpu)
 for seed in map(int, sys.argv[2:]):
     torch.manual_seed(1)
     rows = [sample(first, 1 + first % 3, length) for first, length in torch.randint(4, 32, (400, 2))]
@@ -27,7 +30,6 @@ for seed in map(int, sys.argv[2:]):
     )
     model = LlamaForCausalLM(config)
     model.save_pretrained("first")
-    model.register_forward_pre_hook(wait_for_gpu, with_kwargs=True)
     arguments = TrainingArguments(
         f"out{seed}",
         per_device_train_batch_size=16,

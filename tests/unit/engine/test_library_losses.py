@@ -1,5 +1,7 @@
 """Every loss that `pushreduce run` cuts without a trial passes that trial in float32, with all its metrics."""
 
+import functools
+
 import datasets
 import pytest
 import torch
@@ -32,7 +34,7 @@ def assert_cut_passes_trial(trainer):
     trainer.current_gradient_accumulation_steps = 1
 
     def run(rows):
-        with holding_back(trainer) as values:
+        with holding_back(trainer, pytest.fail) as values:
             trainer.training_step(trainer.model, rows)
         return values
 
@@ -111,11 +113,18 @@ def test_any_change_to_a_loss_takes_it_off_the_list(folder, tmp_path):
         def forward(self, inputs):
             return super().forward(inputs - inputs.mean(0))
 
-    with_hook, with_layer, with_loss = (tiny("LlamaForCausalLM") for _ in range(3))
-    with_hook.register_forward_hook(lambda *_: None)
+    with_hook, with_layer, with_loss, with_wrapper = (tiny("LlamaForCausalLM") for _ in range(4))
+    with_hook.lm_head.register_forward_pre_hook(lambda *_: None)
+    with_wrapper.forward = functools.wraps(with_wrapper.forward)(lambda **_: None)
     with_layer.lm_head = Layer(16, 30)
     with_loss.loss_function = lambda *_, **__: None
-    models = with_hook, with_layer, with_loss, tiny("MixtralForCausalLM", output_router_logits=True)
+    models = (
+        with_hook,
+        with_wrapper,
+        with_layer,
+        with_loss,
+        tiny("MixtralForCausalLM", output_router_logits=True),
+    )
     trainers = [
         *(plain_trainer(each, tmp_path) for each in models),
         plain_trainer(tiny("LlamaForCausalLM"), tmp_path, Subclass),

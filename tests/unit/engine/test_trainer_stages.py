@@ -25,7 +25,6 @@ def test_the_order_of_clients_does_not_depend_on_when_they_begin(trainer):
         with (
             stages.serving("consensus", _maybe_log_save_evaluate=naming("consensus")),
             stages.serving("events", _maybe_log_save_evaluate=naming("events")),
-            stages.serving("last step", _maybe_log_save_evaluate=naming("last step")),
         ):
             assert trainer._maybe_log_save_evaluate is wrapper
             assert wrapper() == ["events", "last step", "consensus", "the script"]
@@ -34,11 +33,12 @@ def test_the_order_of_clients_does_not_depend_on_when_they_begin(trainer):
 
 
 def test_a_wrapper_that_the_script_adds_stays(trainer):
-    with stages_of(trainer).serving("outputs", is_world_process_zero=lambda _: False):
-        ours = trainer.is_world_process_zero
-        trainer.is_world_process_zero = lambda: [ours()]
-        assert trainer.is_world_process_zero() == [False]
-    assert trainer.is_world_process_zero() == [True]
+    trainer.save_model = lambda: "own"
+    with stages_of(trainer).serving("outputs", save_model=lambda _: "ours"):
+        ours = trainer.save_model
+        trainer.save_model = lambda: [ours()]
+        assert trainer.save_model() == ["ours"]
+    assert trainer.save_model() == ["own"]
 
 
 def test_a_release_that_lacks_a_method_is_refused_by_its_name(trainer, monkeypatch):

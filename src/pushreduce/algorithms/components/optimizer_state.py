@@ -15,11 +15,8 @@ import torch
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.differing import is_plain
-from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.communication.interface.broadcast import SMALL_BYTES, broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
-
-_LARGE_BYTES = 1 << 16
-"""Smaller tensors share one message, and are never paged."""
 
 
 def computing_device(tensor: torch.Tensor) -> torch.device:
@@ -78,9 +75,10 @@ def _copies_of(tensors: Sequence[torch.Tensor]) -> dict[torch.Tensor, torch.Tens
 @torch.no_grad()
 def broadcast_state(communicator: Communicator, tensors: Sequence[torch.Tensor], name: str) -> None:
     """Overwrites tensors with those of rank 0, although some ranks' may be paged and others' not. It is collective."""
-    broadcast_tensors(communicator, [each for each in tensors if each.nbytes <= _LARGE_BYTES], name)
+    # Small tensors share one message, and are never paged.
+    broadcast_tensors(communicator, [each for each in tensors if each.nbytes <= SMALL_BYTES], name)
     for index, tensor in enumerate(tensors):
-        if tensor.nbytes > _LARGE_BYTES:
+        if tensor.nbytes > SMALL_BYTES:
             message = tensor.to(computing_device(tensor)).contiguous()
             communicator.broadcast(message.data, f"{name}.{index}")
             if message is not tensor and communicator.rank > 0:

@@ -168,6 +168,7 @@ class Script:
 def _start(
     options: Options, socket: str, local_rank: int, outputs: Outputs, *, reports: bool
 ) -> subprocess.Popen[bytes]:
+    gpu = options.gpus[local_rank % len(options.gpus)] if options.gpus else ""
     assignment = Assignment(
         socket,
         local_rank,
@@ -179,6 +180,7 @@ def _start(
         options.typed,
         options.command_id,
         options.command_facts,
+        gpu,
     )
     variables = {
         name: value for name, value in os.environ.items() if name not in (SECRET_VARIABLE, *_OF_LAUNCHERS)
@@ -192,8 +194,8 @@ def _start(
     if options.num_ranks > 1:
         num_cores = psutil.cpu_count(logical=False) or 1
         variables.setdefault("OMP_NUM_THREADS", str(max(num_cores // options.num_ranks, 1)))
-    if options.gpus:
-        variables["CUDA_VISIBLE_DEVICES"] = options.gpus[local_rank % len(options.gpus)]
+    if gpu:
+        variables["CUDA_VISIBLE_DEVICES"] = gpu
     if not reports:
         variables["WANDB_MODE"] = "disabled"
     # In a session of its own, it does not get a Ctrl-C before it has saved its state.

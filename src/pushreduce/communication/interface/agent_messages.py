@@ -46,6 +46,8 @@ class Assignment(Struct, frozen=True):
     """A digest of the script's words as they were typed. Unlike `folder`, it outlasts a change of `command_facts`."""
     command_facts: dict[str, str]
     """The rest of what chooses `folder`, by the words that name it in a message."""
+    gpu: str = ""
+    """The value of CUDA_VISIBLE_DEVICES that the agent has set, if any."""
 
 
 class Ready(Struct, frozen=True, tag=True):

@@ -10,7 +10,7 @@ import torch
 from pushreduce.communication.interface.agreement import AgreedError, agree
 from pushreduce.communication.interface.communicator import Communicator
 
-_SMALL_BYTES = 1 << 16
+SMALL_BYTES = 1 << 16
 _HASHED_BYTES = 1 << 24
 """A tensor is hashed in pieces of this size, so that a GPU's tensor needs little host memory."""
 
@@ -31,11 +31,11 @@ def _digest_of_all(tensors: Sequence[torch.Tensor]) -> bytes:
 def broadcast_differing(communicator: Communicator, tensors: Sequence[torch.Tensor], name: str) -> None:
     """Works like `broadcast_tensors`, but leaves out parameters and large tensors that all ranks have already."""
     plain = {index: each for index, each in enumerate(tensors) if type(each.data) is torch.Tensor}
-    large = [[index] for index, each in plain.items() if each.nbytes > _SMALL_BYTES]
+    large = [[index] for index, each in plain.items() if each.nbytes > SMALL_BYTES]
     small = {
         index: each.requires_grad
         for index, each in plain.items()
-        if each.nbytes <= _SMALL_BYTES and isinstance(each, torch.nn.Parameter)
+        if each.nbytes <= SMALL_BYTES and isinstance(each, torch.nn.Parameter)
     }
     frozen = [index for index, is_trained in small.items() if not is_trained]
     trained = [index for index, is_trained in small.items() if is_trained]  # LoRA has hundreds of them.
@@ -62,7 +62,7 @@ def broadcast_tensors(
         device: where the small tensors are packed into one message. It must be of the same kind on all ranks, which a
             user's tensors need not be. Each copy between a GPU and the CPU waits for the GPU.
     """
-    small = [tensor for tensor in tensors if 0 < tensor.nbytes <= _SMALL_BYTES]
+    small = [tensor for tensor in tensors if 0 < tensor.nbytes <= SMALL_BYTES]
     if small:
         packed = torch.cat([tensor.to(device).contiguous().view(-1).view(torch.uint8) for tensor in small])
         communicator.broadcast(packed, f"{name}.small")
@@ -70,5 +70,5 @@ def broadcast_tensors(
             for tensor, part in zip(small, packed.split([each.nbytes for each in small]), strict=True):
                 tensor.data.copy_(part.clone().view(tensor.dtype).view(tensor.shape))
     for index, tensor in enumerate(tensors):
-        if tensor.nbytes > _SMALL_BYTES:
+        if tensor.nbytes > SMALL_BYTES:
             communicator.broadcast(tensor.data, f"{name}.{index}")

@@ -17,7 +17,6 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.host_facts import digest, release
 from pushreduce.communication.runtime.job import job_facts, own_code
-from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.membership.description import describe_samples, describe_split, short_hash
 from pushreduce.integrations.attached.model_settings import settings_of
@@ -65,10 +64,10 @@ def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
             raise UsageError(found)
 
 
-def compare_code_and_model(model: object, ranks: Communicator | None) -> None:
+def compare_code_and_model(model: object, ranks: Communicator) -> None:
     """Calls `compare` for the arguments of a `DistributedOptimizer`, which itself refuses what is no model."""
     of_arguments = of_model(model) if isinstance(model, nn.Module) else {}
-    compare(own_code.facts() | of_arguments, ranks or process.own_communicator(), "DistributedOptimizer()")
+    compare(own_code.facts() | of_arguments, ranks, "DistributedOptimizer()")
 
 
 def _labels_of(pair: tuple[int, ...], ranks: Communicator) -> list[str]:

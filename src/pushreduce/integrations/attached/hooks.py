@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import sys
 from collections.abc import Callable
-from functools import cache, partial, wraps
+from functools import cache, partial
 from importlib import import_module
 from typing import Any
 
@@ -44,10 +44,10 @@ def install() -> None:
     patches.after_import("torch", _LoneTraining)
     for library, module in _TRAINERS.items():
         patches.after_import(library, partial(_attach, module))
-    patches.after_import("pushreduce.engine.optimizer", _compare_before_each_optimizer)
+    patches.after_import("pushreduce.engine.trainers", _compare_before_each_optimizer)
     replacements = dict.fromkeys(_UPLOADS, _if_uploading) | {_PUSH_OF_TRAINER: _push_or_only_save}
     for target, replacement in replacements.items():
-        patch = partial(patches.install, target, replacement, layer="uploads")
+        patch = partial(patches.install, target, replacement)
         patches.after_import(target.partition(":")[0], patch)
 
 
@@ -57,18 +57,15 @@ def _attach(module: str) -> None:
 
 def _compare_before_each_optimizer() -> None:
     """Makes the ranks compare their code and models. A loop has connected before it built its model."""
-    kind = sys.modules["pushreduce.engine.optimizer"].DistributedOptimizer
-    original = kind.__init__
 
-    @wraps(original)
-    def construct(self: Any, *arguments: Any, **keywords: Any) -> None:
-        from pushreduce.integrations.attached import facts
+    def compare(model: object, ranks: Any) -> None:
+        from pushreduce.integrations.attached import (
+            facts,  # It imports the engine, whose import has not ended yet.
+        )
 
-        model = arguments[1] if len(arguments) > 1 else keywords.get("model")
-        facts.compare_code_and_model(model, keywords.get("communicator"))
-        original(self, *arguments, **keywords)
+        facts.compare_code_and_model(model, ranks)
 
-    kind.__init__ = construct
+    sys.modules["pushreduce.engine.trainers"].model_checks.append(compare)
 
 
 def _if_uploading(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:

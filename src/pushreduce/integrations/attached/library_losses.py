@@ -6,8 +6,8 @@ float32 for every entry instead.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from torch import nn
@@ -32,7 +32,9 @@ DPO_LOSSES = (
 ).split()
 """Each is a mean over the pairs of answers."""
 
-_LIBRARIES = ("torch", "transformers", "trl", "peft", "accelerate", "bitsandbytes", "liger_kernel")
+_LIBRARIES = (
+    "torch transformers kernels trl peft accelerate bitsandbytes liger_kernel pushreduce contextlib".split()
+)
 _METHODS_OF_LOSS = (
     "training_step _prepare_inputs compute_loss _compute_loss get_batch_loss_metrics concatenated_forward dpo_loss"
 ).split()
@@ -63,11 +65,14 @@ def known_cut(trainer: Any, inputs: Any) -> Cut | None:
 
 
 def _derives_from(trainer: Any, name: str) -> bool:
-    return any(each.__name__ == name for each in type(trainer).__mro__)
+    return any(each.__name__ == name and each.__module__.startswith("trl.") for each in type(trainer).__mro__)
 
 
 def _has_librarys_loss(trainer: Any) -> bool:
-    has_own_method = own_method(trainer, *(each for each in _METHODS_OF_LOSS if hasattr(trainer, each)))
+    names = [each for each in _METHODS_OF_LOSS if hasattr(trainer, each)]
+    has_own_method = own_method(trainer, *names) or not all(
+        _is_of_libraries(getattr(trainer, each)) for each in names
+    )
     has_other_terms = trainer.label_smoother or getattr(trainer, "aux_loss_enabled", False)
     return not (has_own_method or has_other_terms or trainer.compute_loss_func)
 
@@ -79,14 +84,20 @@ def _is_listed(model: nn.Module) -> bool:
         return False
     if any(each.is_prompt_learning for each in getattr(model, "peft_config", {}).values()):
         return False  # Their virtual tokens make each row's first label count too.
-    code = [base.loss_function, *torch_private.forward_hooks_of(base), *torch_private.forward_hooks_of(model)]
-    code += [inspect.unwrap(each.forward) for each in model.modules()]
-    return all(_is_of_library(each) for each in code) and not has_batch_statistics(model)
+    code = [base.loss_function]
+    for each in model.modules():
+        code += [each.forward, *torch_private.forward_hooks_of(each)]
+    return all(map(_is_of_libraries, code)) and not has_batch_statistics(model)
 
 
-def _is_of_library(function: Any) -> bool:
-    module = getattr(getattr(function, "func", function), "__module__", None) or ""
-    return module.partition(".")[0] in _LIBRARIES
+def _is_of_libraries(function: Any) -> bool:
+    """Returns whether a function and all that it wraps are the libraries' code. `functools.wraps` hides that."""
+    if isinstance(function, partial):
+        return _is_of_libraries(function.func)
+    module = getattr(function, "__globals__", {}).get("__name__") or type(function).__module__
+    if module.partition(".")[0] not in _LIBRARIES:
+        return False
+    return not hasattr(function, "__wrapped__") or _is_of_libraries(function.__wrapped__)
 
 
 def _has_listed_dpo_loss(trainer: Any) -> bool:

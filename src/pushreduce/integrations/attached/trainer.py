@@ -30,13 +30,6 @@ from pushreduce.integrations.transformers_trainer.stages import check_attributes
 
 def install() -> None:
     patches.install("transformers.trainer:Trainer.train", _train, layer="run")
-    for name in ("init_hf_repo", "push_to_hub", "_push_from_checkpoint"):
-        patches.install(f"transformers.trainer:Trainer.{name}", _uploading_once)
-
-
-def _uploading_once(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
-    with stages_of(self).serving("outputs", is_world_process_zero=lambda _: client().assignment.reports):
-        return original(self, *arguments, **keywords)
 
 
 def _train(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:

@@ -28,9 +28,8 @@ _LOSS = "the loss"
 
 def check(trainer: Any) -> None:
     """Raises UsageError if the hosts cannot divide this trainer's steps without its knowledge."""
-    if hasattr(
-        trainer, "_generate_and_score_completions"
-    ):  # TRL's online trainers have it, such as GRPOTrainer.
+    # TRL's online trainers have this method, such as GRPOTrainer.
+    if hasattr(trainer, "_generate_and_score_completions"):
         raise UsageError(
             f"{type(trainer).__name__} generates its own batches, and must know of the other hosts for that: call "
             'pushreduce.init() first, and pushreduce.integrations.transformers.distribute(trainer, "auto", '
@@ -91,7 +90,8 @@ class UnawareTrainer(DividedTrainer):
             )
 
         def try_pass(number: int, rows: Any) -> dict[str, Any]:
-            loss, values = run_pass(number, rows)
+            with overriding(self, _log_others=lambda _: None):
+                loss, values = run_pass(number, rows)
             return {_LOSS: loss, **values}
 
         def run(piece: Piece) -> None:
@@ -119,9 +119,8 @@ class UnawareTrainer(DividedTrainer):
         )
 
     def _before_log(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
-        if (
-            self._trainer.control.should_log
-        ):  # A trainer that sees several processes averages the loss itself.
+        # A trainer that sees several processes averages the loss itself.
+        if self._trainer.control.should_log:
             loss, *_ = arguments
             self._average(loss, "the trainer's log")
         super()._before_log(original, *arguments, **keywords)

@@ -37,9 +37,8 @@ class _Term(NamedTuple):
     def weighted(self) -> Any:
         if self.weight is None:
             return self.value
-        return (
-            self.weight * self.value if self.weight else torch.zeros_like(self.value)
-        )  # A mean over nothing is NaN.
+        # A mean over nothing is NaN.
+        return self.weight * self.value if self.weight else torch.zeros_like(self.value)
 
 
 class LoggedValues:

@@ -14,6 +14,7 @@ from typing import Any
 
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.engine.membership.description import describe_sample
 from pushreduce.integrations.cutting.cut import Cut, Piece, Reduction, pieces_of
 from pushreduce.integrations.cutting.rows import Count, Layout
 from pushreduce.integrations.cutting.trial import Verdict, rows_of_pieces, try_cut
@@ -74,10 +75,15 @@ class CutRule:
             is_last: Whether the step is known to be the last of the training.
         """
         self._num_steps += 1
+        is_alike = self._num_steps > 1 or self._have_same_batches(micro_batches)
         if self._is_whole:
             return
         num_rows = [self._layout.num_rows(each) for each in micro_batches]
         if self._num_steps == 1:
+            # Ranks with different rows would not agree on when a trial is due.
+            if not is_alike and self._known is None:
+                self._keep_whole("the hosts draw different ones")
+                return
             if max(num_rows) == 1:
                 self._keep_whole("they have a single row, or tensors whose first dimensions differ")
                 return
@@ -108,6 +114,16 @@ class CutRule:
 
         self._source.accumulate_rows(sum(map(self._layout.num_rows, micro_batches)), run_rows, factor)
 
+    def _have_same_batches(self, micro_batches: Sequence[Any]) -> bool:
+        """Compares the first micro-batch between the ranks, and names a difference. It is collective."""
+        own = describe_sample(micro_batches[0])
+        are_same = len(set(self._source.worker.coordinator.meet("the first batch", own))) == 1
+        if not are_same:
+            self._source.note_difference(
+                "each host draws its own batches, because the seed does not fix the loader's"
+            )
+        return are_same
+
     def _uneven_counts(self, inputs: Any) -> dict[Count, list[float]]:
         """Returns the counts by row that differ between these rows, unless a trial has shown their effect."""
         unshown = [each for each in self._layout.counts_in(inputs) if each not in self._shown]
@@ -120,6 +136,8 @@ class CutRule:
             own = try_cut(self._layout, inputs, run, worker.model, self._owners)
         told: list[Verdict] = worker.coordinator.meet("the trial of a cut", own)
         if failed := next((each for each in told if each.obstacle), None):
+            if failed.changes_weights:
+                self._source.note_difference(f"{failed.obstacle}, and a trial has added one such pass")
             self._keep_whole(failed.obstacle, changes_buffers=failed.changes_buffers)
             return
         if not all(each.is_conclusive for each in told):
@@ -163,9 +181,9 @@ class CutRule:
         self.cut = None
         source.count_rows(self._num_micro_batches)
         if 0 < self._last_trial < self._num_steps - 1:
-            num_untried = self._num_steps - 1 - self._last_trial
             source.note_difference(
-                f"{num_untried} steps were cut by rows before a trial showed that this is inexact"
+                f"micro-batches were cut by rows from step {self._last_trial + 1} on, until a trial in step "
+                f"{self._num_steps} showed that this is inexact"
             )
         if self._num_micro_batches >= source.ranks.size:
             return

@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Sequence
 from copy import copy
+from functools import cache
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.data import Dataset
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.differing import is_plain
+from pushreduce.communication.runtime.job.own_code import is_own_class
 
 _CONTAINERS = (dict, list, set, deque)
 _MAX_DEPTH = 4
@@ -20,23 +24,38 @@ _MAX_VISITED_ITEMS = 100
 """A longer container may hold a data set. It is copied, but not its items."""
 _MAX_COPIED_INTEGERS = 1 << 20
 """A larger tensor of integers holds quantised weights or data."""
+_NUM_SAMPLED_WEIGHTS = 64
+_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 
 
 class SavedState:
     """A copy of the attributes of a model's modules and of some further objects, such as its trainer.
 
-    It covers numbers, tensors other than parameters, and Python's containers of those.
+    It covers numbers, tensors other than parameters, and Python's containers of those, also in the objects of the
+    script's own classes that these hold. Of the parameters it keeps only a sample, which shows a change.
+
+    Args:
+        has_filled_caches: Whether an earlier step has run. The libraries' modules are then taken to change only their
+            caches, whereas all that still changes in the script's own counts, even if it is not saved with the model.
     """
 
-    def __init__(self, model: nn.Module, owners: Sequence[object] = ()) -> None:
+    def __init__(
+        self, model: nn.Module, owners: Sequence[object] = (), *, has_filled_caches: bool = False
+    ) -> None:
         self._model = model
-        self._owners = _with_their_modules([model, *owners])
+        given = [model, *owners]
+        self._owners = _with_their_parts(given)
+        self._of_script = [
+            each for each in self._owners if _is_of_script(each) or any(each is own for own in given)
+        ]
+        self._has_filled_caches = has_filled_caches
         self._containers: dict[int, tuple[Any, Any]] = {}
         """Each container with a shallow copy of it, by its identity."""
         self._tensors: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
         for owner in self._owners:
             self._save(vars(owner), _MAX_DEPTH)
-        self._buffers = self._stored_buffers()
+        self._buffers = self._watched_buffers()
+        self._weights = self._sample_of_weights()
 
     def _save(self, value: Any, depth: int) -> None:
         if isinstance(value, torch.Tensor):
@@ -47,20 +66,42 @@ class SavedState:
             for each in _items_of(value) if len(value) <= _MAX_VISITED_ITEMS or depth == _MAX_DEPTH else ():
                 self._save(each, depth - 1)
 
-    def _stored_buffers(self) -> dict[str, torch.Tensor]:
-        """Returns the buffers that belong to the model's saved weights. The others are caches."""
+    def _watched_buffers(self) -> dict[str, torch.Tensor]:
+        """Returns the model's buffers, except for those that are not saved with it and may be caches."""
         unsaved = torch_private.unsaved_buffer_names(self._model)
-        return {name: each for name, each in self._model.named_buffers() if name not in unsaved}
+        modules = [
+            each for each in self._of_script if isinstance(each, nn.Module) and self._has_filled_caches
+        ]
+        of_script = {id(buffer) for each in modules for buffer in each.buffers(recurse=False)}
+        return {
+            name: each
+            for name, each in self._model.named_buffers()
+            if name not in unsaved or id(each) in of_script
+        }
+
+    def _sample_of_weights(self) -> list[tuple[str, nn.Parameter, torch.Tensor]]:
+        """Returns each parameter with its name and some elements. Its version would not show a write to `.data`."""
+        names = {each: name for name, each in self._model.named_parameters()}
+        for module in (each for each in self._owners if isinstance(each, nn.Module)):
+            for name, each in module.named_parameters(type(module).__name__, recurse=False):
+                names.setdefault(each, name)
+        return [(name, each, _some_elements_of(each)) for each, name in names.items() if is_plain(each)]
 
     def changed_buffers(self) -> list[str]:
         """Returns the names of the model's buffers that have changed."""
-        now = self._stored_buffers()
+        now = dict(self._model.named_buffers())
         return [name for name, each in self._buffers.items() if self._differs(each, now.get(name))]
+
+    def changed_weights(self) -> list[str]:
+        """Returns the names of the parameters that have changed, which `restore` cannot undo."""
+        return [
+            name for name, each, before in self._weights if not _are_equal(before, _some_elements_of(each))
+        ]
 
     def changed_attributes(self, ignored: Collection[str] = ()) -> list[str]:
         """Returns the numbers, tensors and containers that have changed, with names such as `Model.outputs`."""
         names = []
-        for owner in self._owners:
+        for owner in self._of_script if self._has_filled_caches else self._owners:
             _, before = self._containers[id(vars(owner))]
             for name, value in before.items():
                 is_of_torch = isinstance(owner, nn.Module) and name in _OF_EVERY_MODULE
@@ -89,17 +130,34 @@ class SavedState:
                 tensor.data = values.to(tensor.device, copy=True)
 
 
-_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
-
-
-def _with_their_modules(owners: Sequence[object]) -> list[object]:
-    """Returns the objects, and all modules in their attributes, such as a trainer's loss or metrics."""
+def _with_their_parts(owners: Sequence[object]) -> list[object]:
+    """Returns the objects, with the modules and the script's own objects in their attributes, such as a loss."""
     found = {id(each): each for each in owners}
-    for owner in owners:
-        for each in (owner, *vars(owner).values()):
-            if isinstance(each, nn.Module):
-                found.update({id(module): module for module in each.modules()})
+    waiting = list(owners)
+    while waiting:
+        owner = waiting.pop()
+        children = owner.children() if isinstance(owner, nn.Module) else ()
+        for each in (*children, *vars(owner).values()):
+            if id(each) not in found and (isinstance(each, nn.Module) or _is_of_script(each)):
+                found[id(each)] = each
+                waiting.append(each)
     return list(found.values())
+
+
+def _is_of_script(value: object) -> bool:
+    """Returns whether it is an object in which the script may keep values. A loader's threads may use a data set."""
+    is_own = isinstance(value, SimpleNamespace) or _is_own_class(type(value))
+    return is_own and not isinstance(value, Dataset | type) and hasattr(value, "__dict__")
+
+
+@cache
+def _is_own_class(kind: type) -> bool:
+    return is_own_class(kind)
+
+
+def _some_elements_of(parameter: nn.Parameter) -> torch.Tensor:
+    stride = parameter.numel() // _NUM_SAMPLED_WEIGHTS | 1
+    return parameter.data.flatten()[::stride].clone()
 
 
 def _is_copied(tensor: torch.Tensor) -> bool:
@@ -111,7 +169,7 @@ def _is_copied(tensor: torch.Tensor) -> bool:
 def _are_equal(values: torch.Tensor, tensor: torch.Tensor) -> bool:
     if (values.shape, values.dtype) != (tensor.shape, tensor.dtype):
         return False
-    now = tensor.detach().cpu()
+    now = tensor.detach().to(values.device)
     are_both_nan = (values != values) & (now != now)
     return bool(((values == now) | are_both_nan).all())
 

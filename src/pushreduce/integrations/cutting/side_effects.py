@@ -27,7 +27,9 @@ class SideEffects:
     def __init__(self, owners: Sequence[object] = (), merged: Collection[str] = ()) -> None:
         self._owners = owners
         self._merged = merged
-        self._has_watched = False
+        self._num_steps = 0
+        self._is_watching = False
+        self._named: set[str] = set()
         self._has_drawn = False
 
     @contextmanager
@@ -42,41 +44,51 @@ class SideEffects:
             torch.default_generator.manual_seed(seed)
             if device.type == "cuda":
                 torch.cuda.manual_seed(seed)
-            before = None if self._has_watched else _random_state(device)
+            before = _random_state(device) if self._is_watching else None
             yield
             if before is not None:
                 self._has_drawn |= _random_state(device) != before
 
     @contextmanager
     def watching(self, source: WholeMicroBatches) -> Iterator[None]:
-        """Returns the context of all passes of a step. After the first step, all ranks exchange what they have seen."""
-        if self._has_watched:
+        """Returns the context of all passes of a step. In steps 1, 2, 4 and so on, the ranks exchange what they see."""
+        self._num_steps += 1
+        self._is_watching = self._num_steps.bit_count() == 1
+        if not self._is_watching:
             yield
             return
-        state = SavedState(source.worker.model, self._owners)
+        state = SavedState(source.worker.model, self._owners, has_filled_caches=self._num_steps > 1)
         yield
-        self._has_watched = True
-        own = self._has_drawn, state.changed_buffers(), state.changed_attributes(self._merged)
-        told = source.worker.coordinator.meet("the side effects of the first step", own)
-        have_drawn, buffers, attributes = zip(*told, strict=True)
+        own = (
+            self._has_drawn,
+            state.changed_buffers(),
+            state.changed_weights(),
+            state.changed_attributes(self._merged),
+        )
+        told = source.worker.coordinator.meet("the side effects of a step", own)
+        have_drawn, buffers, weights, attributes = zip(*told, strict=True)
         if any(have_drawn):
             source.note_difference("random draws such as dropout differ")
         if source.is_repeated_everywhere:
             return
-        if names := _some_of(buffers):
+        if names := self._new_among(buffers):
             source.note_difference(f"the buffers {names} are updated from each host's own micro-batches")
-        if names := _some_of(attributes):
+        if names := self._new_among(weights):
+            source.note_difference(f"each host's own passes change the weights {names}")
+        if names := self._new_among(attributes):
             source.note_difference(f"the values in {names} come from each host's own passes")
+
+    def _new_among(self, names_by_rank: Sequence[Sequence[str]]) -> str:
+        """Returns the first few names that are new as a list in a sentence, or "" if there are none."""
+        names = list(
+            dict.fromkeys(name for each in names_by_rank for name in each if name not in self._named)
+        )
+        self._named.update(names)
+        if len(names) > _MAX_NAMES:
+            names[_MAX_NAMES - 1 :] = [f"{len(names) - _MAX_NAMES + 1} others"]
+        return listed(names, "and") if names else ""
 
 
 def _random_state(device: torch.device) -> list[Any]:
     of_gpu = torch.cuda.get_rng_state(device).tolist() if device.type == "cuda" else None
     return [*Generators().state(), of_gpu]
-
-
-def _some_of(names_by_rank: Sequence[Sequence[str]]) -> str:
-    """Returns the first few names as a list in a sentence, or "" if there are none."""
-    names = list(dict.fromkeys(name for each in names_by_rank for name in each))
-    if len(names) > _MAX_NAMES:
-        names[_MAX_NAMES - 1 :] = [f"{len(names) - _MAX_NAMES + 1} others"]
-    return listed(names, "and") if names else ""

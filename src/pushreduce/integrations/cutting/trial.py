@@ -7,10 +7,12 @@ the whole, and without autocast or TF32, whose rounding would hide a weak coupli
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -24,6 +26,9 @@ from pushreduce.integrations.overrides import overriding, wrapping
 _GRADIENT_TOLERANCE = 1e-4
 _VALUE_TOLERANCE = 1e-5
 """These relative errors are about a hundred times those of rounding in float32."""
+_PARAMETER_TOLERANCE = 1e-2
+_ROUNDING_OF_GRADIENTS = 1e-6
+"""A parameter's gradient may consist of nothing but errors of this size, relative to the largest one's."""
 _MAX_SAMPLED_ELEMENTS = 1 << 14
 """So many elements of each parameter's gradient are compared, so that a trial needs no second copy of all."""
 _DROPOUTS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
@@ -42,16 +47,24 @@ class Verdict(NamedTuple):
     obstacle: str = ""
     """Why the micro-batch cannot be cut, if that is not for want of a reduction."""
     changes_buffers: bool = False
+    changes_weights: bool = False
+    """Whether the trial has changed parameters, which it cannot undo."""
     is_conclusive: bool = True
     """It is False if the gradient was 0 or not finite, so that any reduction would have seemed to fit or not to fit."""
 
 
 class _Outcome(NamedTuple):
-    gradient: torch.Tensor
+    """The results of one pass."""
+
+    gradients: list[torch.Tensor]
+    """Some elements of each parameter's gradient."""
     values: dict[str, Any]
-    changed_buffers: list[str]
     counters: set[str]
     """The names of the values that are whole numbers by their type."""
+
+    @property
+    def gradient(self) -> torch.Tensor:
+        return torch.cat(self.gradients)
 
 
 def rows_of_pieces(num_rows: int) -> list[range]:
@@ -69,43 +82,86 @@ def try_cut(
     pieces = [Piece(0, inputs, rows, any_cut) for rows in rows_of_pieces(num_rows)]
     state = SavedState(model, owners)
     try:
-        whole = _outcome_of(Piece.uncut(0, inputs), run, model, state)
-        if whole.changed_buffers:
-            obstacle = f"a pass updates {whole.changed_buffers[0]} from its whole micro-batch"
-            return Verdict([], {}, obstacle, changes_buffers=True)
+        whole = _outcome_of(Piece.uncut(0, inputs), run, model)
+        if names := state.changed_weights():
+            return Verdict([], {}, f"a pass changes {names[0]}", changes_buffers=True, changes_weights=True)
+        if names := state.changed_buffers():
+            return Verdict(
+                [], {}, f"a pass updates {names[0]} from its whole micro-batch", changes_buffers=True
+            )
         if not (whole.gradient.isfinite().all() and whole.gradient.any()):
             return Verdict([], {}, is_conclusive=False)
-        outcomes = [_outcome_of(each, run, model, state) for each in pieces]
+        state.restore()
+        # Each piece finds what the earlier ones have left, so that a loss which depends on that fails.
+        outcomes = [_outcome_of(each, run, model) for each in pieces]
     except Exception as error:  # If the script is at fault, the step's own pass raises the error again.
         first_line = str(error).strip().partition("\n")[0]
         return Verdict([], {}, f"a trial of that raised {type(error).__name__} ({first_line})")
+    finally:
+        state.restore()
+        _forget_peak_memory(model)
     linear = _linear_reductions(layout.counts_in(inputs))
-    gradients = [each.gradient for each in outcomes]
-    of_gradient = [
-        each for each in linear if _fits(each, pieces, gradients, whole.gradient, _GRADIENT_TOLERANCE)
-    ]
+    of_gradient = [each for each in linear if _fits_gradient(each, pieces, outcomes, whole)]
+    return Verdict(of_gradient, _reductions_of_values(linear, pieces, outcomes, whole))
+
+
+def _forget_peak_memory(model: nn.Module) -> None:
+    """Keeps the trial's passes in float32 from counting against the memory that `auto` finds for a forecast."""
+    for gpu in _gpus_of(model):
+        torch.cuda.reset_peak_memory_stats(gpu)
+
+
+def _gpus_of(model: nn.Module) -> set[torch.device]:
+    return {each.device for each in model.parameters() if each.device.type == "cuda"}
+
+
+def _fits_gradient(
+    reduction: Reduction, pieces: Sequence[Piece], outcomes: Sequence[_Outcome], whole: _Outcome
+) -> bool:
+    """Returns whether the pieces have the whole's gradient. Adam also follows a parameter whose gradient is small."""
+    if not _fits(
+        reduction, pieces, [each.gradient for each in outcomes], whole.gradient, _GRADIENT_TOLERANCE
+    ):
+        return False
+    weights = [each.weight_in(reduction) for each in pieces]
+    largest = max(float(each.square().mean().sqrt()) for each in whole.gradients if each.numel())
+    for index, expected in enumerate(whole.gradients):
+        terms = [
+            weight * each.gradients[index] for weight, each in zip(weights, outcomes, strict=True) if weight
+        ]
+        rounding = _ROUNDING_OF_GRADIENTS * largest * math.sqrt(expected.numel())
+        if not _is_close(combined("sum", terms), expected, terms, _PARAMETER_TOLERANCE, rounding):
+            return False
+    return True
+
+
+def _reductions_of_values(
+    linear: Sequence[Reduction], pieces: Sequence[Piece], outcomes: Sequence[_Outcome], whole: _Outcome
+) -> dict[str, list[Reduction]]:
+    """Returns the reductions that fit each logged value. It leaves out a value about which the trial shows nothing."""
     every = [*linear, Reduction("max"), Reduction("min"), Reduction("concatenate")]
-    of_values = {}
+    found = {}
     for name, value in whole.values.items():
         parts = [each.values.get(name) for each in outcomes]
         if not isinstance(value, torch.Tensor):
-            of_values[name] = [Reduction("first")] if all(each == value for each in parts) else []
+            found[name] = [Reduction("first")] if all(each == value for each in parts) else []
             continue
         fits = [each for each in every if _fits(each, pieces, parts, value, _VALUE_TOLERANCE)]
-        if len(fits) <= 1 or not is_zero(value) or not all(map(is_zero, parts)):
-            of_values[name] = fits
-        elif (
-            name in whole.counters
-        ):  # Zeros fit a mean and a sum alike, and so show nothing. But a counter is no mean.
-            of_values[name] = [each for each in fits if each.divisor is None]
-    return Verdict(of_gradient, of_values)
+        if len(fits) <= 1 or not all(map(is_zero, (value, *parts))):
+            found[name] = fits
+        elif name in whole.counters:
+            # Zeros fit a mean and a sum alike, but a counter is no mean.
+            found[name] = [each for each in fits if each.divisor is None]
+    return found
 
 
 def as_logged(value: Any) -> Any:
     """Returns a number or a tensor as a tensor of float64 on the CPU, and any other value as it is."""
     if isinstance(value, torch.Tensor):
         return value.detach().to("cpu", torch.float64, copy=True)
-    if isinstance(value, int | float) or hasattr(value, "__array__"):
+    if isinstance(value, int | float) or (
+        isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biuf"
+    ):
         return torch.tensor(value, dtype=torch.float64, device="cpu")
     return value
 
@@ -119,23 +175,19 @@ def _is_whole_number(value: Any) -> bool:
     return not value.is_floating_point() if isinstance(value, torch.Tensor) else isinstance(value, int)
 
 
-def _outcome_of(piece: Piece, run: TrialPass, model: nn.Module, state: SavedState) -> _Outcome:
+def _outcome_of(piece: Piece, run: TrialPass, model: nn.Module) -> _Outcome:
     parameters = [each for each in model.parameters() if each.requires_grad]
-    gpus = {each.device for each in parameters if each.device.type == "cuda"}
-    try:
-        with (
-            Generators().restoring(),
-            torch.random.fork_rng(devices=gpus),
-            without_gradients(parameters),
-            _without_noise(model),
-        ):
-            given = run(piece.inputs())
-            values = {name: as_logged(each) for name, each in given.items()}
-            gradient = torch.cat([_sample_of_gradient(each) for each in parameters])
-        counters = {name for name, each in given.items() if _is_whole_number(each)}
-        return _Outcome(gradient, values, state.changed_buffers(), counters)
-    finally:
-        state.restore()
+    with (
+        Generators().restoring(),
+        torch.random.fork_rng(devices=_gpus_of(model)),
+        without_gradients(parameters),
+        _without_noise(model),
+    ):
+        given = run(piece.inputs())
+        gradients = [_sample_of_gradient(each) for each in parameters]
+    values = {name: as_logged(each) for name, each in given.items()}
+    counters = {name for name, each in given.items() if _is_whole_number(each)}
+    return _Outcome(gradients, values, counters)
 
 
 def _sample_of_gradient(parameter: nn.Parameter) -> torch.Tensor:
@@ -169,9 +221,19 @@ def _fits(
     terms = [weight * value for weight, value in zip(weights, values, strict=True) if weight]
     if not terms or (result := combined(reduction.operation, terms)).shape != whole.shape:
         return False
+    return _is_close(result, whole, terms, tolerance)
+
+
+def _is_close(
+    result: torch.Tensor,
+    whole: torch.Tensor,
+    terms: Sequence[torch.Tensor],
+    tolerance: float,
+    rounding: float = 0.0,
+) -> bool:
     # Terms may cancel, and their rounding errors do not.
     scale = max(whole.norm(), *(each.norm() for each in terms))
-    return bool((result - whole).norm() <= tolerance * scale)
+    return bool((result - whole).norm() <= tolerance * scale + rounding)
 
 
 @contextmanager
@@ -192,16 +254,21 @@ def _without_noise(model: nn.Module) -> Iterator[None]:
 
 
 def _turn_off_tf32(stack: ExitStack) -> None:
+    """Uses the one of torch's two interfaces that the script has used, because torch raises if they disagree."""
     backends: Any = torch.backends
-    settings: list[tuple[Any, str, object]]
-    if hasattr(backends.cudnn, "conv"):  # Torch has these finer settings from version 2.9 on.
-        kernels = backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn, backends.mkldnn.matmul
-        settings = [(each, "fp32_precision", "ieee") for each in kernels]
-    else:
-        settings = [(each, "allow_tf32", False) for each in (backends.cuda.matmul, backends.cudnn)]
-    for owner, name, value in settings:
-        stack.callback(setattr, owner, name, getattr(owner, name))
-        setattr(owner, name, value)
+    try:
+        precision = torch.get_float32_matmul_precision()
+        is_allowed_in_cudnn = backends.cudnn.allow_tf32
+    except RuntimeError:
+        for each in (backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn, backends.mkldnn.matmul):
+            stack.callback(setattr, each, "fp32_precision", each.fp32_precision)
+            each.fp32_precision = "ieee"
+        return
+    if precision != "highest":
+        stack.callback(torch.set_float32_matmul_precision, precision)
+        torch.set_float32_matmul_precision("highest")
+    stack.callback(setattr, backends.cudnn, "allow_tf32", is_allowed_in_cudnn)
+    backends.cudnn.allow_tf32 = False
 
 
 def _unchanged(input: torch.Tensor, *_: object, **__: object) -> torch.Tensor:  # noqa: A002  # torch's name

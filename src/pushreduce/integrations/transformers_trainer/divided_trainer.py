@@ -7,8 +7,8 @@ that are assigned to this rank.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cached_property, partial
 from itertools import islice
 from statistics import fmean
@@ -18,12 +18,14 @@ import torch
 from accelerate.data_loader import prepare_data_loader
 from accelerate.utils import send_to_device
 from torch.utils.data import IterableDataset
-from transformers import BatchEncoding, BatchFeature
 from transformers.trainer import Trainer
 from transformers.trainer_utils import seed_worker
 
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.engine.collectives import objects
 from pushreduce.integrations.accelerate import distributed_optimizer_in
 from pushreduce.integrations.cutting.cut import Piece, weighing_gradients
 from pushreduce.integrations.cutting.side_effects import SideEffects
@@ -50,7 +52,6 @@ from pushreduce.integrations.transformers_trainer.stages import (
 _KNOWN_MODULES = (Trainer.__module__, "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer")
 """The modules whose trainers compute each micro-batch by itself, and gather nothing but metrics."""
 _OF_LOADERS = ("get_train_dataloader", "_get_dataloader")
-_INPUT_CLASSES = {each.__name__: each for each in (BatchEncoding, BatchFeature)}
 
 
 def own_method(trainer: Trainer, *names: str) -> str:
@@ -59,11 +60,6 @@ def own_method(trainer: Trainer, *names: str) -> str:
         if getattr(getattr(trainer, name), "__module__", "") not in _KNOWN_MODULES:
             return f"{type(trainer).__name__} has its own {name}"
     return ""
-
-
-def _as_plain_data(inputs: Any) -> tuple[str, Any]:
-    """Returns the name of the inputs' class and their contents, because messages hold no tokenizer's result."""
-    return type(inputs).__name__, dict(inputs) if isinstance(inputs, Mapping) else inputs
 
 
 def _without_gathering(values: Any, **_: object) -> Any:
@@ -281,13 +277,21 @@ class DividedTrainer:
 
     def _draw_on_rank_0(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
         """Works like `_draw`, but all ranks get the result of rank 0."""
-        own = None
-        if self._rank == 0:
-            drawn, *ends = self._draw(iterator, num_wanted)
-            own = [_as_plain_data(each) for each in drawn], *ends
-        sent, ends_epoch, may_end_short = of_rank_0(own)
-        drawn = [_INPUT_CLASSES[name](inputs) if name in _INPUT_CLASSES else inputs for name, inputs in sent]
-        return drawn, ends_epoch, may_end_short
+        own = self._draw(iterator, num_wanted) if self._rank == 0 else None
+        drawn: tuple[list[Any], bool, bool]
+        # MPI trusts its ranks, and sends any object.
+        if type(self._source.ranks).serialise is Communicator.serialise:
+            drawn = of_rank_0(own)
+            return drawn
+        try:
+            data = objects.encode(own)
+        except UsageError as error:
+            raise UsageError(
+                "a stream's batch holds an object that is not plain data, so rank 0 cannot send it to the others: "
+                'let every rank read the stream, with accelerator_config={"dispatch_batches": False}'
+            ) from error
+        drawn = objects.decode(of_rank_0(data))
+        return drawn
 
     def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
         """Returns a step's inputs, whether they end the epoch, and whether the last may have fewer samples."""
@@ -323,7 +327,8 @@ class DividedTrainer:
             self._source.note_loss_scaling()
         self._source.expect_steps(trainer.state.max_steps)
         self._logs.begin_step()
-        with self._effects.watching(self._source):
+        # A trainer that generates its batches knows of the other ranks, and keeps its own values on purpose.
+        with nullcontext() if self._generates_batches else self._effects.watching(self._source):
             losses = self._compute(partial(original, model))
         early = self._source.worker.early_average
         self._has_mean_gradient = early is not None and early.is_averaged
@@ -346,7 +351,8 @@ class DividedTrainer:
                 loss, values = self._run_pass(
                     training_step, micro_batch, piece.inputs(), index, is_last=is_last
                 )
-            self._logs.add(piece, values)
+            if micro_batch.weight == 1 or self._rank == 0:  # Otherwise all ranks have computed it.
+                self._logs.add(piece, values)
             losses.append(micro_batch.weight * loss)
 
         source.accumulate(len(micro_batches), run, self._factor)
@@ -409,7 +415,7 @@ class DividedTrainer:
         with (
             self._as_in_one_process(micro_batch),
             self._effects.seeded(trainer.args.device, trainer.args.seed, trainer.state.global_step, seed),
-            holding_back(trainer) as values,
+            holding_back(trainer, self._log_others) as values,
         ):
             loss = training_step(inputs, micro_batch.num_items)
         if NUM_TOKENS in values and not self._has_local_metrics:  # Each rank has counted those of all.
@@ -435,6 +441,9 @@ class DividedTrainer:
         return self._has_known_loss and not self._reason_for_equal_parts
 
     # -- logging ---------------------------------------------------------------------------------------------------
+
+    def _log_others(self, logs: dict[str, Any]) -> None:
+        self._logs.log_own(logs)
 
     def _before_log(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
         self._logs.merge_if_due()

@@ -8,7 +8,7 @@ passes have done.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -27,6 +27,9 @@ NUM_TOKENS = "num_tokens"
 """The name of a pass's tokens among its values. TRL logs their running total under the same name."""
 _OF_LOG_CALL = ", from log() call "
 """It stands between the name of a value that the script has logged itself and the number of that call in its pass."""
+_AS_INTEGER = " (an integer)"
+_AS_TENSORS = " (tensors)"
+"""These ends of a name keep the type of a value, which is merged in float64."""
 
 
 def metrics_in(trainer: Any, mode: str) -> defaultdict[str, list[Any]] | None:
@@ -53,8 +56,12 @@ def _name_of_table(trainer: Any) -> str:
 
 
 @contextmanager
-def holding_back(trainer: Any) -> Iterator[dict[str, Any]]:
-    """Returns a context in which a pass logs nothing. At its end, the yielded dictionary has the values by name."""
+def holding_back(trainer: Any, log_others: Callable[[dict[str, Any]], object]) -> Iterator[dict[str, Any]]:
+    """Returns a context in which a pass logs nothing. At its end, the yielded dictionary has the values by name.
+
+    Args:
+        log_others: It gets what the script has logged besides numbers and text, such as images.
+    """
     values: dict[str, Any] = {}
     calls: list[Mapping[str, Any]] = []
     lists = metrics_in(trainer, "train")
@@ -70,20 +77,29 @@ def holding_back(trainer: Any) -> Iterator[dict[str, Any]]:
             stack.callback(lists.update, earlier)
             stack.callback(lists.clear)
         yield values
-        values |= {
-            name: _as_one_value(each) for name, each in (lists or {}).items() if each and name != NUM_TOKENS
-        }
+        for name, entries in (lists or {}).items():
+            if entries and name != NUM_TOKENS:
+                values.update(_as_one_value(name, entries))
         if num_tokens := getattr(trainer, _TOTAL_TOKENS, 0):
             values[NUM_TOKENS] = num_tokens
     for number, logs in enumerate(calls, 1):
-        values |= {f"{name}{_OF_LOG_CALL}{number}": each for name, each in logs.items()}
+        for name, each in logs.items():
+            if _can_be_merged(each):
+                values[f"{name}{_OF_LOG_CALL}{number}{_AS_INTEGER if isinstance(each, int) else ''}"] = each
+        if others := {name: each for name, each in logs.items() if not _can_be_merged(each)}:
+            log_others(others)
 
 
-def _as_one_value(entries: list[Any]) -> Any:
-    """Returns the entries that a pass has appended to a list, as a tensor if they are numbers."""
+def _can_be_merged(value: Any) -> bool:
+    return value is None or isinstance(as_logged(value), torch.Tensor | str)
+
+
+def _as_one_value(name: str, entries: list[Any]) -> dict[str, Any]:
+    """Returns the entries that a pass has appended to a list under their name, as a tensor if they are numbers."""
     values = [as_logged(each) for each in entries]
-    are_numbers = all(isinstance(each, torch.Tensor) and each.dim() == 0 for each in values)
-    return torch.stack(values) if are_numbers else entries
+    if not all(isinstance(each, torch.Tensor) and each.dim() == 0 for each in values):
+        return {name: entries}
+    return {name + _AS_TENSORS if isinstance(entries[0], torch.Tensor) else name: torch.stack(values)}
 
 
 class PassLogs:
@@ -91,6 +107,7 @@ class PassLogs:
 
     def __init__(self, trainer: Any, source: WholeMicroBatches) -> None:
         self._trainer = trainer
+        self._source = source
         self._values = LoggedValues(source)
         self._epoch_by_step: dict[int, float] = {}
         self._merges_every_step = True
@@ -104,6 +121,13 @@ class PassLogs:
         """Notes the result of `holding_back` for one of this rank's passes."""
         self._values.add(self._trainer.state.global_step, piece, values)
 
+    def log_own(self, logs: dict[str, Any]) -> None:
+        """Logs values of this rank's pass that cannot be merged."""
+        self._source.say_once(
+            f"the logged {next(iter(logs))!r} covers only one rank's passes, because it is no number"
+        )
+        self._log_in_step(self._trainer.state.global_step, logs)
+
     def merge_if_due(self) -> None:
         """Merges the values if the trainer is about to need them. All ranks call it after each step."""
         control = self._trainer.control
@@ -115,30 +139,37 @@ class PassLogs:
         if not self._epoch_by_step:
             return
         self._merges_every_step = False
+        total_tokens = getattr(self._trainer, _TOTAL_TOKENS, 0)
         for origin, values in self._values.merge().items():
-            calls: defaultdict[str, dict[str, Any]] = defaultdict(dict)
-            for key, value in values.items():
-                name, is_of_call, number = key.partition(_OF_LOG_CALL)
-                plain = value.tolist() if isinstance(value, torch.Tensor) else value
-                if is_of_call:
-                    calls[number][name] = plain
-                else:
-                    self._append_metric(name, plain)
-            for logs in calls.values():
-                self._merges_every_step = True
-                self._log_in_step(origin.step, logs)
+            if NUM_TOKENS in values:
+                # A rank's share of what several have counted together need not be whole.
+                total_tokens += float(values.pop(NUM_TOKENS))
+                self._set_total_tokens(round(total_tokens))
+            self._repeat(origin.step, values)
         self._epoch_by_step.clear()
 
-    def _append_metric(self, name: str, value: Any) -> None:
-        trainer = self._trainer
-        lists = metrics_in(trainer, "train")
-        if name != NUM_TOKENS:
-            assert lists is not None
-            lists[name] += value
-            return
-        trainer._total_train_tokens += round(value)
-        if lists is not None:
-            lists[name] = [trainer._total_train_tokens]
+    def _set_total_tokens(self, total: int) -> None:
+        setattr(self._trainer, _TOTAL_TOKENS, total)
+        if (lists := metrics_in(self._trainer, "train")) is not None:
+            lists[NUM_TOKENS] = [total]
+
+    def _repeat(self, step: int, values: Mapping[str, Any]) -> None:
+        """Appends the metrics of one micro-batch, and makes its calls of `log`."""
+        lists = metrics_in(self._trainer, "train")
+        calls: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+        for key, value in values.items():
+            name, is_of_call, number = key.partition(_OF_LOG_CALL)
+            plain = value.tolist() if isinstance(value, torch.Tensor) else value
+            if is_of_call:
+                is_count = number.endswith(_AS_INTEGER) and isinstance(plain, float) and plain.is_integer()
+                calls[number.removesuffix(_AS_INTEGER)][name] = int(plain) if is_count else plain
+            elif lists is not None and name.endswith(_AS_TENSORS):
+                lists[name.removesuffix(_AS_TENSORS)] += value.float().unbind()
+            elif lists is not None:
+                lists[name] += plain
+        for logs in calls.values():
+            self._merges_every_step = True
+            self._log_in_step(step, logs)
 
     def _log_in_step(self, step: int, logs: dict[str, Any]) -> None:
         trainer = self._trainer

@@ -126,20 +126,15 @@ class TrainerStages:
     @contextmanager
     def serving(self, client: TrainerClient, **handlers: Handler) -> Iterator[None]:
         """Returns a context in which the handlers are called around the named methods."""
-        # One upload may call another, so the client may be serving already.
-        added = [name for name in handlers if not self._is_served(name, client)]
-        self.add(client, **{name: handlers[name] for name in added})
+        self.add(client, **handlers)
         try:
             yield
         finally:
-            for name in added:
+            for name in handlers:
                 method = self._methods[name]
                 del method.handlers[client]
                 if not method.handlers and method.unwrap():
                     del self._methods[name]
-
-    def _is_served(self, name: str, client: TrainerClient) -> bool:
-        return name in self._methods and client in self._methods[name].handlers
 
     # -- events for which the trainer has no method ----------------------------------------------------------------
 

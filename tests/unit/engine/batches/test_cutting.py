@@ -178,3 +178,74 @@ def test_the_weighted_pieces_of_a_step_have_its_gradient(inputs):
             with weighing_gradients(model, piece.weight):
                 of_labels(model(rows["features"]), rows).backward()
     torch.testing.assert_close(model.weight.grad, expected)
+
+
+def test_a_weak_term_counts_if_it_has_parameters_of_its_own(inputs):
+    class Model(nn.ModuleList):
+        def forward(self, features):
+            return [each(features) for each in self]
+
+    def loss(scores, _):
+        return 100 * scores[0].square().mean() + 1e-3 * scores[1].mul(3).logsumexp(0).mean()
+
+    assert verdict_on(loss, inputs, Model([nn.Linear(4, 3), nn.Linear(4, 3)])).gradient == []
+
+
+class Schedule:
+    def __init__(self):
+        self.count = 0
+
+
+class WithState(nn.Linear):
+    """It keeps a running centre of its outputs in one of several ways, and subtracts that."""
+
+    def __init__(self, way):
+        super().__init__(4, 3)
+        self.way = way
+        self.centre = None
+        self.register_buffer("unsaved", torch.zeros(()), persistent=False)
+        self.schedule = Schedule()
+        self.teacher = nn.Parameter(torch.zeros(()), requires_grad=False)
+
+    def forward(self, features):
+        scores = (
+            super().forward(features) - (self.centre or 0) - self.unsaved - self.schedule.count - self.teacher
+        )
+        mean = scores.detach().mean()
+        if self.way == "centre":
+            self.centre = (self.centre or 0) + mean
+        elif self.way == "count":
+            self.schedule.count += 1
+        else:
+            getattr(self, self.way).data += mean
+        return scores
+
+
+@pytest.mark.parametrize("way", ["centre", "unsaved", "count", "teacher"])
+def test_a_loss_that_depends_on_earlier_passes_is_not_cut_and_is_named(way, inputs):
+    verdict = verdict_on(of_rows, inputs, model := WithState(way))
+    assert not verdict.gradient
+    assert verdict.changes_weights == (way == "teacher")
+    assert (model.centre, model.unsaved, model.schedule.count) == (None, 0, 0)
+    model(inputs["features"])
+    model.weight.data += 1
+    state = SavedState(model, has_filled_caches=True)
+    model(inputs["features"])
+    (name,) = state.changed_attributes() + state.changed_buffers() + state.changed_weights()
+    assert name.endswith(way)
+
+
+@pytest.mark.parametrize("precision", ["highest", "high"])
+def test_a_trial_turns_tf32_off_in_a_way_that_libraries_can_read(precision, inputs):
+    def loss(scores, _):
+        with torch.backends.cudnn.flags(enabled=False):
+            assert not torch.backends.cuda.matmul.allow_tf32
+        return of_rows(scores, inputs)
+
+    torch.set_float32_matmul_precision(precision)
+    before = torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32
+    try:
+        assert verdict_on(loss, inputs).gradient == [MEAN_OVER_ROWS]
+        assert (torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32) == before
+    finally:
+        torch.set_float32_matmul_precision("highest")

@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import combinations
 from typing import Any, NamedTuple
 
-import psutil
 import torch
 
 from pushreduce import patches
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.launch import has_agent
 
 _VARIABLE = "CUDA_VISIBLE_DEVICES"
@@ -61,12 +61,7 @@ def refuse_accidental_sharing(ranks: Communicator, parameters: Iterable[torch.Te
 
 
 def _assigned() -> str:
-    """Returns the variable as the agent has set it, when it started the first process of this session."""
-    try:
-        variables = psutil.Process(os.getsid(0)).environ()
-    except psutil.Error:  # That process may have ended, and then nothing is known to have changed.
-        variables = dict(os.environ)
-    return variables.get(_VARIABLE, "")
+    return client().assignment.gpu
 
 
 def _first_stray(uses: Sequence[_Use]) -> _Use | None:

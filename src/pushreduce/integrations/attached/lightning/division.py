@@ -12,7 +12,6 @@ import torch
 from lightning_utilities import apply_to_collection
 
 from pushreduce.engine.batches.random_state import Generators, reseed
-from pushreduce.engine.membership.description import describe_sample
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.attached.lightning.package import Package
 from pushreduce.integrations.attached.lightning.records import Record, Recorder, is_empty
@@ -108,8 +107,6 @@ class Division:
     def review(self, micro_batches: Sequence[MicroBatch]) -> None:
         """Decides how the step is divided. Afterwards the source may say that every rank computes all of it."""
         inputs = [each.inputs for each in micro_batches]
-        if self._num_steps == 0:
-            self._compare_first_batch(inputs[0])
         if self._accumulation != self._trainer.accumulate_grad_batches:
             self._begin_rule()
         self._num_steps += 1
@@ -213,12 +210,6 @@ class Division:
             return self._recorder.record(run, with_outputs=self._reads_outputs)
 
     # -- differences from one machine ------------------------------------------------------------------------------
-
-    def _compare_first_batch(self, inputs: Any) -> None:
-        if len(set(self.source.worker.coordinator.meet("the first batch", describe_sample(inputs)))) > 1:
-            self.source.note_difference(
-                "each host draws its own batches, because the seed does not fix the loader's"
-            )
 
     def _note_hooks(self, num_micro_batches: int) -> None:
         has_own = partial(self._package.has_own_hook, self._trainer)
