@@ -26,8 +26,8 @@ PACKAGE_OF_MODULE = {
     "yaml": "pyyaml",
     "typing_extensions": "typing-extensions",
 }
-FROM_ELSEWHERE = {"horovod", "PIL", "jinja2", "safetensors"}
-"""`pushreduce install-horovod` compiles Horovod, Pillow comes with matplotlib, and the others with Transformers."""
+FROM_ELSEWHERE = {"horovod", "PIL", "jinja2", "safetensors", "torchmetrics", "lightning_utilities"}
+"""`pushreduce install-horovod` compiles Horovod, Pillow comes with matplotlib, and the others with the trainers."""
 
 
 def pinned() -> dict[str, str]:

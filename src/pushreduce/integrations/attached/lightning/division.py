@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-from lightning_utilities import apply_to_collection
+from lightning_utilities.core.apply_func import apply_to_collection
 
 from pushreduce.engine.batches.random_state import Generators, reseed
 from pushreduce.engine.optimizer import DistributedOptimizer

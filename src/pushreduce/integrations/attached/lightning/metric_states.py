@@ -64,7 +64,7 @@ def ungrouped(model: nn.Module) -> Iterator[None]:
 
 def addition_to(metric: Any) -> dict[str, Any]:
     """Returns what a pass has done to an emptied metric."""
-    state = dict(metric.metric_state)
+    state = _state_of(metric)
     for name, value in state.items():
         if isinstance(value, list) and value and metric._reductions[name] is dim_zero_cat:
             state[name] = [dim_zero_cat(value)]
@@ -74,7 +74,7 @@ def addition_to(metric: Any) -> dict[str, Any]:
 @torch.no_grad()
 def add(metric: Any, addition: dict[str, Any]) -> None:
     """Changes a metric as the pass did whose addition this is."""
-    earlier = dict(metric.metric_state)
+    earlier = _state_of(metric)
     for name, value in addition["state"].items():
         setattr(metric, name, value)
     metric._update_count += addition["updates"]
@@ -83,6 +83,10 @@ def add(metric: Any, addition: dict[str, Any]) -> None:
         metric._forward_cache = metric.compute()
         metric._computed = None
     metric._reduce_states(earlier)
+
+
+def _state_of(metric: Any) -> dict[str, Any]:
+    return {name: getattr(metric, name) for name in metric._defaults}
 
 
 def keep_from_syncing(model: nn.Module) -> None:

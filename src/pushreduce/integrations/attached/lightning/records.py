@@ -98,7 +98,7 @@ class Recorder:
                 )
             outputs = run()
             for path, metric in self._metrics.items():
-                if metric.update_called:
+                if metric._update_count:
                     outline.metrics[path] = outline_of(metric_states.addition_to(metric), path, arrays)
             stops = bool(self._trainer.should_stop) and not was_stopping
         self._take_appended(ends, outline, arrays)
