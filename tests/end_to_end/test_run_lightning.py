@@ -24,6 +24,7 @@ LINES = {
     "stream": [],
     "logged_values": [],
     "accumulated_values": ["unlike on one machine, the calls of on_train_batch_end do not alternate"],
+    "renewed_metrics": [],
     "rare_values": ["the logged 'rare' may differ", "arrived some steps late"],
     "counter": ["the values in Module.total come from each host's own passes"],
     "direct_log": ["what training_step gives to a logger without self.log"],

@@ -274,6 +274,29 @@ def accumulated_values():
 
 
 @job
+def renewed_metrics():
+    class Module(Plain):
+        def __init__(self):
+            super().__init__()
+            self.total = torchmetrics.SumMetric()
+
+        def on_train_epoch_start(self):
+            self.largest = torchmetrics.MaxMetric()
+
+        def training_step(self, batch, batch_idx):
+            if batch_idx == 2:
+                self.total.reset()
+            self.total(batch[0].sum())
+            self.largest.update(batch[0].max())
+            return super().training_step(batch, batch_idx)
+
+        def on_train_epoch_end(self):
+            self.seen.append([self.total.compute(), self.largest.compute()])
+
+    return fit(Module())
+
+
+@job
 def rare_values():
     class Module(Plain):
         def training_step(self, batch, batch_idx):

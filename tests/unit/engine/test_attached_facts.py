@@ -5,12 +5,14 @@ import importlib
 import sys
 import time
 from argparse import Namespace
+from unittest import mock
 
 import pytest
 import torch
 from torch import nn
 
 from pushreduce.communication.runtime.job import job_facts, own_code
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.integrations.attached import facts
 
 FILES = {
@@ -77,7 +79,6 @@ class Model(nn.Module):
         ("temperature", (1, 0.5), "temperature is 1 on a but 0.5 on b"),
         ("function", (torch.relu, torch.tanh), "function is relu on a but tanh on b"),
         ("config", (Config(), Config(4)), "config.window is None on a but 4 on b"),
-        ("_hparams", ({"margin": 1}, {"margin": 2}), "hparams.margin is 1 on a but 2 on b"),
     ],
 )
 def test_a_setting_of_a_plain_model_is_named(name, values, subject):
@@ -94,12 +95,23 @@ def test_a_setting_of_a_plain_model_is_named(name, values, subject):
         ("_hparams", ({"num_workers": 0, "data_dir": "a"}, {"num_workers": 8, "data_dir": "b"})),
         ("hub_token", ("one", "another")),
         ("args", (Namespace(out="a"), Namespace(out="b"))),
+        ("hfToken", ("one", "another")),
+        ("stamp", (time.strftime("%Y-%m-%d_1"), time.strftime("%Y-%m-%d_2"))),
         ("_seconds", (1, 2)),
         ("began", (time.time(), time.time() + 5)),
     ],
 )
 def test_models_may_differ_in_what_describes_their_hosts(name, values):
     assert not difference(*(facts.of_model(Model(**{name: each})) for each in values))
+
+
+def test_lightnings_hyperparameters_get_a_warning_like_options(capsys):
+    def compare(ranks):
+        facts.compare(facts.of_model(Model(_hparams={"run_id": ranks.rank, "margin": 1})), ranks, "fit()")
+
+    with mock.patch.object(facts, "client", return_value=mock.Mock(rendezvous=None)):
+        SimulatedCluster(2).run(compare)
+    assert "hyperparameters differ in run_id. If" in capsys.readouterr().err
 
 
 def test_a_counter_that_training_has_changed_is_no_other_model():

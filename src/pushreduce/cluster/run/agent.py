@@ -40,8 +40,10 @@ _OUTAGE_SECONDS_IF_RESUMABLE = 10
 _SECONDS_TO_TELL_OTHERS = 5.0
 _SECONDS_TO_EXPLAIN = 10.0
 _SECONDS_TO_FORGIVE = 3600.0
-_SECONDS_TO_FIND_JOB = 7.0
+_SECONDS_TO_FIND_JOB = 12.0
 """A host that has left a running job looks for it this long when it returns."""
+_SECONDS_TO_STOP_ALL = 6.0
+"""A user who stops a job goes from one terminal to the next in this time."""
 _MAX_ERROR_LENGTH = 20_000
 _CRASHED = "the script has crashed on this host"
 _CANNOT_RESUME = (
@@ -167,7 +169,8 @@ class Agent:
             if seconds < _SECONDS_TO_LOOK_AROUND:
                 continue
             self._refuse_finished_job(others)
-            if not (others or network.difference) and self._folder.left_note.exists():
+            is_alone = not (others or network.difference)
+            if is_alone and self._options.min_hosts > 1 and self._folder.left_note.exists():
                 self._look_for_job_that_was_left(seconds)
             elif not self._lacks_hosts(others):
                 return
@@ -465,12 +468,23 @@ class Agent:
     def _leave_if_signalled(self) -> None:
         if not self._signals:
             return
+        self._await_stop_of_others()
         line = "pushreduce: stopped"
         if others := self._hosts_that_go_on():
             line += f". The job goes on with {listed(others, 'and')}. Until it has finished, the same command resumes"
         elif self._folder.has_states:
             line += ". The same command resumes"
         raise _ExitError(Failed(line, 128 + self._signals[0], is_printed=False), ends_job=False)
+
+    def _await_stop_of_others(self) -> None:
+        """Waits briefly, so that a host can tell a stop of the whole job from its own. A second signal ends that."""
+        if not self._hosts_that_go_on():
+            return
+        self._publish(is_leaving=True)
+        deadline = time.monotonic() + _SECONDS_TO_STOP_ALL
+        for _ in self._ticks():
+            if len(self._signals) > 1 or not self._hosts_that_go_on() or time.monotonic() > deadline:
+                return
 
     def _hosts_that_go_on(self) -> list[str]:
         """Returns the labels of the hosts that continue the job if this one, which has trained in it, leaves."""
@@ -484,9 +498,9 @@ class Agent:
 
     def _finish(self, script: Script) -> None:
         """Waits while other members may need this host's messages or its relay, and deletes the states."""
-        self._publish(phase="finished")
-        group = self._own.group
         lacks_upload = script.upload_ban.has_stopped_upload
+        self._publish(phase="finished", lacks_upload=lacks_upload)
+        group = self._own.group
         if self._missing_voters:
             self._say(self._finished_apart(lacks_upload=lacks_upload))
         elif not self._own.reports:
@@ -494,7 +508,9 @@ class Agent:
         for others in self._ticks():
             if self._signals or all(each.group != group for each in rendezvous.active(others.values())):
                 break
-        if not lacks_upload:  # A script that only uploads has no other copy of its model.
+        members = rendezvous.statuses_of(group, [self._own, *(status for status, _ in self._seen.values())])
+        # A script that only uploads has no other copy of its model, and the members may share one folder.
+        if not any(each.lacks_upload for each in members):
             self._folder.remove_states()
         if len(group) < max(len(self._partners), len(self._network.listed)):
             self._folder.add_note(self._folder.finished_note)

@@ -71,7 +71,9 @@ class Options:
         values = _values_by_option(self.arguments)
         for name, content in self._files_of_options:
             values[f"the content of {os.path.basename(name)}"] = [ascii(content.splitlines())]
-        return {name: digest(ascii(each).encode()) for name, each in values.items()}
+        # A weak password could be guessed from its digest.
+        compared = (name for name in values if "password" not in name.lower())
+        return {name: digest(ascii(values[name]).encode()) for name in compared}
 
     @cached_property
     def _files_of_options(self) -> list[tuple[str, bytes]]:

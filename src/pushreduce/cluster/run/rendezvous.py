@@ -86,6 +86,8 @@ class Status(Struct, frozen=True):
     """The last worker group that could upload, as far as the host knows."""
     is_apart: bool = False
     """Whether the host's group must not upload, because other hosts may be training without it."""
+    lacks_upload: bool = False
+    """Whether the host has finished, and has left out an upload because it was apart."""
     state_folder: str = ""
     """The folder in which the host has found states of its command at its start, if any."""
     finished_note: str = ""
@@ -151,9 +153,8 @@ def election(group: WorkerGroup, known: Collection[Status]) -> tuple[Electorate,
     """
     members = statuses_of(group, known)
     for each in members:
-        if (
-            each.phase == "training" and each.group == group and not each.is_apart
-        ):  # It has held this election.
+        has_held_election = each.phase == "training" and each.group == group and not each.is_apart
+        if has_held_election:
             return each.electorate, []
     before = max((each.electorate for each in known), key=lambda each: each.number)
     voters = tuple(Voter(each.member.name, each.identity, each.member.label) for each in members)
@@ -175,8 +176,8 @@ def differing_options(members: Sequence[Status]) -> str:
     if not differing:
         return ""
     return (
-        f"warning: the hosts' commands differ in {listed(differing, 'and')}. That is harmless for a path or the number "
-        "of loader workers. If it changes the training, stop the job and give all hosts the same value"
+        f"warning: the hosts' commands differ in {listed(differing, 'and')}. That is usually harmless for a path or "
+        "the number of loader workers. If it changes the training, stop the job and give all hosts the same value"
     )
 
 

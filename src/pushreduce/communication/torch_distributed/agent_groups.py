@@ -43,7 +43,7 @@ class _Arrival:
 
 
 class AgentGroups:
-    """Takes the rendezvous of `Groups`. If the agent ends, transfers never complete, and the rank is interrupted."""
+    """Takes the place of `Groups`. If the agent ends, transfers never complete, and the rank is interrupted."""
 
     def __init__(self, rendezvous: RendezvousInfo, connections: dict[Line, Connection]) -> None:
         self.rendezvous = rendezvous

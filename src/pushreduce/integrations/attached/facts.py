@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Callable, Mapping, Sized
+from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -15,11 +16,13 @@ from pushreduce.algorithms.base.differing import is_plain
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.communication.runtime.host_facts import digest, release
 from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.membership.description import describe_samples, describe_split, short_hash
 from pushreduce.integrations.attached.model_settings import settings_of
+from pushreduce.settings.error_text import listed
 
 _ARGUMENTS = (
     "per_device_train_batch_size gradient_accumulation_steps per_device_eval_batch_size num_train_epochs max_steps "
@@ -62,6 +65,20 @@ def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
     for pair in itertools.combinations(sorted(first_ranks.values()), 2):
         if found := job_facts.difference(by_rank[pair[0]], by_rank[pair[1]], _labels_of(pair, ranks)):
             raise UsageError(found)
+    names = (name for name in own if name.startswith(job_facts.HYPERPARAMETER))
+    differing = [name for name in names if len({each.get(name) for each in by_rank}) > 1]
+    if differing and ranks.rank == 0:
+        _warn_of_hyperparameters(
+            listed((each.removeprefix(job_facts.HYPERPARAMETER) for each in differing), "and")
+        )
+
+
+@cache
+def _warn_of_hyperparameters(names: str) -> None:
+    say(
+        f"pushreduce: warning: the hosts' hyperparameters differ in {names}. If that changes the training, stop the "
+        "job and give all hosts the same value"
+    )
 
 
 def compare_code_and_model(model: object, ranks: Communicator) -> None:
@@ -84,16 +101,16 @@ def of_trainer(trainer: Any) -> dict[str, str]:
     """Returns a trainer's arguments, weights and data. The names of released states depend on this exact result."""
     values = _arguments_in(trainer.args)
     adapters = getattr(trainer.model, "peft_config", {}).values()
-    read = _describe_in_worker if trainer.args.dataloader_num_workers else describe_samples
+    read = describe_in_worker if trainer.args.dataloader_num_workers else describe_samples
     return {
         **_version_of_trl(trainer),
         **{name: str(getattr(value, "value", value)) for name, value in values.items()},
         # Transformers' default depends on the version of torch.
         "optim": str(getattr(trainer.args.optim, "value", trainer.args.optim)).removesuffix("_fused"),
         **{name: str([getattr(each, name, None) for each in adapters]) for name in _OF_ADAPTERS},
-        job_facts.MODEL: _describe_model(trainer.model),
-        job_facts.TRAINING_SET: _describe_data(trainer.train_dataset, read),
-        job_facts.EVALUATION_SET: _describe_data(trainer.eval_dataset, read),
+        job_facts.MODEL: describe_model(trainer.model),
+        job_facts.TRAINING_SET: describe_data(trainer.train_dataset, read),
+        job_facts.EVALUATION_SET: describe_data(trainer.eval_dataset, read),
     }
 
 
@@ -114,7 +131,7 @@ def _arguments_in(args: Any) -> dict[str, Any]:
     return values
 
 
-def _describe_model(model: nn.Module) -> str:
+def describe_model(model: nn.Module) -> str:
     """The weights' values count only in a pretrained model. Otherwise all hosts start from those of the first."""
     parameters = list(model.parameters())
     parts = [repr([(list(each.shape), each.dtype, each.requires_grad) for each in parameters]).encode()]
@@ -131,9 +148,9 @@ def _describe_model(model: nn.Module) -> str:
     return f"{num_weights:,} weights in {dtype} (digest {digest(b''.join(parts))[:8]})"
 
 
-def _describe_data(dataset: Any, read: Callable[[Any], dict[str, str]]) -> str:
+def describe_data(dataset: Any, read: Callable[[Any], dict[str, str]]) -> str:
     if isinstance(dataset, Mapping):
-        return ", ".join(_describe_data(each, read) for each in dataset.values())
+        return ", ".join(describe_data(each, read) for each in dataset.values())
     if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
         return "missing" if dataset is None else "a stream"
     samples = read(dataset) if len(dataset) else {}
@@ -141,7 +158,7 @@ def _describe_data(dataset: Any, read: Callable[[Any], dict[str, str]]) -> str:
     return f"{len(dataset):,} samples (digest {short_hash(content)})"
 
 
-def _describe_in_worker(dataset: Any) -> dict[str, str]:
+def describe_in_worker(dataset: Any) -> dict[str, str]:
     """A sample may open a file that the loader's processes must not inherit."""
     only_item: Any = [dataset]
     # Without a generator, the loader would draw from the script's.

@@ -28,7 +28,7 @@ _OF_HOST = re.compile(
     r"|(^|_)(time|process|process_index)$"
 )
 """These names describe the machine, its libraries or a way to save memory. A low rank shows in the weights' shapes."""
-_OF_SECRET = re.compile(r"(^|_)(token|key|secret|password)$")
+_OF_SECRET = re.compile("token|key|secret|password|auth|credential")
 _PATH_OR_DEVICE = re.compile(r"[/\\]|^(cpu|cuda|mps)(:\d+)?$")
 _OF_VERSION = re.compile(r"(^|\.)(head_dim|tie_word_embeddings|[be]os_token_id)$|\.model_type$")
 """Transformers 4 and 5 fill in these entries differently. They show in the weights' shapes, or do not affect them."""
@@ -139,7 +139,8 @@ def _text_of(value: object) -> str | None:
         is_clock_reading = abs(float(value) - time.time()) < _SECONDS_PER_DAY
         return None if is_clock_reading else f"{float(value):.12g}"
     if isinstance(value, str):
-        return None if _PATH_OR_DEVICE.search(value) or os.path.exists(value) else value
+        has_date = time.strftime("%Y%m%d") in re.sub(r"\D", "", value)
+        return None if has_date or _PATH_OR_DEVICE.search(value) or os.path.exists(value) else value
     if inspect.isfunction(value) or inspect.isbuiltin(value):
         return value.__name__
     if isinstance(value, tuple | list) and len(value) <= _MAX_ENTRIES:

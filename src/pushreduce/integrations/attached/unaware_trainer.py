@@ -104,7 +104,9 @@ class UnawareTrainer(DividedTrainer):
             if weight:
                 losses.append(weight * loss)
 
-        rule.review(inputs, try_pass, is_last=trainer.state.global_step + 1 == trainer.state.max_steps)
+        begins_epoch = float(trainer.state.epoch or 0).is_integer()
+        is_last = trainer.state.global_step + 1 == trainer.state.max_steps
+        rule.review(inputs, try_pass, begins_epoch=begins_epoch, is_last=is_last)
         rule.compute(inputs, run, self._factor)
         return losses
 

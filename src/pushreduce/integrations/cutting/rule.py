@@ -66,24 +66,32 @@ class CutRule:
         return self._is_whole
 
     def review(
-        self, micro_batches: Sequence[Any], run: Callable[[int, Any], Any], *, is_last: bool = False
+        self,
+        micro_batches: Sequence[Any],
+        run: Callable[[int, Any], Any],
+        *,
+        begins_epoch: bool,
+        is_last: bool,
     ) -> None:
         """Decides on the present step. It is collective, and all ranks must have the same micro-batches.
 
         Args:
             run: A `TrialPass` that first takes the number of the micro-batch to which the inputs belong.
+            begins_epoch: Whether the step is the first of an epoch, from which on the ranks' orders might differ.
             is_last: Whether the step is known to be the last of the training.
         """
         self._num_steps += 1
-        is_alike = self._num_steps > 1 or self._have_same_batches(micro_batches)
+        is_compared = begins_epoch or self._num_steps.bit_count() == 1
+        is_alike = not is_compared or self._have_same_batches(micro_batches)
         if self._is_whole:
+            return
+        # Ranks with different rows would not agree on when a trial is due.
+        if not is_alike and self._known is None:
+            self._last_trial = 0
+            self._keep_whole("the hosts draw different ones")
             return
         num_rows = [self._layout.num_rows(each) for each in micro_batches]
         if self._num_steps == 1:
-            # Ranks with different rows would not agree on when a trial is due.
-            if not is_alike and self._known is None:
-                self._keep_whole("the hosts draw different ones")
-                return
             if max(num_rows) == 1:
                 self._keep_whole("they have a single row, or tensors whose first dimensions differ")
                 return
@@ -117,10 +125,10 @@ class CutRule:
     def _have_same_batches(self, micro_batches: Sequence[Any]) -> bool:
         """Compares the first micro-batch between the ranks, and names a difference. It is collective."""
         own = describe_sample(micro_batches[0])
-        are_same = len(set(self._source.worker.coordinator.meet("the first batch", own))) == 1
+        are_same = len(set(self._source.worker.coordinator.meet("the comparison of batches", own))) == 1
         if not are_same:
             self._source.note_difference(
-                "each host draws its own batches, because the seed does not fix the loader's"
+                "each host draws its own batches, because the loaders have other workers or an unseeded generator"
             )
         return are_same
 

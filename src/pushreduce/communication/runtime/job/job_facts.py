@@ -17,6 +17,8 @@ MODEL = "the model"
 MODEL_SETTING = "the model's "
 """The name of an entry in its configuration follows, or that of a layer's attribute."""
 PRECISION = f"{MODEL_SETTING}precision"
+HYPERPARAMETER = f"{MODEL_SETTING}hparams."
+"""Lightning keeps a script's options under this name, so they only get a warning."""
 TRAINING_SET = "the training set"
 EVALUATION_SET = "the evaluation set"
 TRL = "TRL, which needs the same major version everywhere,"
@@ -47,6 +49,7 @@ def differing_subjects(first: Facts, second: Facts) -> list[str]:
         subject
         for subject in {**first, **second}
         if first.get(subject) != second.get(subject)
+        and not subject.startswith(HYPERPARAMETER)
         and ((subject in first and subject in second) or not subject.startswith((MODULE, MODEL_SETTING)))
     ]
     # The digest of the whole model says less than any setting.

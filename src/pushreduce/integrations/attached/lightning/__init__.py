@@ -36,7 +36,7 @@ def install() -> None:
             package = Package(name)
             patches.install(f"{name}.trainer.trainer:Trainer.__init__", partial(_with_strategy, package))
             patches.install(f"{name}.trainer.trainer:Trainer._run", _run)
-            files.make_loggers_mutable(package)
+            files.allow_muting_loggers(package)
 
 
 def _with_strategy(package: Package, original: Callable[..., None], self: Any, **keywords: Any) -> None:

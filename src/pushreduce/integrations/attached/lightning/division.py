@@ -111,7 +111,10 @@ class Division:
             self._begin_rule()
         self._num_steps += 1
         is_last = self._trainer.global_step + 1 == self._num_job_steps
-        self._rule.review(inputs, partial(self._run_trial, micro_batches), is_last=is_last)
+        begins_epoch = micro_batches[0].batch_idx == 0
+        self._rule.review(
+            inputs, partial(self._run_trial, micro_batches), begins_epoch=begins_epoch, is_last=is_last
+        )
         # Only one rank could compute anyway, and like this all have what a pass keeps in the module.
         if self._rule.is_whole and self._accumulation == 1:
             self.source.repeat_everywhere()

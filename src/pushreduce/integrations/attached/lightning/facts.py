@@ -8,10 +8,10 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.engine.membership.description import describe_samples
 from pushreduce.integrations.attached.facts import (
-    _describe_data,
-    _describe_in_worker,
-    _describe_model,
     compare,
+    describe_data,
+    describe_in_worker,
+    describe_model,
     of_model,
 )
 
@@ -39,7 +39,7 @@ def compare_set_up(trainer: Any, ranks: Communicator) -> None:
     own = {
         **own_code.facts(),
         **of_model(module),
-        job_facts.MODEL: _describe_model(module),
+        job_facts.MODEL: describe_model(module),
         **{name: str(getattr(trainer, name)) for name in _ARGUMENTS},
         **{
             f"{type(each).__name__}'s {name.lstrip('_')}": str(getattr(each, name))
@@ -71,8 +71,8 @@ def compare_training(trainer: Any, ranks: Communicator) -> None:
 def _describe_sets(loaders: list[Any]) -> str:
     described = []
     for each in loaders:
-        read = _describe_in_worker if getattr(each, "num_workers", 0) else describe_samples
-        described.append(_describe_data(getattr(each, "dataset", iter(())), read))
+        read = describe_in_worker if getattr(each, "num_workers", 0) else describe_samples
+        described.append(describe_data(getattr(each, "dataset", iter(())), read))
     return ", ".join(described) or "missing"
 
 

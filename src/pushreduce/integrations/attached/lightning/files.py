@@ -12,6 +12,7 @@ from typing import Any
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.communication.runtime.shared_folder import first_ranks_of
 from pushreduce.integrations.attached.lightning.package import Package
 from pushreduce.integrations.overrides import overriding, wrapping
@@ -22,12 +23,12 @@ _OF_TRACKERS = ("CometLogger", "LitLogger", "MLFlowLogger", "NeptuneLogger")
 _IS_MUTED = "_pushreduce_is_muted"
 
 
-def make_loggers_mutable(package: Package) -> None:
+def allow_muting_loggers(package: Package) -> None:
     """Lets a logger act as on a further rank of DDP, although the script sees rank 0."""
     rank_zero_only = package.module("utilities.rank_zero").rank_zero_only
     rank_zero_only.rank = 0  # Lightning has taken it from variables such as Slurm's.
 
-    def mutable(method: Callable[..., Any]) -> Callable[..., Any]:
+    def quiet_if_muted(method: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(method)
         def call(self: Any, *arguments: Any, **keywords: Any) -> Any:
             with overriding(rank_zero_only, rank=1) if getattr(self, _IS_MUTED, False) else nullcontext():
@@ -40,9 +41,9 @@ def make_loggers_mutable(package: Package) -> None:
         for name in (each for each in dir(kind) if each == "__init__" or not each.startswith("_")):
             member = inspect.getattr_static(kind, name)
             if isinstance(member, property) and name == "experiment" and member.fget:
-                setattr(kind, name, member.getter(mutable(member.fget)))
+                setattr(kind, name, member.getter(quiet_if_muted(member.fget)))
             elif inspect.isfunction(member):
-                setattr(kind, name, mutable(member))
+                setattr(kind, name, quiet_if_muted(member))
         if kind.__name__ in _OF_TRACKERS:
             setattr(kind, _IS_MUTED, not client().assignment.reports)
 
@@ -55,9 +56,8 @@ def sharing_logs(package: Package, trainer: Any, ranks: Communicator) -> Iterato
     if trainer.state.fn != "fit" and all(_IS_MUTED in vars(each) for each in loggers):
         yield  # A test after the fit does not need the other hosts.
         return
-    folders = [
-        each.log_dir for each in loggers
-    ]  # This chooses the versions, before any rank creates a folder.
+    # This chooses the versions, before any rank creates a folder.
+    folders = [each.log_dir for each in loggers]
     if len(set(_meet(ranks, "the loggers' folders", len(folders)))) > 1:
         raise UsageError(
             "the hosts differ in their CSV and TensorBoard loggers: give all the same kinds of logger"
@@ -81,7 +81,8 @@ def writing_once(path: Any, ranks: Communicator | None) -> Iterator[bool]:
     folder, _, name = (
         str(path).rpartition("/") if _is_remote(path) else (Path(path).parent, "", Path(path).name)
     )
-    yield _is_writer(folder, name, ranks)
+    is_writer = _is_writer(folder, name, ranks)
+    yield is_writer and (not _is_remote(path) or client().may_upload())
     _meet(ranks, "the end of a checkpoint")
 
 
@@ -100,7 +101,7 @@ def preparing_data_in_turn(trainer: Any, ranks: Communicator) -> AbstractContext
 def _is_writer(folder: Any, name: str, ranks: Communicator) -> bool:
     """Returns whether this is the first rank with that file. It is collective, and each rank names its own."""
     if _is_remote(folder):
-        place = str(folder)
+        place = digest(str(folder).encode())  # A URL may hold a password.
     else:
         place = str(first_ranks_of(Path(folder).absolute(), ranks, [], _unwritable)[ranks.rank])
     return _meet(ranks, "the name of a file", [place, name]).index([place, name]) == ranks.rank

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -31,21 +32,31 @@ def _is_mergeable(metric: Any) -> bool:
 
 
 @contextmanager
-def emptied(metric: Any, on_reading: Callable[[], None]) -> Iterator[None]:
-    """Returns a context in which the metric is as new. It calls `on_reading` if the script computes its value."""
+def emptied(metric: Any, on_reading: Callable[[], None], on_reset: Callable[[], None]) -> Iterator[None]:
+    """Returns a context in which the metric is as new. It reports if the script computes its value or resets it."""
 
-    def compute(original: Callable[[], Any]) -> Any:
-        if not metric._enable_grad:  # Otherwise `forward` computes the value of its own batch.
-            on_reading()
+    def reporting(report: Callable[[], None], original: Callable[[], Any]) -> Any:
+        report()
         return original()
 
+    def forward(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        # It resets the metric and computes it in order to get the value of its own batch.
+        with overriding(metric, **unreported):
+            return original(*arguments, **keywords)
+
+    unreported = {"compute": metric.compute, "reset": metric.reset}
     empty = {
         name: [] if isinstance(each, list) else each.to(metric.device, copy=True)
         for name, each in metric._defaults.items()
     }
     with (
         overriding(metric, **empty, _update_count=0, _computed=None, _forward_cache=None),
-        wrapping(metric, compute=compute),
+        wrapping(
+            metric,
+            forward=forward,
+            compute=partial(reporting, on_reading),
+            reset=partial(reporting, on_reset),
+        ),
     ):
         yield
 

@@ -51,6 +51,8 @@ class _Outline(NamedTuple):
 
     logs: list[_Log]
     metrics: dict[str, Any]
+    resets: list[str]
+    """The paths of the metrics that the pass has reset."""
     appended: list[tuple[_Path, Any]]
     differences: list[str]
     """Clauses that name what the record lacks."""
@@ -64,7 +66,9 @@ class _Outline(NamedTuple):
 def is_empty(record: Record) -> bool:
     """Returns whether the pass has left nothing but its outputs."""
     outline = record[_OUTLINE]
-    return not (outline.logs or outline.metrics or outline.appended or outline.settings or outline.stops)
+    return not any(
+        [outline.logs, outline.metrics, outline.resets, outline.appended, outline.settings, outline.stops]
+    )
 
 
 class Recorder:
@@ -75,14 +79,16 @@ class Recorder:
         self._module = module = trainer.lightning_module
         self._results = trainer.fit_loop.epoch_loop._results
         self._batch_size_of = package.module("utilities.data").extract_batch_size
-        self._metrics = metric_states.mergeable_metrics(module)
         self._devices: dict[str, torch.device] = defaultdict(lambda: module.device)
         """Where this rank's own passes have kept each array. Another host may have another kind of device."""
 
     def record(self, run: Callable[[], dict[str, Any]], *, with_outputs: bool) -> Record:
         """Runs a pass that returns its outputs, and takes out what it has left in the module and the trainer."""
         arrays: dict[str, Any] = {}
-        outline = _Outline(logs=[], metrics={}, appended=[], differences=[], outputs={}, settings=[])
+        outline = _Outline(
+            logs=[], metrics={}, resets=[], appended=[], differences=[], outputs={}, settings=[]
+        )
+        metrics = metric_states.mergeable_metrics(self._module)  # A hook may have replaced some.
         groups = [dict(each) for each in self._groups]
         ends = {path: (len(each), each[-1:]) for path, each in self._lists().items()}
         with ExitStack() as stack:
@@ -91,13 +97,13 @@ class Recorder:
             was_stopping = self._trainer.should_stop
             stack.enter_context(_noting_direct_logs(self._trainer.loggers, outline.differences))
             stack.enter_context(metric_states.ungrouped(self._module))
-            for path, metric in self._metrics.items():
+            for path, metric in metrics.items():
                 clause = f"{path}.compute() in training_step covers only its own pass"
-                stack.enter_context(
-                    metric_states.emptied(metric, partial(outline.differences.append, clause))
-                )
+                on_reading = partial(outline.differences.append, clause)
+                on_reset = partial(outline.resets.append, path)
+                stack.enter_context(metric_states.emptied(metric, on_reading, on_reset))
             outputs = run()
-            for path, metric in self._metrics.items():
+            for path, metric in metrics.items():
                 if metric._update_count:
                     outline.metrics[path] = outline_of(metric_states.addition_to(metric), path, arrays)
             stops = bool(self._trainer.should_stop) and not was_stopping
@@ -118,8 +124,10 @@ class Recorder:
         fill = partial(filled, arrays=record, devices=self._devices)
         for clause in outline.differences:
             note_difference(clause)
+        for path in outline.resets:
+            self._module.get_submodule(path).reset()
         for path, addition in outline.metrics.items():
-            metric_states.add(self._metrics[path], fill(addition))
+            metric_states.add(self._module.get_submodule(path), fill(addition))
         for (name, *keys), items in outline.appended:
             container = getattr(self._module, name)
             (container.setdefault(*keys, []) if keys else container).extend(fill(items))

@@ -75,9 +75,8 @@ class DividedSteps:
 
     def _advance(self, original: Callable[..., None], fetcher: Any) -> None:
         self._skips_batch_end = False
-        if (
-            self._held and self._loop._accumulated_batches_reached()
-        ):  # The last one was None, so no step came.
+        # No step has come if its last batch was None.
+        if self._held and self._loop._accumulated_batches_reached():
             self._run_held_everywhere()
         original(fetcher)
 

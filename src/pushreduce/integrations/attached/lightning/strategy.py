@@ -18,7 +18,7 @@ from pushreduce.integrations.attached.lightning.fit import SharedFit
 from pushreduce.integrations.attached.lightning.metric_states import keep_from_syncing
 from pushreduce.integrations.attached.lightning.package import Package
 from pushreduce.integrations.lightning_consensus import ConsensusStrategy
-from pushreduce.integrations.overrides import wrapping
+from pushreduce.integrations.overrides import overriding, wrapping
 
 
 def strategy_for(package: Package) -> UnawareStrategy:
@@ -81,6 +81,8 @@ class UnawareStrategy(ConsensusStrategy):
         self.follow_optimizers(trainer)
         self._fit = self._changes.enter_context(fit.installed())
         for each in trainer.checkpoint_callbacks:
+            if hasattr(each, "check_monitor_top_k"):
+                self._changes.enter_context(wrapping(each, check_monitor_top_k=self._is_among_best))
             if hasattr(each, "_link_checkpoint"):
                 self._changes.enter_context(wrapping(each, _link_checkpoint=self._link_own_checkpoint))
 
@@ -116,6 +118,12 @@ class UnawareStrategy(ConsensusStrategy):
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # Lightning's name
         """Lightning asks with `all` whether a checkpoint is the best, and without it whether a file exists here."""
         return self._decide(decision) if all else decision
+
+    def _is_among_best(self, original: Callable[..., bool], *arguments: Any) -> bool:
+        """Shares the whole decision. After resuming, a host with another folder knows no earlier best models."""
+        with overriding(self, _fit=None):
+            is_among_best = original(*arguments)
+        return self._decide(is_among_best)
 
     def _decide(self, decision: bool) -> bool:
         return decision if self._fit is None else self._fit.decide(decision)
