@@ -36,6 +36,7 @@ def test_a_wrong_path_is_reported_without_the_slow_imports(options, cause, tmp_p
     assert "imported []" in finished.output
 
 
+@pytest.mark.slow
 def test_the_default_job_says_first_that_it_starts_and_only_rank_0_imports_the_plots(tmp_path):
     finished = run_command(launched(2, ["python", "-c", PROGRAM, "--max-steps", "1"]), cwd=tmp_path)
     assert finished.exit_code == 0, finished.output

@@ -1,7 +1,5 @@
 """With any loss, metric and trainer, a script gets one machine's result, or a line that says what differs."""
 
-import json
-
 import pytest
 import torch
 from launch import python, run_command
@@ -51,7 +49,7 @@ def test_the_habits_of_gpu_scripts(hosts):  # noqa: F811
     assert "pushreduce: unlike" not in texts["WithOwnLoaderAndInputs"]
     assert "WithOwnStep has its own training_step" in texts["WithOwnStep"]
     assert "an overflow in float16" in texts["InFloat16"]
-    assert "from step 5 on, until a trial in step 8 showed" in texts["WithLateTerm"]
+    assert "which a trial in step 10 showed to be inexact" in texts["WithLateTerm"]
     assert "the values in WithCounter.num_passes" in texts["WithCounter"]
-    rows = (json.loads((hosts.disk(each) / "rows.json").read_text())["WithOwnStep"] for each in (0, 1))
+    rows = ((hosts.disk(each) / "WithOwnStep").stat().st_size for each in (0, 1))
     assert sum(rows) == 30, "no micro-batch is computed twice"

@@ -1,6 +1,5 @@
 """A script for one machine with trainers as GPU scripts have them. It saves each one's weights and counts its rows."""
 
-import json
 import sys
 from pathlib import Path
 
@@ -8,12 +7,11 @@ import torch
 from torch import nn
 from transformers import Trainer, TrainingArguments
 
-num_rows = {}
-
 
 class Model(nn.Linear):
     def forward(self, inputs):
-        num_rows[name] += len(inputs)
+        with Path(name).open("a") as rows:
+            rows.write("r" * len(inputs))
         return {"loss": super().forward(inputs).square().mean()}
 
 
@@ -70,7 +68,7 @@ for kind, batch_size, accumulation in (
     (InFloat16, 1, 1),
 ):
     name = kind.__name__
-    num_rows[name] = 0
+    Path(name).touch()
     print(f"the next trainer is {name}", file=sys.stderr, flush=True)
     torch.manual_seed(0)
     arguments = TrainingArguments(
@@ -88,4 +86,3 @@ for kind, batch_size, accumulation in (
     trainer.train()
     weights[name] = trainer.model.state_dict()
 torch.save(weights, "weights.pt")
-Path("rows.json").write_text(json.dumps(num_rows))

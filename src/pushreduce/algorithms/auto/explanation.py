@@ -63,6 +63,10 @@ def _exceptions(facts: Facts) -> str:
     if job is None:
         return ""
     text = f". Unlike on one machine, {'; '.join(job.differences)}" if job.differences else ""
+    if job.rests_on_trials:
+        text += (
+            ". That holds if the loss treats each row by itself in all steps, as it has in the trials so far"
+        )
     num_ranks = len(facts.seconds_by_rank)
     if job.batch_size < num_ranks:
         text += f". A step has work for only {job.batch_size} of the {num_ranks} processes, so the others must idle"

@@ -40,6 +40,8 @@ class Job(NamedTuple):
     """The rows that all ranks together compute for a batch, if several compute the same ones."""
     differences: tuple[str, ...] = ()
     """Clauses that say what differs from one machine's training even if the ranks average their gradients exactly."""
+    rests_on_trials: bool = False
+    """Whether only trials in some steps have shown that the batches can be divided exactly."""
 
 
 @dataclass(frozen=True)

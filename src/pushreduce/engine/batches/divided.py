@@ -128,6 +128,11 @@ class DividedScript(DividedBatches, BatchSource):
         if not self._awaits_choice:
             self._say(f"unlike on one machine, {clause}")
 
+    def rely_on_trials(self) -> None:
+        """Makes `auto`'s line say that its promise rests on trials, which see only some steps."""
+        if self._automatic is not None:
+            self._automatic.describe(rests_on_trials=True)
+
     def note_loss_scaling(self) -> None:
         self.note_difference("an overflow in float16 may skip other samples, or shift the schedule by a step")
 

@@ -6,6 +6,7 @@ import itertools
 from bisect import bisect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -121,11 +122,15 @@ class UnawareTrainer(DividedTrainer):
         )
 
     def _before_log(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        loss, grad_norm, *others = arguments
         # A trainer that sees several processes averages the loss itself.
         if self._trainer.control.should_log:
-            loss, *_ = arguments
-            self._average(loss, "the trainer's log")
-        super()._before_log(original, *arguments, **keywords)
+            own = float(loss), None if grad_norm is None else float(grad_norm)
+            losses, norms = zip(*self._source.worker.coordinator.meet("the trainer's log", own), strict=True)
+            loss.fill_(fmean(losses))
+            if grad_norm is not None and not self._has_mean_gradient:
+                grad_norm = max(norms)  # A rank without a part has the norm 0.
+        super()._before_log(original, loss, grad_norm, *others, **keywords)
 
     # -- evaluations -----------------------------------------------------------------------------------------------
 

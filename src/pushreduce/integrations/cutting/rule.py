@@ -1,8 +1,9 @@
 """Decides whether a step's micro-batches are cut by rows, and gives each rank its pieces.
 
 A loss from a closed list is cut without a trial. Any other is cut only while a strict trial passes, which runs in steps
-1, 2, 4, 8 and so on, and in the last. A trial shows nothing about a count that all of its rows share, such as their
-number of labels, so it also runs when the rows first differ in one. After a failed trial, micro-batches stay whole.
+1, 2, 5, 10, 20 and so on, and in the last. A trial shows nothing about a count that all of its rows share, such as
+their number of labels, so it also runs when the rows first differ in one. After a failed trial, micro-batches stay
+whole.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from pushreduce.integrations.cutting.trial import Verdict, rows_of_pieces, try_c
 
 _ENOUGH_MICRO_BATCHES = 4
 """With this many for each rank, cutting them would balance the ranks little better."""
-_MAX_STEPS_BETWEEN_TRIALS = 256
+_STEPS_OF_TRIALS = (1, 2, 5, 10, 20, 50, 100, 200, 500)
+"""Further trials run at every multiple of the last. Round numbers meet a term that the loss has in every tenth step."""
 
 
 class CutRule:
@@ -53,6 +55,8 @@ class CutRule:
         self._next_trial = 1
         self._last_trial = 0
         """The step of the last trial that has passed."""
+        self._has_cut_untried = False
+        """Whether a step between two trials has been cut."""
         self._passed: Verdict | None = None
         """The reductions that have fitted in all trials."""
         self._shown: set[Count] = set()
@@ -87,7 +91,7 @@ class CutRule:
             return
         # Ranks with different rows would not agree on when a trial is due.
         if not is_alike and self._known is None:
-            self._last_trial = 0
+            self._has_cut_untried = False
             self._keep_whole("the hosts draw different ones")
             return
         num_rows = [self._layout.num_rows(each) for each in micro_batches]
@@ -103,6 +107,7 @@ class CutRule:
             is_due = self._num_steps >= self._next_trial or (is_last and self._last_trial < self._num_steps)
             if not self._is_whole and num_rows[number] > 1 and (is_due or self._uneven_counts(inputs)):
                 self._try(inputs, partial(run, number))
+        self._has_cut_untried |= self.cut is not None and self._last_trial < self._num_steps
 
     def compute(self, micro_batches: Sequence[Any], run: Callable[[Piece], object], factor: float) -> None:
         """Runs this rank's pieces. See `WholeMicroBatches.accumulate` for the result and for `factor`."""
@@ -157,12 +162,13 @@ class CutRule:
             self._keep_whole(obstacle)
             return
         self._passed = passed
+        self._source.rely_on_trials()
         self.cut = Cut(
             self._layout, passed.gradient[0], {name: fits[0] for name, fits in passed.values.items()}
         )
         self._last_trial = self._num_steps
         if self._num_steps >= self._next_trial:
-            self._next_trial = self._num_steps + min(self._num_steps, _MAX_STEPS_BETWEEN_TRIALS)
+            self._next_trial = _trial_after(self._num_steps)
         pieces = rows_of_pieces(self._layout.num_rows(inputs))
         for count, by_row in self._uneven_counts(inputs).items():
             if len({fmean(by_row[each.start : each.stop]) for each in pieces}) > 1:
@@ -188,10 +194,9 @@ class CutRule:
         self._is_whole = True
         self.cut = None
         source.count_rows(self._num_micro_batches)
-        if 0 < self._last_trial < self._num_steps - 1:
+        if self._has_cut_untried:
             source.note_difference(
-                f"micro-batches were cut by rows from step {self._last_trial + 1} on, until a trial in step "
-                f"{self._num_steps} showed that this is inexact"
+                f"earlier micro-batches were cut by rows, which a trial in step {self._num_steps} showed to be inexact"
             )
         if self._num_micro_batches >= source.ranks.size:
             return
@@ -202,6 +207,11 @@ class CutRule:
             f"micro-batches cannot be cut by rows ({obstacle})",
             f"give a step at least {source.ranks.size} micro-batches with {self._accumulation_option}",
         )
+
+
+def _trial_after(step: int) -> int:
+    period = _STEPS_OF_TRIALS[-1]
+    return next((each for each in _STEPS_OF_TRIALS if each > step), (step // period + 1) * period)
 
 
 def _common_to(verdicts: Sequence[Verdict]) -> Verdict:

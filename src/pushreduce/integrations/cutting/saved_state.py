@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Collection, Sequence
 from copy import copy
 from functools import cache
-from types import SimpleNamespace
+from types import CellType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
@@ -15,7 +16,7 @@ from torch.utils.data import Dataset
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.differing import is_plain
-from pushreduce.communication.runtime.job.own_code import is_own_class
+from pushreduce.communication.runtime.job.own_code import is_own_module
 
 _CONTAINERS = (dict, list, set, deque)
 _MAX_DEPTH = 4
@@ -23,7 +24,8 @@ _MAX_DEPTH = 4
 _MAX_VISITED_ITEMS = 100
 """A longer container may hold a data set. It is copied, but not its items."""
 _MAX_COPIED_INTEGERS = 1 << 20
-"""A larger tensor of integers holds quantised weights or data."""
+_MAX_COPIED_FLOATS = 1 << 26
+"""A larger tensor holds quantised weights or data."""
 _NUM_SAMPLED_WEIGHTS = 64
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 
@@ -32,7 +34,8 @@ class SavedState:
     """A copy of the attributes of a model's modules and of some further objects, such as its trainer.
 
     It covers numbers, tensors other than parameters, and Python's containers of those, also in the objects of the
-    script's own classes that these hold. Of the parameters it keeps only a sample, which shows a change.
+    script's own classes that these hold, and in the global and enclosed variables of their code. Of the
+    parameters it keeps only a sample, which shows a change.
 
     Args:
         has_filled_caches: Whether an earlier step has run. The libraries' modules are then taken to change only their
@@ -54,12 +57,17 @@ class SavedState:
         self._tensors: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
         for owner in self._owners:
             self._save(vars(owner), _MAX_DEPTH)
+        self._variables = [
+            (name, cell, cell.cell_contents) for each in self._owners for name, cell in _cells_of(each)
+        ]
+        for _, _, value in self._variables:
+            self._save(value, _MAX_DEPTH - 1)
         self._buffers = self._watched_buffers()
         self._weights = self._sample_of_weights()
 
     def _save(self, value: Any, depth: int) -> None:
         if isinstance(value, torch.Tensor):
-            if _is_copied(value):
+            if _is_copied(value) and id(value) not in self._tensors:
                 self._tensors[id(value)] = value, value.detach().to("cpu", copy=True)
         elif isinstance(value, _CONTAINERS) and depth and id(value) not in self._containers:
             self._containers[id(value)] = value, _shallow_copy(value)
@@ -106,7 +114,9 @@ class SavedState:
             for name, value in before.items():
                 is_of_torch = isinstance(owner, nn.Module) and name in _OF_EVERY_MODULE
                 if not is_of_torch and name not in ignored and self._differs(value, vars(owner).get(name)):
-                    names.append(f"{type(owner).__name__}.{name}")
+                    is_global = isinstance(owner, ModuleType)
+                    names.append(name if is_global else f"{type(owner).__name__}.{name}")
+        names += [name for name, cell, value in self._variables if self._differs(value, cell.cell_contents)]
         return list(dict.fromkeys(names))
 
     def _differs(self, before: Any, now: Any) -> bool:
@@ -125,6 +135,8 @@ class SavedState:
         """Gives all attributes their saved values."""
         for container, items in self._containers.values():
             _refill(container, items)
+        for _, cell, value in self._variables:
+            cell.cell_contents = value
         for tensor, values in self._tensors.values():
             if not _are_equal(values, tensor):
                 tensor.data = values.to(tensor.device, copy=True)
@@ -136,23 +148,63 @@ def _with_their_parts(owners: Sequence[object]) -> list[object]:
     waiting = list(owners)
     while waiting:
         owner = waiting.pop()
-        children = owner.children() if isinstance(owner, nn.Module) else ()
-        for each in (*children, *vars(owner).values()):
+        for each in _neighbours_of(owner):
             if id(each) not in found and (isinstance(each, nn.Module) or _is_of_script(each)):
                 found[id(each)] = each
                 waiting.append(each)
     return list(found.values())
 
 
+def _neighbours_of(owner: object) -> list[object]:
+    """Returns what an object's code can reach in one step: its attributes, its methods and its variables."""
+    found = list(vars(owner).values())
+    if isinstance(owner, FunctionType):
+        return [
+            *found,
+            sys.modules.get(owner.__module__),
+            *(cell.cell_contents for _, cell in _cells_of(owner)),
+        ]
+    if isinstance(owner, ModuleType):
+        return found
+    for kind in filter(_is_own_class, type(owner).__mro__):
+        found += vars(kind).values()
+    return [*found, *owner.children()] if isinstance(owner, nn.Module) else found
+
+
+def _cells_of(owner: object) -> list[tuple[str, CellType]]:
+    """Returns a function's enclosed variables that have a value, with their names."""
+    if not isinstance(owner, FunctionType):
+        return []
+    cells = zip(owner.__code__.co_freevars, owner.__closure__ or (), strict=True)
+    return [(name, cell) for name, cell in cells if _is_filled(cell)]
+
+
+def _is_filled(cell: CellType) -> bool:
+    try:
+        cell.cell_contents  # noqa: B018  # Reading is the only way to find out.
+    except ValueError:
+        return False
+    return True
+
+
 def _is_of_script(value: object) -> bool:
     """Returns whether it is an object in which the script may keep values. A loader's threads may use a data set."""
-    is_own = isinstance(value, SimpleNamespace) or _is_own_class(type(value))
+    kind = type(value)
+    if kind is FunctionType:
+        return _is_own_module(value.__module__)
+    if kind is ModuleType:
+        return _is_own_module(vars(value).get("__name__"))
+    is_own = kind is SimpleNamespace or _is_own_class(kind)
     return is_own and not isinstance(value, Dataset | type) and hasattr(value, "__dict__")
 
 
 @cache
+def _is_own_module(name: str | None) -> bool:
+    return name is not None and is_own_module(name)
+
+
 def _is_own_class(kind: type) -> bool:
-    return is_own_class(kind)
+    return _is_own_module(kind.__module__)
 
 
 def _some_elements_of(parameter: nn.Parameter) -> torch.Tensor:
@@ -163,7 +215,7 @@ def _some_elements_of(parameter: nn.Parameter) -> torch.Tensor:
 def _is_copied(tensor: torch.Tensor) -> bool:
     if isinstance(tensor, nn.Parameter) or not is_plain(tensor):
         return False
-    return tensor.is_floating_point() or tensor.numel() <= _MAX_COPIED_INTEGERS
+    return tensor.numel() <= (_MAX_COPIED_FLOATS if tensor.is_floating_point() else _MAX_COPIED_INTEGERS)
 
 
 def _are_equal(values: torch.Tensor, tensor: torch.Tensor) -> bool:

@@ -457,7 +457,4 @@ class DividedTrainer:
     def _end_training(self, unlogged: torch.Tensor) -> None:
         """Averages the losses since the last log, which the trainer would add to `train_loss` as they are."""
         self._logs.merge()
-        self._average(unlogged, "the end of train()")
-
-    def _average(self, loss: torch.Tensor, purpose: str) -> None:
-        loss.fill_(fmean(self._source.worker.coordinator.meet(purpose, float(loss))))
+        unlogged.fill_(fmean(self._source.worker.coordinator.meet("the end of train()", float(unlogged))))

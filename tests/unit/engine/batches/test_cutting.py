@@ -249,3 +249,24 @@ def test_a_trial_turns_tf32_off_in_a_way_that_libraries_can_read(precision, inpu
         assert (torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32) == before
     finally:
         torch.set_float32_matmul_precision("highest")
+
+
+SEEN = []
+
+
+def test_global_and_enclosed_variables_count_as_state(inputs):
+    scale = 1.0
+
+    class Model(nn.Linear):
+        def forward(self, features):
+            nonlocal scale
+            scale /= 2
+            SEEN.append(len(features))
+            return scale * super().forward(features)
+
+    model = Model(4, 3)
+    assert verdict_on(of_rows, inputs, model).gradient == []
+    assert (scale, SEEN) == (1.0, [])
+    state = SavedState(model, has_filled_caches=True)
+    model(inputs["features"])
+    assert state.changed_attributes() == ["SEEN", "scale"]

@@ -53,7 +53,12 @@ def digest_of_text(path: Path) -> str:
 
 def is_own_class(kind: type) -> bool:
     """Returns whether a class is defined by the user's own code."""
-    return kind.__module__ in _MAIN or _is_own(kind.__module__, _attribute_of(kind.__module__, "__file__"))
+    return is_own_module(kind.__module__)
+
+
+def is_own_module(name: str) -> bool:
+    """Returns whether the imported module of this name is the user's own code."""
+    return name in _MAIN or _is_own(name, _attribute_of(name, "__file__"))
 
 
 def _own_modules() -> dict[str, Path]:

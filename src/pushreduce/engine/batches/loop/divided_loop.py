@@ -35,8 +35,8 @@ T = TypeVar("T")
 _NUM_RECENT_STEPS = 3
 """The median of this many ignores a step that an evaluation has delayed."""
 _PARTS_OF_LOOP = (
-    "the loss sees only one rank's part of a batch, which matters if it compares samples, as in-batch negatives do, or "
-    "draws random numbers"
+    "each rank computes and logs the loss of its own part of a batch, which changes the model only if the loss "
+    "compares samples, as in-batch negatives do, or draws random numbers"
 )
 """A loop cannot be run again for a trial, so only its author knows whether this is a difference."""
 

@@ -218,7 +218,8 @@ class Division:
         has_own = partial(self._package.has_own_hook, self._trainer)
         if num_micro_batches > 1 and (names := list(filter(has_own, _BETWEEN_PASSES))):
             self.source.note_difference(
-                f"the calls of {listed(names, 'and')} do not alternate with all passes of a step"
+                f"the calls of {listed(names, 'and')} do not alternate with all passes of a step, which matters only "
+                "if they read or change the weights or the gradients"
             )
         early = self.source.worker.early_average
         if early is not None and early.is_averaged:
