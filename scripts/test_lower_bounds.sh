@@ -78,7 +78,8 @@ part "the manual" mkdocs build --quiet --site-dir "$venv/site"
 part "the comparisons with DDP" "${pytest[@]}" tests/conformance -k torch-2
 # The conftest.py of that folder skips all tests if there is no mpirun.
 part "the examples" "${pytest[@]}" --noconftest tests/end_to_end/test_examples.py -k torchrun
-part "pushreduce run" "${pytest[@]}" --noconftest tests/end_to_end/test_run.py -k "trl or lightning or three_processes"
+part "pushreduce run" "${pytest[@]}" --noconftest tests/end_to_end/test_run{,_lightning,_properties}.py \
+  -k "trl or lightning or three_processes or habits"
 if [ -x .venv/bin/python ]; then
   PUSHREDUCE_TEST_OTHER_PYTHON=$root/.venv/bin/python part "hosts with two versions of torch" "${pytest[@]}" \
     --noconftest tests/end_to_end/test_joining.py -k two_versions

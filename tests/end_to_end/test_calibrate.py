@@ -55,7 +55,7 @@ def test_a_cluster_file_and_the_times_behind_it(tmp_path: Path) -> None:
         assert said in finished.output
 
 
-@pytest.mark.slow_except("2-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_ranks", "options", "says"),
     [

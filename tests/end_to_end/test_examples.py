@@ -50,7 +50,7 @@ def tiny_model(folder: Path) -> str:
 @pytest.mark.parametrize(
     ("names", "launcher", "num_ranks"),
     [
-        ("one_machine", "torchrun", 2),
+        slow("one_machine", "torchrun", 2),  # In the short run, test_run.py covers a prepared loop.
         slow("ddp+horovod", "torchrun", 2),
         # In the short run, tests/conformance covers these trainers.
         slow("lightning", "torchrun", 2),

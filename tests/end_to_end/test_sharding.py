@@ -71,7 +71,7 @@ def compare_runs(hosts: str, options: str, cwd: Path, tolerance: float = 1e-9) -
 @pytest.mark.parametrize(
     ("hosts", "scenarios"),
     [
-        ("2,1", "equals_unsharded a_step_moves_only_the_weights_that_it_sends"),
+        slow("2,1", "equals_unsharded a_step_moves_only_the_weights_that_it_sends"),
         slow("2,1", "refusals waiting_hosts_assist_the_others"),
         slow("3,2", "equals_unsharded_in_all_settings other_placements hosts_start_from_the_first"),
         slow(

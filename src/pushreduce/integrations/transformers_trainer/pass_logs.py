@@ -161,8 +161,8 @@ class PassLogs:
             name, is_of_call, number = key.partition(_OF_LOG_CALL)
             plain = value.tolist() if isinstance(value, torch.Tensor) else value
             if is_of_call:
-                is_count = number.endswith(_AS_INTEGER) and isinstance(plain, float) and plain.is_integer()
-                calls[number.removesuffix(_AS_INTEGER)][name] = int(plain) if is_count else plain
+                is_count = number.endswith(_AS_INTEGER) and float(value).is_integer()
+                calls[number.removesuffix(_AS_INTEGER)][name] = int(value) if is_count else plain
             elif lists is not None and name.endswith(_AS_TENSORS):
                 lists[name.removesuffix(_AS_TENSORS)] += value.float().unbind()
             elif lists is not None:
