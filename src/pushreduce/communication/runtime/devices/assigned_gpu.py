@@ -49,7 +49,8 @@ def refuse_accidental_sharing(ranks: Communicator, parameters: Iterable[torch.Te
     """Raises UsageError on all ranks if two compute on one GPU, although they were given two. It is collective."""
     if not has_agent() or ranks.size == 1:
         return
-    indices = {each.device.index for each in parameters if each.is_cuda}
+    # A host's only process has nobody to share with.
+    indices = {each.device.index for each in parameters if each.is_cuda and ranks.local_size > 1}
     uuids = {str(torch.cuda.get_device_properties(each).uuid) for each in indices}
     own = _Use(ranks.rank - ranks.local_rank, _assigned(), os.environ.get(_VARIABLE, ""), uuids)
     if use := _first_stray(ranks.allgather(own)):
