@@ -28,17 +28,36 @@ _Convert = Callable[[Any], Any]
 
 def encode(value: Any) -> bytes:
     """Returns `value` as bytes. It raises UsageError if `value` contains anything other than plain data."""
-    data: bytes = msgpack.packb(
-        value, default=_to_extension, strict_types=True, unicode_errors="surrogatepass"
-    )
-    return data
+    return pack(value, _to_extension)
 
 
 def decode(data: bytes) -> Any:
     """Returns the value that `encode` has turned into `data`. Tensors are on the CPU."""
-    return msgpack.unpackb(
-        data, ext_hook=_from_extension, strict_map_key=False, unicode_errors="surrogatepass"
+    return unpack(data, _from_extension)
+
+
+def pack(value: Any, to_extension: Callable[[Any], msgpack.ExtType]) -> bytes:
+    """Returns `value` in MessagePack. `to_extension` converts each object of a type that the format lacks."""
+    data: bytes = msgpack.packb(
+        value, default=to_extension, strict_types=True, unicode_errors="surrogatepass"
     )
+    return data
+
+
+def unpack(data: bytes, from_extension: Callable[[int, bytes], Any]) -> Any:
+    """Returns the value that `pack` has turned into `data`."""
+    return msgpack.unpackb(
+        data, ext_hook=from_extension, strict_map_key=False, unicode_errors="surrogatepass"
+    )
+
+
+def find_imported(name: str) -> object:
+    """Returns the object that `module:qualified.name` denotes, or None. It imports nothing and runs no code."""
+    module, _, path = name.partition(":")
+    found: object = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, "__dict__", {}).get(part)  # getattr could import a module or run a property.
+    return found
 
 
 def pack_tensor(tensor: torch.Tensor) -> list[Any]:
@@ -124,10 +143,7 @@ def _from_extension(_code: int, data: bytes) -> Any:
     name, contents = decode(data)
     if name in _DECODERS:
         return _DECODERS[name](contents)
-    module, _, path = name.partition(":")
-    kind: Any = sys.modules.get(module)
-    for part in path.split("."):
-        kind = getattr(kind, "__dict__", {}).get(part)  # getattr could import a module or run a property.
+    kind = find_imported(name)
     if not isinstance(kind, type) or not _is_record(kind):
         raise _unknown(name)
     return _to_record(kind, contents)

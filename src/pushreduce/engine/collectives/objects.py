@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import sys
-import sysconfig
 from argparse import Namespace
 from collections import Counter, OrderedDict, UserDict, defaultdict, deque
 from collections.abc import Callable
@@ -28,6 +26,7 @@ from PIL import Image
 
 from pushreduce import patches
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.job.own_code import is_own_class
 from pushreduce.communication.torch_distributed import codec
 
 _OF_CODEC = (
@@ -65,17 +64,12 @@ def _tensor_to_object(_original: object, data: torch.Tensor, size: Any, *_: Any,
 
 def encode(value: Any) -> bytes:
     """Returns `value` as bytes. It raises UsageError if `value` contains anything other than data."""
-    data: bytes = msgpack.packb(
-        value, default=_to_extension, strict_types=True, unicode_errors="surrogatepass"
-    )
-    return data
+    return codec.pack(value, _to_extension)
 
 
 def decode(data: bytes) -> Any:
     """Returns the value that `encode` has turned into `data`."""
-    return msgpack.unpackb(
-        data, ext_hook=_from_extension, strict_map_key=False, unicode_errors="surrogatepass"
-    )
+    return codec.unpack(data, _from_extension)
 
 
 def _to_tensor(data: bytes, is_cuda: bool) -> Any:
@@ -139,10 +133,7 @@ def _attributes_of(value: Any) -> dict[str, Any]:
 
 
 def _to_instance(name: str, items: list[Any], attributes: dict[str, Any]) -> Any:
-    module, _, path = name.partition(":")
-    kind: Any = sys.modules.get(module)
-    for part in path.split("."):
-        kind = getattr(kind, "__dict__", {}).get(part)  # getattr could import a module or run a property.
+    kind = codec.find_imported(name)
     if kind is None:
         raise UsageError(f"another rank has sent an object of type {name}: import that class on all ranks")
     if not isinstance(kind, type) or not _is_data(kind):
@@ -191,10 +182,7 @@ def _is_simple_and_own(kind: type) -> bool:
 
     Among the thousands of classes in libraries, some would run a command that they find in an attribute.
     """
-    path = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
-    is_installed = not path or "-packages" in path or path.startswith(sysconfig.get_path("stdlib"))
-    is_own = kind.__module__ == "__main__" or not is_installed
-    return is_own and vars(kind).keys().isdisjoint(_PICKLE_METHODS)
+    return is_own_class(kind) and vars(kind).keys().isdisjoint(_PICKLE_METHODS)
 
 
 def _refused(what: str) -> UsageError:
