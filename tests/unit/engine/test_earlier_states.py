@@ -27,8 +27,7 @@ def choose(tmp_path):
 
 
 def save(choice):
-    state_file.register(choice)
-    state_file.write(choice.path, 5, {})
+    state_file.write(choice.path, 5, {}, choice.origin)
     return choice.path
 
 

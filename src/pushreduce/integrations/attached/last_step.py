@@ -55,12 +55,15 @@ _FLAGS = ("should_evaluate", "should_save", "should_training_stop")
 class LastStep:
     """One rank's side during one `train()`. A method that takes `original` wraps one of the trainer's."""
 
-    def __init__(self, trainer: Any, ranks: Communicator, path: Path, ignored_keys: list[str] | None) -> None:
+    def __init__(
+        self, trainer: Any, ranks: Communicator, file: state_file.Choice, ignored_keys: list[str] | None
+    ) -> None:
         self._ignored_keys = ignored_keys
         self._trainer = trainer
         self._stages = stages_of(trainer)
         self._ranks = ranks
-        self._path = path
+        self._file = file
+        self._path = file.path
         self._notes: dict[int, dict[str, Any]] = {}
         self._restored: dict[str, Any] = {}
         self._num_applied = 0
@@ -89,7 +92,7 @@ class LastStep:
     def restoring(self, own_checkpoint: str | None) -> Iterator[str | None]:
         """Yields the checkpoint from which the trainer's loop resumes. Without a state, it is the script's own."""
         trainer = self._trainer
-        step = state_file.fetch_newest(self._path, self._ranks)
+        step = state_file.fetch_newest(self._file, self._ranks)
         own = (
             TrainerState.load_from_json(f"{own_checkpoint}/{TRAINER_STATE_NAME}").global_step
             if own_checkpoint
@@ -317,7 +320,7 @@ class LastStep:
             return
         try:
             with self._optimizer.algorithm.without_forecast():
-                state_file.write(self._path, progress, self._state_with(note))
+                state_file.write(self._path, progress, self._state_with(note), self._file.origin)
         except (OSError, UsageError) as error:
             say(
                 f"pushreduce: warning: a restart may repeat many steps, because {self._path} cannot be saved ({error})"

@@ -47,19 +47,10 @@ class Choice(NamedTuple):
     """The reasons against other files, for the case that no host has a state."""
 
 
-_choices: dict[Path, Choice] = {}
-
-
-def register(choice: Choice) -> None:
-    """Makes `write` record the choice's origin in its file, and `fetch_newest` give its warnings."""
-    _choices[choice.path] = choice
-
-
-def write(path: Path, step: int, state: dict[str, Any]) -> None:
-    origin = list(_choices[path].origin) if path in _choices else None
+def write(path: Path, step: int, state: dict[str, Any], origin: Origin | None = None) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     with atomic_file(path) as file:
-        _write(file, with_format({"step": step, "origin": origin}))
+        _write(file, with_format({"step": step, "origin": None if origin is None else list(origin)}))
         _write(file, state)
 
 
@@ -105,13 +96,14 @@ def _read(file: BinaryIO) -> Any:
     return {key: _read(file) for key in value} if is_split else value
 
 
-def fetch_newest(path: Path, ranks: Communicator) -> int:
+def fetch_newest(choice: Choice, ranks: Communicator) -> int:
     """Gives every host the file with the most steps, and returns their number. It is collective."""
+    path = choice.path
     # The names depend on the hosts' libraries, which may differ.
     steps, names = zip(*agree(ranks, lambda: (step_of(path), path.name)), strict=True)
     newest = int(max(steps))
-    if path in _choices and ranks.local_rank == 0:
-        _warn(_choices[path], resumes=newest > 0)
+    if ranks.local_rank == 0:
+        _warn(choice, resumes=newest > 0)
     if min(steps) == newest:
         return newest
     source = steps.index(newest)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -47,11 +46,9 @@ def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **k
     from pushreduce.integrations.attached.unaware_trainer import UnawareTrainer, check
 
     check(trainer)
-    ranks, name = _connect(trainer)
+    ranks, file = _connect(trainer)
     outputs.share(trainer, ranks)
-    last_step = LastStep(
-        trainer, ranks, Path(client().assignment.folder, name), keywords.get("ignore_keys_for_eval")
-    )
+    last_step = LastStep(trainer, ranks, file, keywords.get("ignore_keys_for_eval"))
     with (
         last_step.restoring(keywords.get("resume_from_checkpoint")) as checkpoint,
         _distributed(trainer, ranks),
@@ -62,8 +59,8 @@ def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **k
             return last_step.finish(result)
 
 
-def _connect(trainer: Any) -> tuple[Communicator, str]:
-    """Returns the ranks, and the name of this host's state file for this call of `train()`."""
+def _connect(trainer: Any) -> tuple[Communicator, state_file.Choice]:
+    """Returns the ranks, and this host's state file for this call of `train()`."""
     of_trainer = facts.of_trainer(trainer)
     own = own_code.facts() | of_trainer | facts.of_model(trainer.model)
     if not process.is_initialised():
@@ -74,8 +71,7 @@ def _connect(trainer: Any) -> tuple[Communicator, str]:
     ranks = process.own_communicator()
     facts.compare(own, ranks, "train()")
     choice = build_on_all(ranks, lambda: earlier_states.of_process().choose(of_trainer, own))
-    state_file.register(choice)
-    return ranks, choice.path.name
+    return ranks, choice
 
 
 @contextmanager
