@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from copy import copy
 from typing import Any, Literal, NamedTuple
 
@@ -56,13 +56,21 @@ class Layout(NamedTuple):
 
     def by_row(self, inputs: Any, count: Count) -> list[float] | None:
         """Returns each row's count, or None if these inputs lack that tensor."""
-        column = dict(_columns(inputs)).get(count.path)
-        if not isinstance(column, torch.Tensor):
-            return None
+        return self.by_rows(inputs, [count]).get(count)
+
+    def by_rows(self, inputs: Any, counts: Sequence[Count]) -> dict[Count, list[float]]:
+        """Returns each row's number for those counts whose tensors the inputs have. It waits for a GPU only once."""
+        columns = dict(_columns(inputs))
         num_rows = self.num_rows(inputs)
-        entries = _counted_entries(column, count.kind)
-        by_block = entries.reshape(len(column) // num_rows, num_rows, -1).sum(-1, dtype=torch.float64)
-        return (by_block.sum(0) if count.block is None else by_block[count.block]).tolist()
+        by_device: dict[torch.device, dict[Count, torch.Tensor]] = {}
+        for count in counts:
+            column = columns.get(count.path)
+            if isinstance(column, torch.Tensor):
+                by_device.setdefault(column.device, {})[count] = _count_by_row(column, count, num_rows)
+        result: dict[Count, list[float]] = {}
+        for counted in by_device.values():
+            result.update(zip(counted, torch.stack(list(counted.values())).tolist(), strict=True))
+        return result
 
 
 def _is_column(value: Any) -> bool:
@@ -114,6 +122,12 @@ def _kinds_of(column: Any) -> list[Kind]:
     return (
         ["labels", "next labels", "nonzero", "total"] if column.dim() > 1 else ["labels", "nonzero", "total"]
     )
+
+
+def _count_by_row(column: torch.Tensor, count: Count, num_rows: int) -> torch.Tensor:
+    entries = _counted_entries(column, count.kind)
+    by_block = entries.reshape(len(column) // num_rows, num_rows, -1).sum(-1, dtype=torch.float64)
+    return by_block.sum(0) if count.block is None else by_block[count.block]
 
 
 def _counted_entries(column: torch.Tensor, kind: Kind) -> torch.Tensor:

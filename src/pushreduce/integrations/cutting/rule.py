@@ -140,7 +140,7 @@ class CutRule:
     def _uneven_counts(self, inputs: Any) -> dict[Count, list[float]]:
         """Returns the counts by row that differ between these rows, unless a trial has shown their effect."""
         unshown = [each for each in self._layout.counts_in(inputs) if each not in self._shown]
-        by_count = {each: self._layout.by_row(inputs, each) or [] for each in unshown}
+        by_count = self._layout.by_rows(inputs, unshown)
         return {count: by_row for count, by_row in by_count.items() if len(set(by_row)) > 1}
 
     def _try(self, inputs: Any, run: Callable[[Any], Any]) -> None:
