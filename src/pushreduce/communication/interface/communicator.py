@@ -222,6 +222,11 @@ class Communicator(ABC):
     def allgather(self, value: Any) -> list[Any]:
         """Returns every rank's `value`, a small object that `serialise` accepts, in rank order. It blocks."""
 
+    @property
+    def unpickles(self) -> bool:
+        """Whether this backend trusts its ranks, and so sends any object that can be pickled."""
+        return True
+
     def serialise(self, value: Any) -> bytes:
         """Returns `value` in the form in which this backend sends objects.
 

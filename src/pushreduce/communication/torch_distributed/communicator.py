@@ -93,6 +93,10 @@ class TorchDistributed(RealCommunicator):
     def allgather(self, value: Any) -> list[Any]:
         return self._ranks.allgather(value)
 
+    @property
+    def unpickles(self) -> bool:
+        return False
+
     def serialise(self, value: Any) -> bytes:
         return codec.encode(value)
 

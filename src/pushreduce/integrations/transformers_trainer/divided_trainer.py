@@ -21,7 +21,6 @@ from torch.utils.data import IterableDataset
 from transformers.trainer import Trainer
 from transformers.trainer_utils import seed_worker
 
-from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.batches.micro_batches import WholeMicroBatches
@@ -279,8 +278,7 @@ class DividedTrainer:
         """Works like `_draw`, but all ranks get the result of rank 0."""
         own = self._draw(iterator, num_wanted) if self._rank == 0 else None
         drawn: tuple[list[Any], bool, bool]
-        # MPI trusts its ranks, and sends any object.
-        if type(self._source.ranks).serialise is Communicator.serialise:
+        if self._source.ranks.unpickles:
             drawn = of_rank_0(own)
             return drawn
         try:
