@@ -36,6 +36,12 @@ def test_it_prefers_the_options_that_are_closer_to_one_machine(link_bits, kind, 
     assert bool(warning_about(option, given)) == (kind is Kind.ONE_HOST)
 
 
+@pytest.mark.parametrize(("link_bits", "bits"), [(2000, 32), (1000, 4)])
+def test_a_host_that_computes_alone_rounds_its_weights_only_if_that_saves_time(link_bits, bits):
+    option = best_option(facts(link_bits, latency=100.0))
+    assert (option.kind, option.candidate.bits) == (Kind.ONE_HOST, bits)
+
+
 @pytest.mark.parametrize(
     ("latency", "kind"), [(0.5, Kind.FORECAST), (1.25, Kind.FORECAST), (1.5, Kind.LOCAL_STEPS)]
 )
