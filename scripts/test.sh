@@ -173,8 +173,9 @@ parts_that_compute() {
       --no-loadscope-reorder "${of_commands[@]}" tests/parallel tests/unit --hypothesis-profile "$extent"
     return
   fi
-  [ "$extent" = fast ] || tests_of_commands "$num_workers"
+  # The shorter part comes first, so that its failures show early.
   tests_in_one_process "$num_workers"
+  [ "$extent" = fast ] || tests_of_commands "$num_workers"
 }
 
 # These parts spend much of their time waiting for other ranks, slow links and time-outs. They run one at a time.
