@@ -11,6 +11,7 @@ INDEPENDENT_ROWS = ("mean over rows", "mean over tokens", "sum", "gradient in th
 NAMES_OF_DIFFERENCES = {"BatchNorm": "running_mean", "dropout": "dropout"}
 
 
+@pytest.mark.timeout(2 * SECONDS)
 @pytest.mark.parametrize(("seed", "num_jobs"), [(0, 14), slow(1, 84)])
 def test_a_drawn_job_gives_one_machines_result_or_names_the_difference(hosts, seed, num_jobs):  # noqa: F811
     script = [SCRIPT, str(seed), str(num_jobs)]
