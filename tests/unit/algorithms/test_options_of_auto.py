@@ -1,5 +1,7 @@
 """The rule of `auto` for a job with one machine's batches, as a function of given facts."""
 
+from dataclasses import replace
+
 import pytest
 
 from pushreduce.algorithms.auto.candidates import FORMATS
@@ -34,6 +36,36 @@ def test_it_prefers_the_options_that_are_closer_to_one_machine(link_bits, kind, 
     assert (option.kind, option.candidate.bits) == (kind, bits)
     assert reason_for(option, given).startswith(f"you get {model}")
     assert bool(warning_about(option, given)) == (kind is Kind.ONE_HOST)
+
+
+@pytest.mark.parametrize(
+    ("link_bits", "kind", "model"),
+    [
+        (2000, Kind.WAITING, "the same model as DDP's"),
+        (2.2, Kind.FORECAST, "nearly the same model as DDP's"),
+        (0.01, Kind.LOCAL_STEPS, "a different model from DDP's"),
+    ],
+)
+def test_a_ddp_script_has_the_same_options_for_its_whole_batches(link_bits, kind, model):
+    option = best_option(given := facts(link_bits, job=Job.of_ddp(2)))
+    line = reason_for(option, given)
+    assert option.kind is kind
+    assert line.startswith(f"you get {model}")
+    assert ("Unlike under DDP" in line) == (kind is not Kind.WAITING)
+    assert "sets the pace" not in line
+
+
+def test_a_ddp_script_that_began_with_rounded_gradients_is_not_promised_the_same_model():
+    given = facts(2000, job=Job.of_ddp(2)._replace(has_inexact_start=True))
+    assert reason_for(best_option(given), given).startswith("you get nearly the same model")
+
+
+def test_the_slowest_rank_of_a_ddp_script_sets_the_pace():
+    given = replace(facts(2000), seconds_by_rank=[1.0, 1.0, 4.0], ranks_on_host=[2, 2, 1], job=Job.of_ddp(3))
+    option = best_option(given)
+    assert option.seconds == pytest.approx(4.0, rel=0.01)
+    assert "Rank 2 sets the pace, because its step takes 4.00 s" in reason_for(option, given)
+    assert "leave out the slowest host" in warning_about(option, given)
 
 
 @pytest.mark.parametrize(("link_bits", "bits"), [(2000, 32), (1000, 4)])

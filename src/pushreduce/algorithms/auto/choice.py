@@ -244,7 +244,7 @@ class Chooser:
             only = _FOR_ONE_SHARDED_HOST if self._is_sharded else ALL_REDUCE
             return Choice(only, f"auto chose `{only.options}`, because there is only one worker")
         num_elements = sum(each.numel() for each in (self._parameters if parameters is None else parameters))
-        unknown = (type(each).__name__ for each in parts_of(self._optimizer) if not _is_local(type(each)))
+        unknown = (type(each).__name__ for each in parts_of(self._optimizer) if not is_local(type(each)))
         facts = Facts(
             self._link,
             num_elements,
@@ -333,7 +333,8 @@ def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
     )
 
 
-def _is_local(optimizer_class: type) -> bool:
+def is_local(optimizer_class: type) -> bool:
+    """Returns whether an optimizer is known to take a step by itself, with one gradient."""
     return any(
         (each.__module__.startswith("torch.optim") and each is not torch.optim.Optimizer)
         or _LOCAL_OPTIMIZER.fullmatch(each.__name__)

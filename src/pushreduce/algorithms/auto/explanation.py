@@ -19,6 +19,10 @@ from pushreduce.algorithms.auto.options import (
 from pushreduce.algorithms.auto.speeds import EQUAL, speeds_of
 
 _MAX_TRIED_WORKERS = 8
+UNLIKE_DDP = (
+    "Unlike under DDP, each rank keeps its own buffers, and code that reads or clips .grad may see only that rank's "
+    "gradient"
+)
 _METHODS = {
     Kind.WAITING: "it waits for the gradients",
     Kind.FORECAST: "it hides that time behind a forecast",
@@ -42,26 +46,32 @@ def reason_for(option: Option, facts: Facts) -> str:
         )
     if facts.outer == WHITENED and option.candidate.settings.get("outer") != WHITENED:
         because += ". The whitened outer step is not used, because it belongs to local steps"
-    result = f"you get {_model_of(option, facts)}{_promise(option, facts)}{_exceptions(facts)}"
+    result = f"you get {_model_of(option, facts)}{_promise(option, facts)}{_exceptions(option, facts)}"
     return f"{result}. auto chose `{option.candidate.options}`, because {because}"
 
 
 def _model_of(option: Option, facts: Facts) -> str:
     """Describes the result. It is called the same model only if nothing is known that may make it differ."""
-    reference = "DDP's" if facts.job is None else "one machine's"
+    reference = "DDP's" if facts.job is None or facts.job.follows_ddp else "one machine's"
     if option.kind in (Kind.LOCAL_STEPS, Kind.WHOLE_BATCHES):
         return different_model(option.candidate, reference)
-    nearly = "" if option.candidate is ALL_REDUCE else "nearly "
+    nearly = "" if _is_exact(option, facts.job) else "nearly "
     if facts.job is not None and facts.job.differences:
         return f"{nearly}{reference} steps with exceptions"
     return f"{nearly}the same {'steps' if facts.is_review else 'model'} as {reference}"
 
 
-def _exceptions(facts: Facts) -> str:
+def _is_exact(option: Option, job: Job | None) -> bool:
+    return option.candidate is ALL_REDUCE and not (job is not None and job.has_inexact_start)
+
+
+def _exceptions(option: Option, facts: Facts) -> str:
     """Returns further sentences about what differs from one machine, and about ranks that cannot help."""
     job = facts.job
     if job is None:
         return ""
+    if job.follows_ddp:
+        return _pace_of_ddp(facts) + ("" if _is_exact(option, job) else f". {UNLIKE_DDP}")
     text = f". Unlike on one machine, {'; '.join(job.differences)}" if job.differences else ""
     if job.rests_on_trials:
         text += (
@@ -71,6 +81,17 @@ def _exceptions(facts: Facts) -> str:
     if job.batch_size < num_ranks:
         text += f". A step has work for only {job.batch_size} of the {num_ranks} processes, so the others must idle"
     return text
+
+
+def _pace_of_ddp(facts: Facts) -> str:
+    """Returns a sentence about the slowest rank, if the others wait for it."""
+    seconds = list(facts.seconds_by_rank)
+    if not facts.is_timed or not facts.has_unequal_steps:
+        return ""
+    return (
+        f". Rank {seconds.index(max(seconds))} sets the pace, because its step takes {duration(max(seconds))} and "
+        f"that of the fastest {duration(min(seconds))}"
+    )
 
 
 def different_model(candidate: Candidate, reference: str) -> str:
@@ -83,7 +104,7 @@ def _promise(option: Option, facts: Facts) -> str:
     if not facts.can_compare_hosts:
         return ""
     job = facts.job
-    if job is None:
+    if job is None or job.follows_ddp:
         return f", at {_speed_up(option, facts):.2f} times the samples per second of the fastest host alone"
     condition = "" if job.whole_seconds else " if a step's time is in proportion to its samples"
     if facts.is_review:
@@ -114,8 +135,9 @@ def _of_divided_batches(option: Option, facts: Facts) -> str:
     bits = (
         option.candidate.bits if option.kind in (Kind.WAITING, Kind.FORECAST) else 32 if facts.offloads else 4
     )
+    work = "a step" if facts.job is not None and facts.job.follows_ddp else "a divided batch"
     text = (
-        f"a divided batch takes {duration(facts.batch.divided)} and averaging its gradients in {bits} bits "
+        f"{work} takes {duration(facts.batch.divided)} and averaging its gradients in {bits} bits "
         f"{duration(gradient_seconds(facts, bits))}, so {_METHODS[option.kind].format(rank=facts.batch.fastest_rank)}"
     )
     unhindered = replace(facts, obstacle_to_forecast="", unknown_optimizer="")
@@ -178,7 +200,7 @@ def warning_about(option: Option, facts: Facts) -> str:
         f"warning: this job is predicted to reach only {math.floor(100 * speed_up)} % of the throughput of its "
         "fastest host alone"
     )
-    if job is not None:
+    if job is not None and not job.follows_ddp:
         return f"{loss}, so train on that host. For the others to be useful, {_condition_of_use(facts, job)}"
     is_uneven = speed_up * option.seconds < max(facts.seconds_by_rank)
     remedy = "leave out the slowest host" if is_uneven else "accumulate gradients over more batches"

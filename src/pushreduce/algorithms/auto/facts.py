@@ -42,6 +42,15 @@ class Job(NamedTuple):
     """Clauses that say what differs from one machine's training even if the ranks average their gradients exactly."""
     rests_on_trials: bool = False
     """Whether only trials in some steps have shown that the batches can be divided exactly."""
+    follows_ddp: bool = False
+    """Whether the reference is a script under DDP instead. See `of_ddp`."""
+    has_inexact_start: bool = False
+    """Whether such a script has taken its first steps with another algorithm than exact all-reduce SGD."""
+
+    @classmethod
+    def of_ddp(cls, num_ranks: int) -> Job:
+        """Returns the job of a DDP script. Each rank's own batch counts as one row, which no other rank can take."""
+        return cls(batch_size=num_ranks, least_rows=1, sending_rows=1, timed_rows=1, follows_ddp=True)
 
 
 @dataclass(frozen=True)
@@ -110,8 +119,12 @@ class Facts:
         if self.pace == "equal" or (self.pace == "any" and self.is_one_host):
             return EQUAL
         seconds = self.seconds_of_workers
-        is_noise = max(seconds) < max(_NOISE_IN_SPEEDS * min(seconds), min(seconds) + NEGLIGIBLE_SECONDS)
-        return EQUAL if is_noise else speeds_of(seconds)
+        return speeds_of(seconds) if _are_unequal(seconds) else EQUAL
+
+    @property
+    def has_unequal_steps(self) -> bool:
+        """Whether the ranks' step times differ by more than noise."""
+        return _are_unequal(self.seconds_by_rank)
 
     @cached_property
     def batch(self) -> BatchTimes:
@@ -141,6 +154,10 @@ class BatchTimes(NamedTuple):
     alone: float
     """The time of the fastest host."""
     fastest_rank: int
+
+
+def _are_unequal(seconds: Sequence[float]) -> bool:
+    return max(seconds) >= max(_NOISE_IN_SPEEDS * min(seconds), min(seconds) + NEGLIGIBLE_SECONDS)
 
 
 def _fit(job: Job, seconds_by_rank: Sequence[float]) -> tuple[Speed, ...]:

@@ -7,7 +7,8 @@ For a job with the batches of one machine, the options are, from the closest to 
 3. They take local steps, on parts of each batch, or on whole ones if parts are too small to keep them busy.
 
 A later one must be clearly faster. The fastest host computes everything if none of them shortens the job.
-If each rank has batches of its own, the options are all-reduce SGD and local steps.
+A script under `run --ddp` has the same options, but its ranks' parts are fixed, and its reference is DDP.
+Otherwise, if each rank has batches of its own, the options are all-reduce SGD and local steps.
 """
 
 from __future__ import annotations
@@ -126,6 +127,8 @@ def _waiting(facts: Facts, job: Job) -> Option:
         seconds[bits] = (
             divided + gradient_seconds(facts, bits) - min(hidden, transfer - transfer / MIN_BUCKETS)
         )
+        if job.follows_ddp and bits == 32:  # Like DDP, it averages after each pass outside `no_sync()`.
+            seconds[bits] += max(facts.num_passes - 1, 0) * gradient_seconds(facts, bits)
         if not job.sending_rows and divided > _IDLE_SECONDS:
             seconds[bits] += link.restart_seconds(facts.num_elements * bits / 8)
     bits = _most_bits(seconds, divided)

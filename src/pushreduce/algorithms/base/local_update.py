@@ -15,10 +15,15 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.finite import sum_of
 
 
-def refuse_closure(optimizer: torch.optim.Optimizer) -> None:
-    """Raises ValueError for an optimizer whose `step` requires a closure, such as LBFGS."""
+def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether an optimizer's `step` requires a closure, as that of LBFGS does."""
     closure = signature(optimizer.step).parameters.get("closure")
-    if closure is not None and closure.default is Parameter.empty:
+    return closure is not None and closure.default is Parameter.empty
+
+
+def refuse_closure(optimizer: torch.optim.Optimizer) -> None:
+    """Raises ValueError if the optimizer `needs_closure`."""
+    if needs_closure(optimizer):
         raise ValueError(
             f"{type(optimizer).__name__} evaluates the loss several times in a step, in a closure, but ranks send only "
             "one gradient per step: use another optimizer"
