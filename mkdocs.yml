@@ -11,6 +11,7 @@ nav:
       - Glossary: docs/glossary.md
   - Guides:
       - An unchanged script: docs/run.md
+      - A program for torchrun: docs/run_ddp.md
       - Your own loop: docs/your_own_loop.md
       - Your machines: docs/your_machines.md
       - What auto chooses: docs/automatic_choice.md

@@ -113,6 +113,26 @@ def unsaved_buffer_names(model: nn.Module) -> set[str]:
     }
 
 
+def has_run_forward(wrapper: Any) -> bool:
+    """Returns whether a `DistributedDataParallel` wrapper has been called."""
+    return bool(getattr(wrapper, "_lazy_init_ran", False))
+
+
+def has_communication_hook(wrapper: Any) -> bool:
+    """Returns whether such a wrapper has a hook, also a built-in one, or averages some gradients later."""
+    return bool(wrapper._delay_all_reduce_params or wrapper._get_ddp_logging_data().get("comm_hook"))
+
+
+def is_joining(wrapper: Any) -> bool:
+    """Returns whether such a wrapper has entered `join()`."""
+    return bool(wrapper._join_config.enable)
+
+
+def remove_reducer_hooks(wrapper: Any) -> None:
+    """Keeps such a wrapper from noticing backward passes."""
+    wrapper._remove_autograd_hooks()
+
+
 def mark_as_stepped(optimizer: Any) -> None:
     """Tells learning-rate schedulers that `optimizer.step()` has been called."""
     optimizer._opt_called = True

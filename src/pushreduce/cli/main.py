@@ -25,7 +25,7 @@ class Command(NamedTuple):
 
 
 COMMANDS = {
-    "run": Command("Run a script for one GPU on several machines, through one encrypted port."),
+    "run": Command("Run an unchanged script on several machines, through one encrypted port."),
     "train": Command("Train a model, in one process or under torchrun, mpirun or horovodrun."),
     "recipes": Command("List the ready-made settings files, or print one."),
     "compare": Command("Compare finished runs in a table and a plot."),

@@ -1,10 +1,13 @@
-"""Runs a script for one GPU on several machines. Start the same command on each, with the same PUSHREDUCE_SECRET.
+"""Runs an unchanged script on several machines. Start the same command on each, with the same PUSHREDUCE_SECRET.
 
     pushreduce run --hosts node0,node1 finetune.py --its --own --options
     pushreduce run --hosts node0 trl sft --config sft.yaml
     pushreduce run --hosts node0 -m package.module
+    pushreduce run --ddp --hosts node0,node1 train.py --its --own --options
+    horovodrun -np 32 pushreduce run --ddp --algorithm lasgd train.py
 
 A script with the Trainer of Transformers or Lightning needs no change. A plain loop needs the lines of `prepare`.
+With --ddp, any script that works under torchrun needs none.
 One listed host must be reachable, on port 29600 unless its entry names another. All traffic is encrypted.
 """
 
@@ -15,17 +18,20 @@ import json
 import re
 import shlex
 import sys
-from typing import Any
+from typing import Any, NoReturn
 
 from pushreduce import algorithms
 from pushreduce.cli.entry import fail
 from pushreduce.cluster.run.options import Options, command_of, is_launcher, visible_gpus
 from pushreduce.cluster.run.rendezvous import MAX_RANKS
+from pushreduce.cluster.run.under_launcher import become_script
 from pushreduce.communication.encrypted.addresses import parse_hosts
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.peer_messages import MAX_HOSTS
 from pushreduce.communication.runtime.health import outage
+from pushreduce.communication.runtime.launch import this_launch
 from pushreduce.settings.command_line import Parser
+from pushreduce.settings.section import option
 
 _LIMITS = {"min_hosts": (1, MAX_HOSTS), "processes": (1, MAX_RANKS), "seed": (0, 2**32 - 1)}
 _PORTS_OF_SERVICES = (21, 22, 23, 25, 53)
@@ -39,7 +45,14 @@ def build_parser() -> Parser:
         f"--{name}": f"write --setting {name}=VALUE" for name in ("outer", "compression", "staleness")
     }
     parser.add_argument(
-        "--hosts", required=True, metavar="LIST", help="Names or addresses, as in node0,10.8.0.2:29601."
+        "--hosts",
+        metavar="LIST",
+        help="Names or addresses, as in node0,10.8.0.2:29601. Only --ddp under a launcher needs none.",
+    )
+    parser.add_argument(
+        "--ddp",
+        action="store_true",
+        help="Run a script for torchrun. It gets DDP's batch, which in most scripts grows with the number of GPUs.",
     )
     parser.add_argument(
         "--min-hosts",
@@ -90,6 +103,8 @@ def main() -> int:
     """Runs this host's part of the job, and returns its exit code."""
     arguments = build_parser().parse_args()
     try:
+        if arguments.hosts is None:
+            _run_under_launcher(arguments)
         options = _options_of(arguments)
         from pushreduce.cluster.run.agent import Agent  # gRPC is slow to import.
 
@@ -100,12 +115,40 @@ def main() -> int:
         fail(f"the script cannot be started ({error}): check the command, and that TMPDIR is a short path")
 
 
-def _options_of(arguments: argparse.Namespace) -> Options:
-    words = arguments.script[1:] if arguments.script[:1] == ["--"] else arguments.script
+def _run_under_launcher(arguments: argparse.Namespace) -> NoReturn:
+    if this_launch().variable is None:
+        raise UsageError(
+            "--hosts is missing: name the machines, as in `pushreduce run --hosts node0,node1 train.py`"
+        )
+    if not arguments.ddp:
+        raise UsageError(
+            "under a launcher, pushreduce run takes only scripts for torchrun: add --ddp, or start it once on each "
+            "machine with --hosts"
+        )
+    for name in ("min_hosts", "processes", "script_resumes"):
+        if getattr(arguments, name):
+            raise UsageError(
+                f"{option(name)} needs --hosts, because here the launcher starts the ranks: remove it"
+            )
+    words = _words_of(arguments)
+    command = [sys.executable, "-m", *words] if arguments.module else command_of(words)
+    become_script(command, arguments.algorithm or algorithms.AUTO, _settings_of(arguments))
+
+
+def _words_of(arguments: argparse.Namespace) -> list[str]:
+    """Returns the script and its options."""
+    if arguments.ddp and arguments.seed:
+        raise UsageError("with --ddp, the script sets its own seeds as under torchrun: remove --seed")
+    words: list[str] = arguments.script[1:] if arguments.script[:1] == ["--"] else arguments.script
     if not words:
         raise UsageError(
             "there is nothing to run: add a script, as in `pushreduce run --hosts node0 finetune.py`"
         )
+    return words
+
+
+def _options_of(arguments: argparse.Namespace) -> Options:
+    words = _words_of(arguments)
     for name, (lowest, highest) in _LIMITS.items():
         if (value := getattr(arguments, name)) is not None and not lowest <= value <= highest:
             raise UsageError(
@@ -127,7 +170,8 @@ def _options_of(arguments: argparse.Namespace) -> Options:
         script_resumes=arguments.script_resumes,
         seed=arguments.seed,
         algorithm=arguments.algorithm,
-        settings=_checked(arguments.algorithm or algorithms.AUTO, dict(map(_setting_of, arguments.setting))),
+        settings=_settings_of(arguments),
+        is_ddp=arguments.ddp,
     )
 
 
@@ -161,8 +205,12 @@ def _command_after(hosts: str, words: list[str]) -> list[str]:
         ) from error
 
 
-def _checked(algorithm: str, settings: dict[str, Any]) -> dict[str, Any]:
-    """Spares the user the wait for the other hosts and the model."""
+def _settings_of(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Returns the algorithm's settings. Checking them here spares the user the wait for the hosts and the model."""
+    algorithm = arguments.algorithm or algorithms.AUTO
+    settings = dict(map(_setting_of, arguments.setting))
+    if arguments.ddp and settings.get("pace") == "own":
+        raise UsageError("with --ddp, all ranks take the same steps: remove --setting pace=own")
     if settings:
         from pushreduce.engine.keywords import check_automatic, settings_of
 

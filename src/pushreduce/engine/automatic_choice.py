@@ -69,6 +69,7 @@ class AutomaticChoice:
         pace, outer: See `Chooser`.
         joins: Whether the hosts come and go. Their rounds then measure the link, so the first choice is final.
         divides_batches: Whether the job has the batches of one machine. The caller then calls `describe`.
+        job: The job, if it is known from the start.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class AutomaticChoice:
         outer: str = SCALED,
         joins: bool = False,
         divides_batches: bool = False,
+        job: Job | None = None,
     ) -> None:
         self._pace, self._divides_batches = pace, divides_batches
         self._communicator, self._model, self._optimizer = communicator, model, optimizer
@@ -90,7 +92,7 @@ class AutomaticChoice:
                 self._chooser = Chooser(
                     communicator, model, optimizer, pace=pace, outer=outer, is_sharded=is_sharded(model)
                 )
-            self._chooser.job = Job() if divides_batches else None
+            self._chooser.job = Job() if divides_batches else job
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
         self._count_pass: Callable[[], None] | None = None

@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce import algorithms, torch_private
+from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.local_update import clear_gradients
 from pushreduce.algorithms.base.rank_local import keep_unmatched_local, unsaved_buffers
@@ -208,6 +209,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 **chosen[0][1],
                 joins=join is not None,
                 divides_batches=divide_batches,
+                job=self._first_job(ranks),
             )
             if is_automatic
             else None
@@ -250,11 +252,20 @@ class DistributedOptimizer(torch.optim.Optimizer):
             )
             if outlines[0]:
                 self.part_keeper.load(loaded if all(are_own) or ranks.rank == 0 else outlines[0])
-            elif plain_optimizer.has_trained(wrapped):
-                self.part_keeper.warn_of_missing(
-                    "the optimizer was wrapped with a state that lacks the algorithm's part",
-                    "load its state after pushreduce.init()",
-                )
+        self._register(has_loaded_part=bool(outlines[0]))
+
+    @staticmethod
+    def _first_job(ranks: Communicator) -> Job | None:
+        """Returns what `auto` knows of the job from the start."""
+        return None
+
+    def _register(self, *, has_loaded_part: bool) -> None:
+        """Makes this optimizer known to the code that saves its state, and to the trainers' checks."""
+        if not has_loaded_part and plain_optimizer.has_trained(self.wrapped):
+            self.part_keeper.warn_of_missing(
+                "the optimizer was wrapped with a state that lacks the algorithm's part",
+                "load its state after pushreduce.init()",
+            )
         plain_optimizer.keepers.add(self.part_keeper)
         trainers.register(self)
 

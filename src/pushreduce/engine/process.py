@@ -58,30 +58,40 @@ def init(
         ValueError: If `init` was already called with a different `worker`.
         SystemExit: If the ranks cannot be started. The cause is printed in one line, and all ranks exit with code 2.
     """
-    global _communicator, _worker
-    if _communicator is None:
-        _communicator = connection.connect(_find_missing_ranks(), worker=worker, backend=backend)
-        _worker = worker
-        # A script that has the secret of a job will probably join it.
-        if _communicator.size == 1 and SECRET_VARIABLE not in os.environ and not launch.has_agent():
-            shutdown.say(
-                "note: pushreduce has found no other ranks, so this process trains alone: for several ranks, use "
-                f"torchrun or mpirun, or {_KEEP_THE_CALL}"
-            )
+    if launch.is_under_ddp():
         shutdown.install_exception_hook(usage_errors_in_one_line=True)
-        assigned_gpu.accept_local_rank(_communicator.local_rank)
-        coordinator = coordinator_of(_communicator)
-        nccl_handover.watch_groups(coordinator)
+        raise UsageError(
+            "this script has pushreduce's own lines: remove --ddp from the options of pushreduce run"
+        )
+    if _communicator is None:
+        ranks = connect(worker=worker, backend=backend)
         if process_group and torch.distributed.is_available():
             from pushreduce.engine.collectives.process_group import start
 
-            start(coordinator)
-        ddp.watch_wrappers()
+            start(coordinator_of(ranks))
         trainers.load_support()
     elif worker != _worker:
         raise ValueError(
             f"init() was called with worker={_worker!r} before: call it only once, with worker={worker!r}"
         )
+
+
+def connect(*, worker: Literal["process", "host"], backend: str = "auto") -> Communicator:
+    """Connects the ranks as `init` does, but starts no process group and adapts no trainer."""
+    global _communicator, _worker
+    _communicator = ranks = connection.connect(_find_missing_ranks(), worker=worker, backend=backend)
+    _worker = worker
+    # A script that has the secret of a job will probably join it.
+    if ranks.size == 1 and SECRET_VARIABLE not in os.environ and not launch.has_agent():
+        shutdown.say(
+            "note: pushreduce has found no other ranks, so this process trains alone: for several ranks, use "
+            f"torchrun or mpirun, or {_KEEP_THE_CALL}"
+        )
+    shutdown.install_exception_hook(usage_errors_in_one_line=True)
+    assigned_gpu.accept_local_rank(ranks.local_rank)
+    nccl_handover.watch_groups(coordinator_of(ranks))
+    ddp.watch_wrappers()
+    return ranks
 
 
 def _find_missing_ranks() -> str:

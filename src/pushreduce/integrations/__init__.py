@@ -1,6 +1,7 @@
 """Adapters that connect other libraries to the engine. `pushreduce train` does not depend on them.
 
 - `lightning`, `transformers` and `accelerate` adapt those libraries.
+- `attached` and `ddp` are what `pushreduce run` does inside a script for one GPU, and inside one for torchrun.
 - `rendezvous` lets the trainers of all ranks evaluate, save and stop together.
 - `horovod_style` offers collective calls under Horovod's names.
 """

@@ -7,6 +7,9 @@ import sys
 import pytest
 
 from pushreduce.cli import run
+from pushreduce.cluster.run.under_launcher import position_in
+from pushreduce.communication.runtime.launch import read_launch
+from pushreduce.integrations.ddp.request import Position
 
 WITH_RELAY = """
 import subprocess, sys
@@ -44,6 +47,42 @@ def test_a_mistake_in_the_list_of_hosts_is_named(words, cause, monkeypatch, caps
     with pytest.raises(SystemExit, match="2"):
         run.main()
     assert cause in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("words", "is_launched", "cause"),
+    [
+        ("--ddp a.py", False, "--hosts is missing"),
+        ("a.py", True, "add --ddp, or start it once on each machine with --hosts"),
+        ("--ddp --processes 2 a.py", True, "--processes needs --hosts"),
+        ("--ddp --hosts node0 --seed 1 a.py", False, "remove --seed"),
+        ("--ddp --hosts node0 --setting pace=own -m a", False, "all ranks take the same steps"),
+        ("--hosts node0 torchrun a.py", False, "or add --ddp and give it the command of one rank"),
+    ],
+)
+def test_a_mistake_with_ddp_is_named(words, is_launched, cause, monkeypatch, capsys):
+    if is_launched:
+        monkeypatch.setenv("PMI_SIZE", "2")
+    monkeypatch.setattr(sys, "argv", ["pushreduce run", *words.split()])
+    with pytest.raises(SystemExit, match="2"):
+        run.main()
+    assert cause in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        "OMPI_COMM_WORLD_SIZE=8 OMPI_COMM_WORLD_RANK=6 OMPI_COMM_WORLD_LOCAL_SIZE=4 OMPI_COMM_WORLD_LOCAL_RANK=2",
+        "PMI_SIZE=8 PMI_RANK=6 MPI_LOCALNRANKS=4 MPI_LOCALRANKID=2",
+        "SLURM_STEP_NUM_TASKS=8 SLURM_PROCID=6 SLURM_STEP_NUM_NODES=2 SLURM_LOCALID=2",
+    ],
+)
+def test_a_rank_of_mpi_gets_torchruns_variables_but_keeps_its_backend(variables):
+    environment = dict(each.split("=") for each in variables.split())
+    job = read_launch(environment, on_terminal=False)
+    position = position_in(job, environment)
+    assert position == Position.among(["a"] * 4 + ["b"] * 4, 6) == (6, 8, 2, 4, 1, 2)
+    assert read_launch(environment | position.variables(), on_terminal=False) == job
 
 
 @pytest.mark.parametrize(("open_output", "is_terminal"), [(os.pipe, False), (os.openpty, True)])

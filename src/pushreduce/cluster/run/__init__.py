@@ -9,6 +9,7 @@
 | `quorum` | Which worker group may upload after a partition |
 | `job_folder` | What a command leaves in `.pushreduce/` |
 | `agent` | What a host does, from its start to its exit |
+| `under_launcher` | `--ddp` as one rank of another launcher, without an agent |
 
-`integrations/attached` is the side inside the script.
+`integrations/attached` and `integrations/ddp` are the side inside the script.
 """

@@ -280,6 +280,7 @@ class Agent:
         options = self._options
         return {
             job_facts.PUSHREDUCE: host_facts.digest(ascii(sorted(host_facts.code().items())).encode()),
+            "--ddp": str(options.is_ddp),
             "--algorithm": options.algorithm or AUTO,
             "--setting": ascii(sorted(options.settings.items())),
             job_facts.SEED: str(options.seed),
@@ -346,7 +347,7 @@ class Agent:
         hosts = [labels[each.host] for each in workers]
         for rank, worker in enumerate(workers):
             if worker.host == self._network.name:
-                script.switchboard.tell(worker.local_rank, RendezvousInfo(run_id, rank, hosts))
+                script.assign(worker.local_rank, RendezvousInfo(run_id, rank, hosts))
         ranks = f", with {len(workers)} processes" * (len(workers) > len(group))
         self._say(f"training on {listed(labels.values(), 'and')}{' alone' * (len(group) == 1)}{ranks}")
 

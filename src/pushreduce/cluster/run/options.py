@@ -47,6 +47,7 @@ class Options:
     seed: int
     algorithm: str | None
     settings: dict[str, Any]
+    is_ddp: bool = False
 
     @cached_property
     def folder(self) -> Path:
@@ -110,7 +111,10 @@ def command_of(words: Sequence[str]) -> list[str]:
     """Returns the command that runs a file or an installed program, or raises UsageError."""
     name, *arguments = words
     if is_launcher(name):
-        raise UsageError(f"pushreduce run takes the place of {name}: give it the command for one GPU")
+        raise UsageError(
+            f"pushreduce run takes the place of {name}: give it the command for one GPU, or add --ddp and give it the "
+            "command of one rank"
+        )
     is_python = name.endswith(".py")
     if os.path.isfile(name) and (is_python or not os.access(name, os.X_OK)):
         return ["bash" if name.endswith(".sh") else sys.executable, name, *arguments]

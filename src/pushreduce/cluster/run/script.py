@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import msgspec
 import psutil
 
+from pushreduce.algorithms import AUTO
 from pushreduce.cluster.run.options import Options
 from pushreduce.cluster.run.relay import Outputs
 from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE
@@ -26,11 +27,13 @@ from pushreduce.communication.interface.agent_messages import (
     Interruption,
     Progress,
     Ready,
+    RendezvousInfo,
     Stopped,
 )
 from pushreduce.communication.runtime.agent import UploadBan
 from pushreduce.communication.runtime.launch import AGENT_VARIABLE
-from pushreduce.integrations.attached import STARTUP_FOLDER, UNATTACHED
+from pushreduce.integrations.attached import UNATTACHED, with_startup_folder
+from pushreduce.integrations.ddp.request import Position, Request
 from pushreduce.settings.section import BAD_INPUT
 
 _OF_LAUNCHERS = (
@@ -41,6 +44,9 @@ _OF_LAUNCHERS = (
 _SECONDS_FOR_LAST_WORDS = 0.2
 _SECOND_PROCESS = (
     "error: the command trains in more than one process: give pushreduce run one for a single GPU"
+)
+_WITHOUT_GROUP = (
+    "it has started no process group: give it the options that it needs under torchrun, or remove --ddp"
 )
 
 
@@ -67,7 +73,11 @@ class _Rank:
 
 
 class Script:
-    """The constructor starts the processes, and `update` notes what they have said or done."""
+    """The processes of the script. `update` notes what they have said or done.
+
+    A script for one GPU starts at once, and waits for the rendezvous when it begins to train. One for DDP reads its
+    rank in its first lines, and so starts only when `assign` gives it that.
+    """
 
     def __init__(self, options: Options, network: EncryptedNetwork, socket: str, *, reports: bool) -> None:
         self.switchboard = Switchboard(network, socket)
@@ -80,10 +90,31 @@ class Script:
         self.upload_ban = UploadBan(socket)
         self.upload_ban.lift()
         self._outputs = Outputs()
-        self._ranks = [
-            _Rank(_start(options, socket, each, self._outputs, reports=reports and each == 0))
-            for each in range(options.num_ranks)
-        ]
+        self._options = options
+        self._socket = socket
+        self._ranks: list[_Rank] = []
+        for local_rank in () if options.is_ddp else range(options.num_ranks):
+            variables = _for_one_gpu(options, socket, local_rank, reports=reports and local_rank == 0)
+            self._start(variables)
+
+    def assign(self, local_rank: int, info: RendezvousInfo) -> None:
+        """Gives a process its rank. Call it for the local ranks in their order."""
+        self.switchboard.tell(local_rank, info)
+        if self._options.is_ddp:
+            self._start(_for_ddp(self._options, self._socket, Position.among(info.hosts, info.rank)))
+
+    def _start(self, variables: dict[str, str]) -> None:
+        is_first = not self._ranks
+        # In a session of its own, it does not get a Ctrl-C before it has saved its state.
+        process = subprocess.Popen(
+            self._options.words,
+            env=variables,
+            stdin=None if is_first else subprocess.DEVNULL,
+            stdout=self._outputs.stdout if is_first or self._options.is_ddp else subprocess.DEVNULL,
+            stderr=self._outputs.stderr,
+            start_new_session=True,
+        )
+        self._ranks.append(_Rank(process))
 
     def update(self) -> None:
         for rank in self._ranks:
@@ -114,6 +145,8 @@ class Script:
     @property
     def ready(self) -> Ready | None:
         """The first rank's message, once all wait for the rendezvous."""
+        if self._options.is_ddp:
+            return Ready({}, "none")
         return self._ranks[0].ready if all(each.ready for each in self._ranks) else None
 
     @property
@@ -133,7 +166,8 @@ class Script:
                     False,
                 )
             if rank.exit_code == 0 and rank.ready is None:
-                return Failed(f"error: the script has ended, but {UNATTACHED}", BAD_INPUT, is_printed=False)
+                cause = _WITHOUT_GROUP if self._options.is_ddp else UNATTACHED
+                return Failed(f"error: the script has ended, but {cause}", BAD_INPUT, is_printed=False)
         return None
 
     @property
@@ -146,7 +180,8 @@ class Script:
 
     @property
     def has_stopped(self) -> bool:
-        return all(each.has_stopped or each.exit_code is not None for each in self._ranks)
+        """Whether no process has anything left to save. One that has not connected has not trained."""
+        return all(each.has_stopped or each.exit_code is not None or not each.ready for each in self._ranks)
 
     def interrupt(self, interruption: Interruption) -> None:
         if interruption != self._interruption:
@@ -165,10 +200,29 @@ class Script:
         self._outputs.close()
 
 
-def _start(
-    options: Options, socket: str, local_rank: int, outputs: Outputs, *, reports: bool
-) -> subprocess.Popen[bytes]:
+def _for_one_gpu(options: Options, socket: str, local_rank: int, *, reports: bool) -> dict[str, str]:
+    """Returns the variables of a process that takes itself for the only one."""
     gpu = options.gpus[local_rank % len(options.gpus)] if options.gpus else ""
+    variables = _common_variables(options, socket, local_rank, gpu, reports=reports)
+    # A script may number its labels in the order of a set.
+    variables.setdefault("PYTHONHASHSEED", str(options.seed))
+    if gpu:
+        variables["CUDA_VISIBLE_DEVICES"] = gpu
+    if not reports:
+        variables["WANDB_MODE"] = "disabled"
+    return variables
+
+
+def _for_ddp(options: Options, socket: str, position: Position) -> dict[str, str]:
+    """Returns the variables of a process that sees all of its host's GPUs, and decides itself whether it reports."""
+    request = Request(options.algorithm or AUTO, options.settings, position.rank, position.size)
+    common = _common_variables(options, socket, position.local_rank, gpu="", reports=True)
+    return common | position.variables() | request.variables()
+
+
+def _common_variables(
+    options: Options, socket: str, local_rank: int, gpu: str, *, reports: bool
+) -> dict[str, str]:
     assignment = Assignment(
         socket,
         local_rank,
@@ -186,24 +240,7 @@ def _start(
         name: value for name, value in os.environ.items() if name not in (SECRET_VARIABLE, *_OF_LAUNCHERS)
     }
     variables[AGENT_VARIABLE] = msgspec.json.encode(assignment).decode()
-    variables["PYTHONPATH"] = os.pathsep.join(
-        filter(None, [str(STARTUP_FOLDER), variables.get("PYTHONPATH")])
-    )
-    # A script may number its labels in the order of a set.
-    variables.setdefault("PYTHONHASHSEED", str(options.seed))
     if options.num_ranks > 1:
         num_cores = psutil.cpu_count(logical=False) or 1
         variables.setdefault("OMP_NUM_THREADS", str(max(num_cores // options.num_ranks, 1)))
-    if gpu:
-        variables["CUDA_VISIBLE_DEVICES"] = gpu
-    if not reports:
-        variables["WANDB_MODE"] = "disabled"
-    # In a session of its own, it does not get a Ctrl-C before it has saved its state.
-    return subprocess.Popen(
-        options.words,
-        env=variables,
-        stdin=subprocess.DEVNULL if local_rank else None,
-        stdout=subprocess.DEVNULL if local_rank else outputs.stdout,
-        stderr=outputs.stderr,
-        start_new_session=True,
-    )
+    return with_startup_folder(variables)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -44,6 +44,8 @@ class Switchboard:
         """The ranks' messages to the agent, with their local ranks."""
         self._network = network
         self._writers: dict[str, asyncio.StreamWriter] = {}
+        self._early: defaultdict[str, list[bytes]] = defaultdict(list)
+        """The messages to ranks that have yet to connect. Under `--ddp`, they start after the rendezvous."""
         self._tasks: list[asyncio.Task[None]] = []
         self._server = streams.run(asyncio.start_unix_server(self._accept, path, limit=_BUFFER_BYTES))
         network.deliver = self._deliver
@@ -72,8 +74,11 @@ class Switchboard:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(asyncio.IncompleteReadError, ConnectionError):  # The agent sees the process exit.
             local_rank, line = OPENING.unpack(await reader.readexactly(OPENING.size))
-            self._writers.setdefault(self._own_address(local_rank, line), writer)
-            writer.write(HEADER.pack(0, 0))  # From now on, no message to this rank is dropped.
+            address = self._own_address(local_rank, line)
+            self._writers.setdefault(address, writer)
+            writer.write(HEADER.pack(0, 0))  # The rank waits for this sign that it is connected.
+            for data in self._early.pop(address, ()):
+                self._deliver(address, data)
             while True:
                 to, length = HEADER.unpack(await reader.readexactly(HEADER.size))
                 data = await reader.readexactly(length)
@@ -87,5 +92,7 @@ class Switchboard:
 
     def _deliver(self, address: str, data: bytes) -> None:
         writer = self._writers.get(address)
-        if writer is not None and not writer.is_closing():
+        if writer is None and address.startswith(self.attempt_id):
+            self._early[address].append(data)
+        elif writer is not None and not writer.is_closing():
             writer.write(HEADER.pack(0, len(data)) + data)

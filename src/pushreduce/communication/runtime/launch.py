@@ -25,6 +25,12 @@ DEFAULT_GROUP = "torch.distributed"
 AGENT_VARIABLE = "PUSHREDUCE_AGENT"
 """Set by `pushreduce run`, whose ranks learn their numbers only when they connect."""
 
+DDP_VARIABLE = "PUSHREDUCE_DDP"
+"""Set by `pushreduce run --ddp`."""
+
+DDP_RUN_ID = "pushreduce"
+"""The value of torchrun's TORCHELASTIC_RUN_ID where `pushreduce run --ddp` imitates it."""
+
 BRIDGE = re.compile(r"(docker|br-|virbr|cni|flannel)")
 """Matches the names of network interfaces that lead only to a host's own containers."""
 
@@ -136,12 +142,17 @@ def check_group_size(wanted: int, num_ranks: int) -> None:
 
 def is_torchrun(environment: Mapping[str, str] = os.environ) -> bool:
     """Returns whether torchrun itself has started this process."""
-    return "TORCHELASTIC_RUN_ID" in environment
+    return environment.get("TORCHELASTIC_RUN_ID", DDP_RUN_ID) != DDP_RUN_ID
 
 
 def has_agent() -> bool:
     """Returns whether `pushreduce run` has started this process, or one of its ancestors."""
     return AGENT_VARIABLE in os.environ
+
+
+def is_under_ddp() -> bool:
+    """Returns whether `pushreduce run --ddp` has started this process, or one of its ancestors."""
+    return DDP_VARIABLE in os.environ
 
 
 def is_notebook() -> bool:

@@ -15,6 +15,8 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.batch_queue import interleave
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.batches.divided import DividedScript
 from pushreduce.engine.collectives.coordinator import call_site
@@ -72,6 +74,8 @@ class WholeMicroBatches(DividedScript):
     def note_idle_ranks(self, cause: str, remedy: str) -> None:
         """Warns that a step has too few micro-batches for all ranks."""
         num_useful = 1 if self.is_repeated_everywhere else self.batch_size
+        if has_agent() and client().is_attached:
+            remedy += ". For DDP's larger batch instead, add --ddp to the options of pushreduce run"
         self._say(
             f"warning: only {num_useful} of the {self.ranks.size} processes can do useful work, because {cause}. "
             f"To use all, {remedy}"

@@ -157,6 +157,11 @@ class ScriptBatches:
         self.source = source = WholeMicroBatches(self._worker, self._clock, self._automatic, count)
         return source
 
+    def follow_ddp(self, source: BatchSource) -> None:
+        """Leaves each rank the batches that a DDP script gives it."""
+        self.source = source
+        self._notice.follow_ddp()
+
     def global_samples(self) -> int:
         if self.schedule_check is not None:
             self.schedule_check.note_reading()

@@ -20,6 +20,12 @@ class EqualStepsNotice:
         self._clock = clock
         self._is_automatic = is_automatic
         self._has_compared = False
+        self._follows_ddp = False
+
+    def follow_ddp(self) -> None:
+        """Adapts the notice to a script under `run --ddp`, for which `auto`'s own line names the slowest rank."""
+        self._follows_ddp = True
+        self._has_compared = self._is_automatic
 
     def at_drain(self) -> None:
         """Compares the times. It is collective."""
@@ -42,6 +48,8 @@ class EqualStepsNotice:
             )
 
     def _remedy(self) -> str:
+        if self._follows_ddp:
+            return "under DDP's contract the slowest sets the pace, so leave out a host that is far slower"
         if self._worker.sharded:
             remedy = 'pass pace="own", and give one machine\'s loader to optimizer.prepare()'
         else:

@@ -32,6 +32,7 @@ from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import CoordinationError, RankEndedError, TimeLimitError
 from pushreduce.communication.interface.side_channel import Gathering
+from pushreduce.communication.runtime import launch
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.waiting import waited_too_long
 from pushreduce.engine.collectives.direct import DirectMessages, open_direct_messages
@@ -137,6 +138,8 @@ def ended_without(rank: int, call: str, remedy: str = _SAME_CALLS) -> str:
 def _for(calls: str, remedy: str) -> str:
     if "dist." not in calls or remedy != _SAME_CALLS:
         return remedy
+    if launch.is_under_ddp():
+        return remedy
     return f"{remedy}; to keep a library such as torchmetrics on one rank, use init(process_group=False)"
 
 
@@ -208,6 +211,9 @@ class Coordinator:
         self.callers: list[Caller] = []
         self.num_vector_calls = 0
         """The reductions and gathers outside `consensus()` that had more than one number from a rank."""
+        self.num_reduced_elements = 0
+        """The total size of the tensors that this rank has reduced."""
+        self._has_time_limit = True
         self.waited_seconds = 0.0
         """The time that this rank has spent in calls, without drains."""
         self._position = Position()
@@ -289,6 +295,20 @@ class Coordinator:
     # -- calls -----------------------------------------------------------------------------------------------------
 
     @property
+    def num_calls(self) -> int:
+        """The number of collective calls that this rank has entered."""
+        return self._position.num_calls
+
+    @contextmanager
+    def without_time_limit(self) -> Iterator[None]:
+        """Returns a context in which a call waits for the other ranks for as long as they live."""
+        self._has_time_limit = False
+        try:
+            yield
+        finally:
+            self._has_time_limit = True
+
+    @property
     def _remedy(self) -> str:
         has_own_pace = any(each.counts_own_steps for each in self.members.values())
         return _AT_OWN_PACE if has_own_pace else _SAME_CALLS
@@ -367,7 +387,8 @@ class Coordinator:
     def _wait_unless_needed(self, gathering: Gathering, own: Header) -> bool:
         """Waits for all ranks. Returns True as soon as one of them needs this rank to drain."""
         # Before training, rank 0 may prepare data for any length of time.
-        limit = math.inf if self._left_step_at is None else self._channel.time_limit_seconds
+        is_limited = self._has_time_limit and self._left_step_at is not None
+        limit = self._channel.time_limit_seconds if is_limited else math.inf
         seen, deadline = self._channel.statuses(), self._clock.now() + limit
         while not gathering.done():
             if self._ranks_in_need():

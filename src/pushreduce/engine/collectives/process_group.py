@@ -161,6 +161,17 @@ class ProcessGroupOverMPI(_Base):
         return tensors.gather(self._coordinator, name, tensor)
 
 
+def register(coordinator: Coordinator) -> None:
+    """Lets `init_process_group` start this group, under the name `BACKEND`."""
+    dist.Backend.register_backend(
+        BACKEND, lambda *_: ProcessGroupOverMPI(coordinator), devices=["cpu", "cuda"]
+    )
+    if torch.__version__ < "2.13":  # Torch compares this as a version, not as text.
+        patches.install("torch.distributed:new_group", _new_group)
+    if launch.has_agent():
+        objects.replace_pickle()
+
+
 def start(coordinator: Coordinator) -> None:
     """Makes this the default process group unless there is one, and sets torchrun's variables. It is collective.
 
@@ -179,9 +190,7 @@ def start(coordinator: Coordinator) -> None:
     }
     os.environ.update({name: str(value) for name, value in variables.items()})
     os.environ.setdefault("MASTER_ADDR", ranks.allgather(socket.gethostname())[0])
-    dist.Backend.register_backend(
-        BACKEND, lambda *_: ProcessGroupOverMPI(coordinator), devices=["cpu", "cuda"]
-    )
+    register(coordinator)
     original = dist.init_process_group
 
     def coordinate_torchs_own() -> None:
@@ -213,10 +222,6 @@ def start(coordinator: Coordinator) -> None:
             coordinate_torchs_own()
 
     patches.install("torch.distributed:init_process_group", init_process_group)
-    if torch.__version__ < "2.13":  # Torch compares this as a version, not as text.
-        patches.install("torch.distributed:new_group", _new_group)
-    if launch.has_agent():
-        objects.replace_pickle()
     if is_torch_backend and dist.is_initialized():
         coordinate_torchs_own()
     start_ours()
@@ -232,6 +237,11 @@ def _new_group(original: Callable[..., Any], ranks: Any = None, *arguments: Any,
 
 
 def _not_supported(what: str) -> UsageError:
+    if launch.is_under_ddp():
+        return UsageError(
+            f"the process group of --ddp does not support {what}: turn off the script's option that needs them, such "
+            "as model parallelism, or start it with torchrun alone"
+        )
     remedy = 'set MASTER_PORT and call torch.distributed.init_process_group("gloo") or ("nccl")'
     if backend.name() == "torch":
         remedy = "call torch.distributed.init_process_group() before pushreduce.init()"

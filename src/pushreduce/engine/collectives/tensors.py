@@ -37,6 +37,7 @@ def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation:
         raise UsageError(f"{name} cannot reduce by {operation}: use one of {', '.join(_COMBINE)}")
     tensor, communicator = tensor.detach(), coordinator.communicator
     _count(coordinator, [tensor])
+    coordinator.num_reduced_elements += tensor.numel()
     name = f"{name} of {_describe(tensor)}" + ("" if operation == "mean" else f" by {operation}")
     if operation in ("sum", "mean") and tensor.is_floating_point() and tensor.nbytes >= _LARGE_BYTES:
         coordinator.meet(name)

@@ -20,6 +20,11 @@ from pushreduce.communication.interface.broadcast import digest_of
 from pushreduce.communication.interface.errors import UsageError
 
 
+def copies_buffers(module: nn.Module) -> bool:
+    """Returns whether a wrapper's or a model's attributes ask for rank 0's buffers in every step."""
+    return bool(vars(module).get("forward_sync_buffers", vars(module).get("broadcast_buffers", True)))
+
+
 class Conventions:
     """The attributes of one model and of its passive wrappers."""
 
@@ -74,10 +79,7 @@ class Conventions:
         algorithm.copies_buffers = self._copies_buffers()
 
     def _copies_buffers(self) -> bool:
-        return all(
-            vars(each).get("forward_sync_buffers", vars(each).get("broadcast_buffers", True))
-            for each in (self.model, *self.wrappers)
-        )
+        return all(map(copies_buffers, (self.model, *self.wrappers)))
 
     def _digests(self) -> dict[str, bytes]:
         return {

@@ -37,24 +37,29 @@ _MAX_DECAY_PER_RATE = 50.0
 """The limit on a step's weight decay, in units of the learning rate. Adam's own updates are at most about 1."""
 
 
+def sharding_of(objects: Iterable[object]) -> str:
+    """Returns the name of the library by which any of these modules, parameters or optimizers is sharded, or ""."""
+    kinds = dict.fromkeys(map(type, objects))
+    names = (base.__name__ for kind in kinds for base in kind.__mro__)
+    return next((_SHARDING[name] for name in names if name in _SHARDING), "")
+
+
 def refuse_sharded(model: nn.Module, *optimizers: torch.optim.Optimizer) -> None:
     """Raises UsageError if the model or an optimizer is split over ranks."""
     parameters = list(model.parameters())
-    kinds = dict.fromkeys(map(type, [*model.modules(), *parameters, *optimizers]))
-    found = [
-        _SHARDING[base.__name__] for kind in kinds for base in kind.__mro__ if base.__name__ in _SHARDING
-    ]
-    if any(hasattr(parameter, "ds_id") for parameter in parameters):  # ZeRO stage 3 marks plain parameters
-        found.append("DeepSpeed")
-    if found and found[0] == "FSDP":
+    found = sharding_of([*model.modules(), *parameters, *optimizers])
+    # ZeRO stage 3 marks plain parameters.
+    if not found and any(hasattr(each, "ds_id") for each in parameters):
+        found = "DeepSpeed"
+    if found == "FSDP":
         raise UsageError(
             "the model uses FSDP in a way that is not supported: call fully_shard(module, mesh=pushreduce.host_mesh()) "
             "yourself before you create the optimizer, or use the plain model"
         )
     if found:
         raise UsageError(
-            f"the model or its optimizer uses {found[0]}, but every rank must hold all parameters and their "
-            f"optimizer state: remove {found[0]}, and give DistributedOptimizer the plain model and optimizer"
+            f"the model or its optimizer uses {found}, but every rank must hold all parameters and their "
+            f"optimizer state: remove {found}, and give DistributedOptimizer the plain model and optimizer"
         )
 
 

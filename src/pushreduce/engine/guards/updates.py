@@ -49,7 +49,9 @@ class Updates(Guard):
         self._optimizer, self._drift = algorithm.optimizer, drift
         self._parts, has_others = parts_of(self._optimizer), algorithm.communicator.size > 1
         self._needs_the_algorithm = has_others and not is_averaged_in_backward
-        self._is_updating = self._has_updated = False
+        self.is_updating = False
+        """Whether the algorithm is running the optimizer, which it also does in a drain."""
+        self._has_updated = False
         self._local = LocalParameters(algorithm)
         self.master_weights = [
             MasterWeights(each, is_vital=not algorithm.replicas_are_identical)
@@ -114,14 +116,14 @@ class Updates(Guard):
         step: Callable[[], object] = self._optimizer.step
         for each in self.master_weights:
             step = partial(each.update, step)
-        self._is_updating = True
+        self.is_updating = True
         try:
             step()
         finally:
-            self._is_updating = False
+            self.is_updating = False
 
     def _warn_if_direct(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if not self._is_updating:
+        if not self.is_updating:
             self._stop_watching()
             warn_of_direct_step(optimizer)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 
 import torch
@@ -18,6 +18,7 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of, p
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.communication.runtime.launch import is_under_ddp
 from pushreduce.engine.collectives.coordinator import RESTART, Coordinator
 from pushreduce.engine.collectives.sync_batchnorm import synchronise_batchnorm
 from pushreduce.engine.guards import ddp, final_consensus
@@ -56,6 +57,8 @@ class GuardedWorker(ScriptWorker):
         """What the coming step counts on every rank, if another worker's loop has already weighed the loss."""
         self.at_drain: Callable[[], None] = lambda: None
         """Called on all ranks at the end of every drain."""
+        self.around_drain: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Returns a context for every drain, including one that another worker has asked for."""
         self._weights = ShardGuard(self) if is_sharded(model) else ReplicaGuard(self)
         for other in workers_of(coordinator):
             # A forecast can be retracted only while the parameters are in its worker's buffer.
@@ -236,7 +239,8 @@ class GuardedWorker(ScriptWorker):
         covered = {
             each for worker in workers_of(self.coordinator) for each in parameters_of(worker.optimizer)
         }
-        warn_of_uncovered(self.algorithm, covered)
+        if not is_under_ddp():  # There, a further optimizer becomes known only when it steps.
+            warn_of_uncovered(self.algorithm, covered)
 
     # -- drains ----------------------------------------------------------------------------------------------------
 
@@ -265,6 +269,7 @@ class GuardedWorker(ScriptWorker):
     @contextmanager
     def draining(self, *, may_defer: bool) -> Iterator[None]:
         with ExitStack() as stack:
+            stack.enter_context(self.around_drain())
             for guard in self._guards:
                 stack.enter_context(guard.draining(may_defer=may_defer))
             yield

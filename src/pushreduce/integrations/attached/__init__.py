@@ -16,15 +16,24 @@
 | `lightning/` | The same for Lightning's `Trainer`, without restarts |
 """
 
+import os
+from collections.abc import Mapping
 from pathlib import Path
 
 STARTUP_FOLDER = Path(__file__).with_name("startup")
 UNATTACHED = (
     "pushreduce run found no Trainer of transformers or Lightning in it, so each host would get its own model. "
-    "Add these lines before the training loop:\n"
+    "If the script works under torchrun, add --ddp to the options of pushreduce run. "
+    "Otherwise add these lines before the training loop:\n"
     "    import pushreduce\n"
     "    pushreduce.init()\n"
     '    optimizer = pushreduce.DistributedOptimizer(optimizer, model, algorithm="auto")\n'
     "    loader, scheduler = optimizer.prepare(loader, scheduler)\n"
     "Then evaluate and save inside `with optimizer.consensus():`"
 )
+
+
+def with_startup_folder(variables: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables with which Python attaches pushreduce to a process, and to all its children."""
+    folders = filter(None, [str(STARTUP_FOLDER), variables.get("PYTHONPATH")])
+    return {**variables, "PYTHONPATH": os.pathsep.join(folders)}

@@ -19,6 +19,7 @@ from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.communication.runtime.host_facts import digest, release
 from pushreduce.communication.runtime.job import job_facts, own_code
+from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.membership.description import describe_samples, describe_split, short_hash
 from pushreduce.integrations.attached.model_settings import settings_of
@@ -89,7 +90,7 @@ def compare_code_and_model(model: object, ranks: Communicator) -> None:
 
 def _labels_of(pair: tuple[int, ...], ranks: Communicator) -> list[str]:
     """Returns the names of two ranks' hosts, or the ranks' numbers if those names do not tell them apart."""
-    rendezvous = client().rendezvous
+    rendezvous = client().rendezvous if has_agent() else None
     if rendezvous is not None and len(rendezvous.hosts) == ranks.size:
         hosts = [rendezvous.hosts[rank] for rank in pair]
         if hosts[0] != hosts[1]:

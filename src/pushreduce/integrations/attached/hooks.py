@@ -12,7 +12,7 @@ from typing import Any
 from pushreduce import patches
 from pushreduce.communication.interface.agent_messages import Failed
 from pushreduce.communication.runtime.agent import client
-from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.communication.runtime.launch import has_agent, is_under_ddp
 from pushreduce.integrations.attached import UNATTACHED
 from pushreduce.settings.section import BAD_INPUT
 
@@ -34,8 +34,15 @@ _MAX_LONE_PASSES = 100
 
 
 def install() -> None:
-    if not has_agent():
-        return
+    if is_under_ddp():
+        import_module("pushreduce.integrations.ddp.hooks").install()
+    elif has_agent():
+        _attach_to_trainers()
+    if has_agent():
+        _guard_uploads()
+
+
+def _attach_to_trainers() -> None:
     # Without a seed, each host and each restart would split the data and initialise the model differently.
     seed = client().assignment.seed
     random.seed(seed)
@@ -45,6 +52,9 @@ def install() -> None:
     for library, module in _TRAINERS.items():
         patches.after_import(library, partial(_attach, module))
     patches.after_import("pushreduce.engine.trainers", _compare_before_each_optimizer)
+
+
+def _guard_uploads() -> None:
     replacements = dict.fromkeys(_UPLOADS, _if_uploading) | {_PUSH_OF_TRAINER: _push_or_only_save}
     for target, replacement in replacements.items():
         patch = partial(patches.install, target, replacement)

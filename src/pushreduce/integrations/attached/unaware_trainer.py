@@ -32,9 +32,10 @@ def check(trainer: Any) -> None:
     # TRL's online trainers have this method, such as GRPOTrainer.
     if hasattr(trainer, "_generate_and_score_completions"):
         raise UsageError(
-            f"{type(trainer).__name__} generates its own batches, and must know of the other hosts for that: call "
-            'pushreduce.init() first, and pushreduce.integrations.transformers.distribute(trainer, "auto", '
-            "divide_batches=True) before train()"
+            f"{type(trainer).__name__} generates its own batches, and must know of the other hosts for that: add "
+            "--ddp to the options of pushreduce run, which multiplies the batch by the number of GPUs. To keep the "
+            "batch, call pushreduce.init() first, and pushreduce.integrations.transformers.distribute(trainer, "
+            '"auto", divide_batches=True) before train()'
         )
     if trainer.args.auto_find_batch_size:
         raise UsageError(

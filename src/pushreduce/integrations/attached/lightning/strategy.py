@@ -90,7 +90,8 @@ class UnawareStrategy(ConsensusStrategy):
         if len(self.optimizers) > 1 and process.size() > 1:
             raise UsageError(
                 "the hosts cannot divide the steps of a module with several optimizers: return one optimizer with "
-                "several parameter groups from configure_optimizers, or run the script on one machine"
+                "several parameter groups from configure_optimizers, or add --ddp to the options of pushreduce run, "
+                "and give the Trainer the strategy and num_nodes that it needs under torchrun"
             )
         if isinstance(optimizer, DistributedOptimizer):
             raise UsageError(

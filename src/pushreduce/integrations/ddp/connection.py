@@ -1,0 +1,86 @@
+"""Connects the ranks when a script under `--ddp` calls `init_process_group`, whichever backend and address it names."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch.distributed as dist
+
+from pushreduce.algorithms import AUTO
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.job import own_code
+from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.engine import process
+from pushreduce.engine.collectives import process_group
+from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.integrations.attached import facts
+from pushreduce.integrations.ddp.request import Request
+
+_num_own_calls: int | None = None
+"""The collective calls that connecting has taken. It is None until the ranks are connected."""
+
+
+def start(
+    request: Request, original: Callable[..., None], arguments: Sequence[Any], keywords: Mapping[str, Any]
+) -> None:
+    """Makes pushreduce's process group the default one. It is collective.
+
+    Args:
+        original: torch's `init_process_group`, for which the script has given the other arguments.
+
+    Raises:
+        UsageError: if the script takes itself for another rank than the one that `run` has started.
+    """
+    shutdown.install_exception_hook(usage_errors_in_one_line=True)
+    _check_position(request, inspect.signature(original).bind(*arguments, **keywords).arguments)
+    # The ranks stay connected if the script destroys its group and starts another.
+    if _num_own_calls is None:
+        _connect(request)
+    ranks = process.own_communicator()
+    original(process_group.BACKEND, store=dist.HashStore(), rank=ranks.rank, world_size=ranks.size)
+
+
+def _check_position(request: Request, given: Mapping[str, Any]) -> None:
+    rank = _number_in(given, "rank", "RANK")
+    size = _number_in(given, "world_size", "WORLD_SIZE")
+    if (rank, size) != (request.rank, request.size):
+        raise UsageError(
+            f"the script starts its process group as rank {rank} of {size}, but pushreduce run has started it as rank "
+            f"{request.rank} of {request.size}: give the command that torchrun would get, which reads RANK and "
+            "WORLD_SIZE and starts no processes itself"
+        )
+
+
+def _number_in(given: Mapping[str, Any], argument: str, variable: str) -> int:
+    """Returns an argument of `init_process_group`, which takes it from the variable unless it is given."""
+    value = int(given.get(argument, -1))
+    return value if value >= 0 else int(os.environ.get(variable, -1))
+
+
+def has_made_calls() -> bool:
+    """Returns whether the script has made a collective call."""
+    if _num_own_calls is None:
+        return False
+    return coordinator_of(process.own_communicator()).num_calls > _num_own_calls
+
+
+def _connect(request: Request) -> None:
+    global _num_own_calls
+    if has_agent():
+        client().is_attached = True
+    placeholders = {name: os.environ.pop(name) for name in request.placeholders if name in os.environ}
+    ranks = process.connect(worker="host" if request.algorithm == AUTO else "process")
+    os.environ.update(placeholders)
+    process_group.register(coordinator_of(ranks))
+    facts.compare(own_code.facts(), ranks, "init_process_group()")
+    _num_own_calls = coordinator_of(ranks).num_calls
+    if ranks.rank == 0:
+        shutdown.say(
+            f"pushreduce: with --ddp, the reference is this script under torchrun on {ranks.size} "
+            f"{'rank' if ranks.size == 1 else 'ranks'}. In most scripts, the batch grows with the number of ranks"
+        )

@@ -1,0 +1,107 @@
+"""Replaces torch's functions in a script under `--ddp`. The rest of pushreduce is imported when they are called."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from functools import cache, partial, wraps
+from typing import TYPE_CHECKING, Any
+
+from pushreduce import patches
+from pushreduce.integrations.ddp.request import Request, this_request
+
+if TYPE_CHECKING:
+    from pushreduce.integrations.ddp.training import Training
+
+_MARK = "passes_through_pushreduce"
+
+
+def install() -> None:
+    """Prepares this process. Nothing is replaced until the script imports torch."""
+    patches.after_import("torch", _Hooks(this_request()).install)
+    patches.after_import("accelerate.state", _select_cpus_in_accelerate)
+
+
+class _Hooks:
+    """The replacements. Each gets the original function first."""
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        self._training = cache(partial(_new_training, request))
+        self._last_file = ""
+
+    def install(self) -> None:
+        replacements: dict[str, Callable[..., Any]] = {
+            "torch.distributed:init_process_group": self._init_process_group,
+            "torch.distributed:destroy_process_group": self._destroy_process_group,
+            "torch.nn.parallel:DistributedDataParallel.__init__": self._new_wrapper,
+            "torch.optim:Optimizer.__init__": self._new_optimizer,
+            "torch.optim:Optimizer.load_state_dict": self._load_state_dict,
+            "torch.autograd:backward": self._backward,
+            "torch:load": self._load,
+        }
+        for target, replacement in replacements.items():
+            is_reexported = target.startswith("torch.distributed:")
+            patches.install(target, replacement, in_all_modules=is_reexported, layer="ddp")
+
+    def _init_process_group(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        from pushreduce.integrations.ddp import connection
+
+        connection.start(self._request, original, arguments, keywords)
+
+    def _destroy_process_group(self, original: Callable[..., None], group: Any = None) -> None:
+        if group in (None, sys.modules["torch.distributed"].group.WORLD):
+            self._training().finish()
+        original(group)
+
+    def _new_wrapper(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        self._training().wrappers.build(original, *arguments, **keywords)
+
+    def _new_optimizer(
+        self, original: Callable[..., None], optimizer: Any, *arguments: Any, **keywords: Any
+    ) -> None:
+        """Wraps the `step` of the optimizer's class, before a scheduler or Accelerate can keep a reference to it."""
+        original(optimizer, *arguments, **keywords)
+        kind = type(optimizer)
+        plain = kind.step
+        if kind.__module__.startswith("pushreduce.") or hasattr(plain, _MARK):
+            return
+
+        @wraps(plain)
+        def step(optimizer: Any, *arguments: Any, **keywords: Any) -> Any:
+            return self._training().step(plain, optimizer, *arguments, **keywords)
+
+        setattr(step, _MARK, True)
+        kind.step = step
+
+    def _load_state_dict(
+        self, original: Callable[..., Any], optimizer: Any, *arguments: Any, **keywords: Any
+    ) -> Any:
+        result = original(optimizer, *arguments, **keywords)
+        self._training().after_loading(optimizer, self._last_file)
+        return result
+
+    def _backward(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        self._training().before_backward()
+        return original(*arguments, **keywords)
+
+    def _load(self, original: Callable[..., Any], f: Any, *arguments: Any, **keywords: Any) -> Any:
+        """Notes the file's name, for the message about a checkpoint that another host lacks."""
+        name = f if isinstance(f, str | os.PathLike) else getattr(f, "name", "")
+        self._last_file = str(name)
+        return original(f, *arguments, **keywords)
+
+
+def _new_training(request: Request) -> Training:
+    from pushreduce.integrations.ddp.training import Training
+
+    return Training(request)
+
+
+def _select_cpus_in_accelerate() -> None:
+    """Makes Accelerate see the other ranks on a host without GPUs. It looks for them there only if it is told to."""
+    from pushreduce.communication.runtime.devices import gpus
+
+    if not sys.modules["torch"].accelerator.is_available() and not gpus.driver_problem():
+        os.environ.setdefault("ACCELERATE_USE_CPU", "true")

@@ -1,0 +1,106 @@
+"""The algorithm behind one of a DDP script's optimizers, which itself stays the object that the script has made."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+import torch
+from torch import nn
+
+from pushreduce import patches
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE
+from pushreduce.algorithms.auto.facts import Job
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.engine import process, trainers
+from pushreduce.engine.guards import final_consensus
+from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.integrations.ddp.overflows import SharedOverflows
+from pushreduce.integrations.ddp.request import Request
+from pushreduce.integrations.overrides import overriding
+
+_SAMPLED_WEIGHTS = 1 << 14
+
+
+class AttachedOptimizer(DistributedOptimizer):
+    """A `DistributedOptimizer` that the script never sees. The script's checkpoints therefore hold nothing of it."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, request: Request) -> None:
+        super().__init__(optimizer, model, request.algorithm, **request.settings)
+        self.batches.follow_ddp(SharedOverflows(self._worker))
+        self._worker.around_drain = self.as_in_training
+        if self._automatic is not None:
+            is_exact = self._automatic.chosen[:2] == (ALL_REDUCE.algorithm, ALL_REDUCE.settings)
+            self._automatic.describe(has_inexact_start=not is_exact)
+        self._model = model
+        self._sampled = list(self._worker.parameters)
+        self._first_sample = self.sample()
+
+    @staticmethod
+    def _first_job(ranks: Communicator) -> Job:
+        return Job.of_ddp(ranks.size)
+
+    def _register(self, *, has_loaded_part: bool) -> None:
+        trainers.optimizers.add(self)
+        # Accelerate's clipping must reach torch's, which is deferred to the mean gradient.
+        patches.after_import(
+            "accelerate.accelerator", partial(import_module, "pushreduce.integrations.accelerate")
+        )
+
+    @property
+    def is_updating(self) -> bool:
+        """Whether the algorithm is running the script's optimizer."""
+        return self._worker.updates.is_updating
+
+    def step_for_script(self, scale: torch.Tensor | None) -> None:
+        """Takes a step. `scale` is the loss scale that a `GradScaler` has left to a fused optimizer."""
+        with overriding(self, grad_scale=scale):
+            self.step()
+
+    def sample(self) -> torch.Tensor:
+        """Returns some thousand evenly spaced weights, on the CPU."""
+        stride = sum(each.numel() for each in self._sampled) // _SAMPLED_WEIGHTS | 1
+        return torch.cat([each.detach().flatten()[::stride].cpu().double() for each in self._sampled])
+
+    @contextmanager
+    def as_in_training(self) -> Iterator[None]:
+        """Returns a context in which the weights have their training's device and type, so that a drain can run.
+
+        Lightning moves the model and the optimizer's state to the CPU after training, and a script may cast the model.
+        """
+        flat = self.algorithm.parameters
+        with ExitStack() as stack:
+            for buffer, parameters in zip(flat.buffers, flat.by_buffer, strict=True):
+                for each in parameters:
+                    if (each.device, each.dtype) != (buffer.device, buffer.dtype):
+                        stack.enter_context(_moved_like(buffer, each, self.state.get(each, {})))
+            yield
+
+    def finish_and_measure(self, own: torch.Tensor) -> float:
+        """Drains the algorithm, and returns how far an earlier `sample` is from the shared weights. It is collective.
+
+        The distance is a share of the distance that the shared weights have moved.
+        """
+        self.finish()
+        final_consensus.note_consensus(self._model)
+        shared = process.mean(self.sample())
+        moved = float(torch.dist(shared, self._first_sample))
+        return float(torch.dist(own, shared)) / moved if moved else 0.0
+
+
+@contextmanager
+def _moved_like(buffer: torch.Tensor, parameter: nn.Parameter, state: dict[str, Any]) -> Iterator[None]:
+    data = parameter.data
+    parameter.grad = None
+    parameter.data = data.to(buffer)
+    for key, value in state.items():
+        if torch.is_tensor(value) and key != "step":  # Lightning leaves that one where it is.
+            state[key] = value.to(buffer.device)
+    try:
+        yield
+    finally:
+        parameter.grad = None
+        parameter.data = data

@@ -1,0 +1,122 @@
+"""Makes all ranks of a DDP script skip a step if the gradient of one is not finite.
+
+Under DDP such a gradient spreads to all ranks in `backward()`, so each `GradScaler` lowers its scale, and each script
+takes the same branch. An algorithm that hides the link knows only the rank's own gradient at that time. The overflow
+is therefore shown later, in the same step on all ranks:
+
+| Step | The rank with the overflow | All ranks |
+| --- | --- | --- |
+| k | Its script sees zeros, and it contributes no gradient | They send whether they had an overflow |
+| k + 1 | | They read those reports, which have crossed the link during the step |
+| k + 2 | | Their scripts see NaN in every gradient, and skip the step |
+"""
+
+from __future__ import annotations
+
+import math
+
+from pushreduce import torch_private
+from pushreduce.engine.batches.source import BatchSource
+from pushreduce.engine.collectives.direct import Arrival
+from pushreduce.engine.guards.worker import GuardedWorker
+
+_STEPS_BETWEEN_LOCAL_REPORTS = 4
+"""Ranks that average weights may be some steps apart, and a report in every step would make them wait."""
+
+
+class SharedOverflows(BatchSource):
+    """Takes a rank's steps, and edits its gradients at the end of each backward pass. The constructor is collective."""
+
+    def __init__(self, worker: GuardedWorker) -> None:
+        self._worker = worker
+        self._messages = worker.coordinator.open_direct()
+        self._name = f"overflows.{worker.algorithm.number}"
+        self._num_drains = 0
+        self._num_unreported_steps = 0
+        self._reports: Arrival | None = None
+        """The reports of all ranks that are in flight."""
+        self._are_reports_outdated = False
+        """Whether those reports are about steps before the last overflow was shown."""
+        self._is_alone = False
+        """Whether another rank has run out of batches, and so sends no reports until the next drain."""
+        self._has_overflowed = False
+        """Whether this rank has hidden an overflow that the scripts have yet to see."""
+        self._is_step_lost = False
+        self._num_passes = 0
+        """The backward passes since the last step after which DDP would have averaged."""
+        self._num_passes_to_spoil = 0
+        self._is_spoilt = False
+        self._culprit = 0
+        worker.passes.listen(self._after_pass)
+
+    def _after_pass(self) -> None:
+        worker = self._worker
+        if not worker.syncs_after_backward:
+            return
+        if self._is_spoilt:  # The script may have clipped before it skipped.
+            worker.clipping_limit = None
+            self._num_passes = 0
+        self._num_passes += 1
+        self._is_spoilt = self._num_passes_to_spoil > 0
+        is_like_ddp = worker.early_average is not None and worker.early_average.averages_early
+        if self._is_spoilt:
+            self._num_passes_to_spoil -= 1
+            torch_private.foreach_mul_(worker.gradients, math.nan)
+        elif not is_like_ddp and not worker.algorithm.updater.gradients_are_finite():
+            torch_private.foreach_zero_(worker.gradients)
+            self._has_overflowed = True
+            self._is_step_lost = True
+
+    def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        worker = self._worker
+        if self._is_spoilt and not worker.algorithm.updater.gradients_are_finite():
+            raise FloatingPointError(
+                f"the gradient of rank {self._culprit} was not finite a few steps ago, and the script does not skip "
+                "such steps: lower the learning rate, or warm it up"
+            )
+        self._num_unreported_steps += 1
+        period = 1 if worker.algorithm.replicas_are_identical else _STEPS_BETWEEN_LOCAL_REPORTS
+        is_due = self._num_unreported_steps >= period and not self._is_alone
+        if is_due:  # It goes first, so that it does not queue behind this step's message.
+            self._messages.send_to_all(self._topic, bytes([self._has_overflowed]))
+        num_drains = self._num_drains
+        worker.step(1 if is_usable and not self._is_step_lost else None)
+        if is_due and num_drains == self._num_drains:
+            self._num_unreported_steps = 0
+            self._read_earlier_reports()
+        self._is_step_lost = False
+        self._is_spoilt = False
+        self._num_passes = 0
+
+    @property
+    def _topic(self) -> str:
+        """The topic of the reports. It changes at a drain, before which the ranks may have sent unequally many."""
+        return f"{self._name}.{self._num_drains}"
+
+    def _read_earlier_reports(self) -> None:
+        """Reads the reports before those that have just been sent, and decides whether the next step is spoilt."""
+        reports = self._await(self._reports)
+        self._reports = self._messages.receive_async(self._topic, range(self._messages.communicator.size))
+        if self._are_reports_outdated:
+            self._are_reports_outdated = False
+        elif any(reports):
+            self._culprit = reports.index(True)
+            # In a GAN, the other network's pass may come first, and a script may accumulate without `no_sync()`.
+            self._num_passes_to_spoil = max(self._num_passes, 1)
+            self._are_reports_outdated = True
+            self._has_overflowed = False
+
+    def _await(self, reports: Arrival | None) -> list[bool]:
+        if reports is None:
+            return []
+        coordinator = self._worker.coordinator
+        coordinator.wait_assisting(lambda: reports.done() or bool(coordinator.left_behind()))
+        self._is_alone = not reports.done()
+        return [] if self._is_alone else [any(each) for each in reports.wait()]
+
+    def at_drain(self) -> None:
+        self._num_drains += 1
+        self._num_unreported_steps = 0
+        self._reports = None
+        self._are_reports_outdated = False
+        self._is_alone = False

@@ -1,0 +1,69 @@
+"""The variables of a rank under `pushreduce run --ddp`: those of torchrun, and what the user has asked for."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from pushreduce.communication.runtime.launch import DDP_RUN_ID, DDP_VARIABLE
+
+
+class Position(NamedTuple):
+    """A rank's position in its job. Torchrun calls the index of a host its group rank."""
+
+    rank: int
+    size: int
+    local_rank: int
+    local_size: int
+    group_rank: int
+    num_groups: int
+
+    @classmethod
+    def among(cls, hosts: Sequence[str], rank: int) -> Position:
+        """Returns the position of a rank, given the name of each rank's host."""
+        own = hosts[rank]
+        names = list(dict.fromkeys(hosts))
+        return cls(rank, len(hosts), hosts[:rank].count(own), hosts.count(own), names.index(own), len(names))
+
+    def variables(self) -> dict[str, str]:
+        """Returns the variables that torchrun would set."""
+        values = {
+            "RANK": self.rank,
+            "WORLD_SIZE": self.size,
+            "LOCAL_RANK": self.local_rank,
+            "LOCAL_WORLD_SIZE": self.local_size,
+            "GROUP_RANK": self.group_rank,
+            "GROUP_WORLD_SIZE": self.num_groups,
+            "ROLE_RANK": self.rank,
+            "ROLE_WORLD_SIZE": self.size,
+            "ROLE_NAME": "default",
+            # Libraries insist on an address, but the process group opens none.
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": 29500,
+            # Without this, Lightning would start further processes itself.
+            "TORCHELASTIC_RUN_ID": DDP_RUN_ID,
+        }
+        return {name: str(value) for name, value in values.items()}
+
+
+class Request(msgspec.Struct, frozen=True):
+    """The options of `run`, and the rank as which it has started the process."""
+
+    algorithm: str
+    settings: dict[str, Any]
+    rank: int
+    size: int
+    placeholders: tuple[str, ...] = ()
+    """The variables of torchrun's address that the launcher has not set. A backend must not take them for real."""
+
+    def variables(self) -> dict[str, str]:
+        """Returns the variable from which `this_request` reads it."""
+        return {DDP_VARIABLE: msgspec.json.encode(self).decode()}
+
+
+def this_request() -> Request:
+    """Returns the request of this process, which must run under `--ddp`."""
+    return msgspec.json.decode(os.environ[DDP_VARIABLE], type=Request)

@@ -1,0 +1,41 @@
+"""Refuses ranks that have resumed from different steps, as they do if only the first host has the checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+
+from pushreduce.communication.interface.errors import UsageError
+
+
+class Origin(NamedTuple):
+    """The state from which a rank's optimizer starts."""
+
+    num_loads: int = 0
+    num_steps: float = 0.0
+    """The steps that the loaded state has counted. Some optimizers count none."""
+    file: str = ""
+    """The last file that `torch.load` had read when the state was loaded."""
+
+    def after_loading(self, optimizer: torch.optim.Optimizer, file: str) -> Origin:
+        """Returns the origin after a further call of `load_state_dict`."""
+        states = (each for each in optimizer.state.values() if isinstance(each, dict))
+        num_steps = next((float(each["step"]) for each in states if "step" in each), 0.0)
+        return Origin(self.num_loads + 1, num_steps, file)
+
+
+def refuse_differing(origins: Sequence[Origin]) -> None:
+    """Raises UsageError unless all ranks' optimizers start from the same step."""
+    progress = [(each.num_steps, each.num_loads) for each in origins]
+    ahead = progress.index(max(progress))
+    behind = progress.index(min(progress))
+    if ahead == behind:
+        return
+    checkpoint = origins[ahead].file or "a checkpoint"
+    other = "from an earlier one" if origins[behind].num_steps else "not"
+    raise UsageError(
+        f"rank {ahead} has resumed from {checkpoint}, but rank {behind} has {other}, because the hosts share no disk: "
+        "copy that checkpoint to all hosts, or remove it to start afresh"
+    )

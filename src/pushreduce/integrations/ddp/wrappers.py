@@ -1,0 +1,147 @@
+"""Builds a script's `DistributedDataParallel` wrappers, and stops their all-reduces when an algorithm takes over."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from pushreduce import torch_private
+from pushreduce.algorithms.base.rank_local import IGNORED, shared_tensors
+from pushreduce.communication.interface.broadcast import broadcast_differing
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine import process
+from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.guards.conventions import copies_buffers
+from pushreduce.engine.guards.ddp import PassiveDDP
+
+
+class Wrappers:
+    """The wrappers that the script has built. They are real until `make_passive`."""
+
+    def __init__(self) -> None:
+        self._trained: WeakKeyDictionary[DistributedDataParallel, list[nn.Parameter]] = WeakKeyDictionary()
+        """The parameters that each wrapper averages. A GAN freezes some of them for a part of every step."""
+
+    def __len__(self) -> int:
+        return len(self._trained)
+
+    def build(
+        self,
+        original: Callable[..., None],
+        wrapper: DistributedDataParallel,
+        *arguments: Any,
+        **keywords: Any,
+    ) -> None:
+        """Runs DDP's constructor, but sends only those of rank 0's tensors that another rank lacks."""
+        if not (process.is_initialised() and dist.is_initialized()):
+            original(wrapper, *arguments, **keywords)  # It raises torch's usual error.
+            return
+        given = inspect.signature(original).bind(wrapper, *arguments, **keywords)
+        copies_from_rank_0 = given.arguments.get("init_sync", True)
+        given.arguments["init_sync"] = False
+        original(*given.args, **given.kwargs)
+        self._trained[wrapper] = [
+            each
+            for each in shared_tensors(wrapper.module)
+            if isinstance(each, nn.Parameter) and each.requires_grad
+        ]
+        if isinstance(wrapper, PassiveDDP):  # An algorithm synchronises its model already.
+            wrapper.reducer = _IdleReducer()  # type: ignore[assignment]
+        elif copies_from_rank_0:
+            _copy_from_rank_0(wrapper, _copies_first_buffers(given.arguments))
+
+    @property
+    def are_passive(self) -> bool:
+        """Whether no wrapper sends anything."""
+        return all(isinstance(each, PassiveDDP) for each in self._trained)
+
+    def around(self, parameters: Iterable[torch.Tensor]) -> list[DistributedDataParallel]:
+        """Returns the wrappers that average any of these parameters, in the order of their creation."""
+        wanted = set(parameters)
+        return [wrapper for wrapper, trained in self._trained.items() if not wanted.isdisjoint(trained)]
+
+    def trained_in(self, wrappers: Sequence[DistributedDataParallel]) -> list[nn.Parameter]:
+        """Returns the parameters that were trainable when these wrappers were built."""
+        return [each for wrapper in wrappers for each in self._trained[wrapper]]
+
+
+def has_averaged(wrapper: DistributedDataParallel) -> bool:
+    """Returns whether the script calls the wrapper. Under DDP, nothing is averaged if it calls only the module."""
+    return isinstance(wrapper, PassiveDDP) or torch_private.has_run_forward(wrapper)
+
+
+def obstacle_in(wrapper: DistributedDataParallel) -> str:
+    """Returns why only DDP itself can average this wrapper's gradients, or ""."""
+    if isinstance(wrapper, PassiveDDP):
+        return ""
+    if torch_private.has_communication_hook(wrapper):
+        return "the script has given DDP a communication hook"
+    if torch_private.is_joining(wrapper):
+        return "the script uses DDP's join() for uneven inputs"
+    return ""
+
+
+def make_passive(wrapper: DistributedDataParallel) -> None:
+    """Makes a wrapper only call its module. It keeps its identity, and the methods of a script's subclass."""
+    if isinstance(wrapper, PassiveDDP):
+        return
+    torch_private.remove_reducer_hooks(wrapper)
+    wrapper.reducer = _IdleReducer()  # type: ignore[assignment]
+    wrapper.logger = None
+    kind = type(wrapper)
+    is_subclass = kind is not DistributedDataParallel
+    wrapper.__class__ = type(kind.__name__, (kind, PassiveDDP), {}) if is_subclass else PassiveDDP
+
+
+def own_buffers_in(wrappers: Sequence[DistributedDataParallel]) -> set[torch.Tensor]:
+    """Returns the buffers that these wrappers do not copy from rank 0 during training."""
+    keeping = (each for each in wrappers if not copies_buffers(each))
+    return {buffer for each in keeping for buffer in each.module.buffers()}
+
+
+def model_in(wrappers: Sequence[DistributedDataParallel]) -> nn.Module:
+    """Returns one module with the models of all these wrappers."""
+    if len(wrappers) == 1:
+        only: nn.Module = wrappers[0].module
+        return only
+    model = nn.ModuleList(each.module for each in wrappers)
+    ignored = [f"{index}.{name}" for index, each in enumerate(model) for name in getattr(each, IGNORED, ())]
+    setattr(model, IGNORED, ignored)
+    return model
+
+
+class _IdleReducer:
+    """Stands in for DDP's reducer, which Lightning calls by itself. Its methods do nothing."""
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return lambda *_, **__: None
+
+
+def _copies_first_buffers(given: dict[str, Any]) -> bool:
+    """Returns whether DDP's constructor would copy the buffers, given its arguments."""
+    return given.get("forward_sync_buffers") is not None or given.get("broadcast_buffers") is not False
+
+
+def _copy_from_rank_0(wrapper: DistributedDataParallel, with_buffers: bool) -> None:
+    ranks = process.own_communicator()
+    tensors = [
+        each for each in shared_tensors(wrapper.module) if with_buffers or isinstance(each, nn.Parameter)
+    ]
+    layout = [(tuple(each.shape), each.dtype, each.requires_grad) for each in tensors]
+    layouts = coordinator_of(ranks).meet("DistributedDataParallel()", layout)
+    if any(each != layouts[0] for each in layouts):
+        raise UsageError(
+            "the ranks' models differ in their tensors' shapes, types or requires_grad: give the script the same "
+            "options on all hosts"
+        )
+    broadcast_differing(ranks, tensors, "wrapper")
+    wrapper.require_forward_param_sync = False  # The first forward pass would send all buffers again.

@@ -1,0 +1,180 @@
+"""`pushreduce run --ddp`, on loopback hosts and under launchers. The reference is the same script under torchrun."""
+
+import re
+import sys
+
+import pytest
+import torch
+from launch import launched, python, run_command
+from safetensors.torch import load_file
+from slow_cases import slow
+from test_run import EXACT, SCRIPTS, SECONDS, finish, hosts  # noqa: F401
+
+SCRIPT = str(SCRIPTS / "for_torchrun.py")
+FORECAST = ("--algorithm", "pipesgd", "--setting", "forecast=true", "--setting", "compression=4bit:hadamard")
+HIDDEN = "usual scaler fused_scaler skipping subclass static_graph two_wrappers two_optimizers".split()
+LEFT_TO_DDP = ["hook", "lbfgs", "by_hand", "uneven"]
+HABITS = [*HIDDEN, "clipping_by_value", *LEFT_TO_DDP]
+
+
+def under_torchrun(folder, habits, num_ranks=2, **variables):
+    command = launched(num_ranks, python(SCRIPT, *habits), "torchrun")
+    done = run_command(command, cwd=folder, timeout_seconds=SECONDS, env=variables)
+    assert done.exit_code == 0, done.output
+    return torch.load(folder / "rank0.pt")
+
+
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory):
+    return under_torchrun(tmp_path_factory.mktemp("torchrun"), HABITS)
+
+
+def distance(own, expected):
+    return float(torch.dist(own["end"], expected["end"]) / torch.dist(expected["end"], expected["start"]))
+
+
+def results_of(hosts):  # noqa: F811
+    return [torch.load(hosts.disk(rank) / f"rank{rank}.pt") for rank in range(2)]
+
+
+def assert_same_branches(results):
+    """One rank has overflowed once, and all must have skipped one and the same step."""
+    first = results[0]
+    assert len(first["skipping"]["skipped"]) == 1
+    assert set(first["scaler"]["scales"]) == {1024, 512}
+    for each in results:
+        assert each["skipping"]["skipped"] == first["skipping"]["skipped"]
+        assert each["scaler"]["scales"] == first["scaler"]["scales"]
+
+
+def test_a_forecast_stays_near_ddp_whatever_the_habits(hosts, reference, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("BACKEND", "nccl")
+    output, other_output = finish(hosts.start_both("--ddp", *FORECAST, SCRIPT, *HABITS))
+    monkeypatch.delenv("BACKEND")
+    reseeded = under_torchrun(tmp_path, HIDDEN, DATA_SEED="1")
+    results = results_of(hosts)
+    for name in HIDDEN:
+        own, other = (distance(each[name], reference[name]) for each in (results[0], reseeded))
+        assert 0 < own < other / 2, name
+    for name in LEFT_TO_DDP:
+        assert distance(results[0][name], reference[name]) < 1e-5, name
+    assert_same_branches(results)
+    assert set(results[1]["fused_scaler"]["scales"]) == {1024, 512}
+    assert "the reference is this script under torchrun on 2 ranks" in output
+    assert "code that reads or clips .grad may see only that rank's" in output
+    for cause in ("communication hook", "LBFGS", "join()"):
+        assert re.search(f"no communication is hidden, because .*{re.escape(cause)}", output)
+    assert re.search(r"their distance from the ranks' shared weights was \d\.\d%", output)
+    assert not re.search("warning:|UserWarning", output + other_output)
+    assert b"pushreduce" not in (hosts.disk(0) / "optimizer.pt").read_bytes()
+
+
+@pytest.mark.slow
+def test_allreduce_gives_ddps_weights_on_hosts_of_unequal_size(hosts, tmp_path, monkeypatch):  # noqa: F811
+    expected = under_torchrun(tmp_path, HABITS[:-3], 3)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
+    words = ["--ddp", *EXACT, SCRIPT, *HABITS[:-3]]
+    output, _ = finish([hosts.start(host, "--processes", str(host + 1), *words) for host in range(2)])
+    last = torch.load(hosts.disk(1) / "rank2.pt")
+    for name in HABITS[:-4]:
+        assert distance(last[name], expected[name]) < 1e-4, name
+    assert list(last["variables"].values()) == ["2", "3", "1", "2", "1", "4,5"]
+    assert "you get the same model as DDP's" in output
+
+
+@pytest.mark.slow
+def test_auto_gives_ddps_weights_if_it_says_so(hosts, reference):  # noqa: F811
+    habits = ["usual", "scaler", "skipping", "subclass", "clipping_by_value"]
+    output, _ = finish(hosts.start_both("--ddp", SCRIPT, *habits))
+    results = results_of(hosts)
+    assert_same_branches(results)
+    for name, line in zip(habits, re.findall("pushreduce: you get .*", output), strict=True):
+        if "you get the same model as DDP's" in line:
+            assert distance(results[0][name], reference[name]) < 1e-4, line
+        else:  # A busy machine makes even loopback slow.
+            assert "Unlike under DDP" in line
+
+
+@pytest.mark.parametrize(
+    ("launcher", "algorithm", "num_ranks"),
+    [
+        ("mpirun", "lasgd", 2),
+        slow("horovodrun", "lasgd", 4),
+        slow("mpirun", "sgp", 4),
+        slow("torchrun", "localsgd", 2),
+    ],
+)
+def test_the_papers_algorithms_train_it_under_a_launcher(tmp_path, reference, launcher, algorithm, num_ranks):
+    program = [sys.executable, "-m", "pushreduce", "run", "--ddp", "--algorithm", algorithm]
+    command = launched(num_ranks, [*program, SCRIPT, "usual", "scaler", "skipping"], launcher)
+    done = run_command(command, cwd=tmp_path, timeout_seconds=SECONDS)
+    assert done.exit_code == 0, done.output
+    results = [torch.load(tmp_path / f"rank{rank}.pt") for rank in range(num_ranks)]
+    assert_same_branches(results)
+    for rank, each in enumerate(results):
+        assert distance(each["usual"], reference["usual"]) < 0.5
+        assert list(each["variables"].values())[:3] == [str(rank), str(num_ranks), str(rank)]
+    assert f"with {algorithm}, you get a different model from DDP's" in done.output
+    assert "their distance from the ranks' shared weights" in done.output
+
+
+@pytest.mark.slow
+def test_a_checkpoint_that_only_the_first_host_has_is_named(hosts):  # noqa: F811
+    words = ["--ddp", *FORECAST, SCRIPT, "usual"]
+    finish(hosts.start_both(*words))
+    saved = (hosts.disk(0) / "optimizer.pt").read_bytes()
+    (hosts.disk(0) / "checkpoint.pt").write_bytes(saved)
+    for output in finish(hosts.start_both(*words), exit_code=2):
+        assert "error: rank 0 has resumed from checkpoint.pt, but rank 1 has not" in output
+    (hosts.disk(1) / "checkpoint.pt").write_bytes(saved)
+    assert "warning" not in "".join(finish(hosts.start_both(*words))).lower()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("habit", "exit_code", "text"),
+    [
+        (
+            "alone",
+            2,
+            "error: the script trains without a DistributedDataParallel wrapper or any collective call",
+        ),
+        (
+            "by_hand",
+            0,
+            "no communication is hidden, because no optimizer steps the parameters of a DDP wrapper",
+        ),
+        (
+            "by_hand_too",
+            0,
+            "warning: the script itself all-reduces as many values in a step as the model has",
+        ),
+        ("diverging", 1, "the gradient of rank 1 was not finite a few steps ago"),
+        ("sharded", 0, "no communication is hidden"),
+    ],
+)
+def test_a_script_that_gains_nothing_is_told_so(hosts, habit, exit_code, text):  # noqa: F811
+    output, _ = finish(hosts.start_both("--ddp", *FORECAST, SCRIPT, habit), exit_code)
+    assert text in output
+
+
+@pytest.mark.slow
+def test_a_script_that_resumes_goes_on_without_a_lost_host(hosts, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("STEP_SECONDS", "0.1")
+    first, second = hosts.start_both("--ddp", "--script-resumes", *FORECAST, SCRIPT, "usual")
+    first.wait_until(lambda: "you get nearly" in first.output, SECONDS)
+    second.kill()
+    (output,) = finish([first])
+    assert "torchrun on 1 rank" in output
+    assert torch.load(hosts.disk(0) / "rank0.pt")["variables"]["WORLD_SIZE"] == "1"
+
+
+@pytest.mark.slow
+def test_a_trainer_comes_through_its_own_ddp_path(hosts, tmp_path):  # noqa: F811
+    script = str(SCRIPTS / "finetune.py")
+    command = launched(2, python(script), "torchrun")
+    done = run_command(command, cwd=tmp_path, timeout_seconds=SECONDS, env={"ACCELERATE_USE_CPU": "true"})
+    assert done.exit_code == 0, done.output
+    finish(hosts.start_both("--ddp", *EXACT, script))
+    own, expected = (load_file(each / "out/model.safetensors") for each in (hosts.disk(0), tmp_path))
+    torch.testing.assert_close(own, expected, atol=1e-5, rtol=0)

@@ -1,0 +1,264 @@
+"""A script for torchrun, with the habits that its arguments name. It knows nothing of pushreduce.
+
+Each habit trains a model of its own. Every rank saves what it has seen in `rank<N>.pt`.
+"""
+
+import os
+import sys
+import time
+from contextlib import nullcontext
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.nn.parallel import DistributedDataParallel
+
+RANK = int(os.environ["RANK"])
+SIZE = int(os.environ["WORLD_SIZE"])
+NUM_STEPS = int(os.environ.get("NUM_STEPS", 40))
+DATA_SEED = int(os.environ.get("DATA_SEED", 0))
+STEP_SECONDS = float(os.environ.get("STEP_SECONDS", 0))
+OVERFLOWING_STEP = 10
+
+
+def new_model(*middle):
+    torch.manual_seed(RANK)  # DDP gives all ranks the weights of rank 0.
+    return nn.Sequential(nn.Linear(16, 64), *middle, nn.Tanh(), nn.Linear(64, 4))
+
+
+def batches(count=NUM_STEPS):
+    generator = torch.Generator().manual_seed(1000 * DATA_SEED + RANK)
+    for _ in range(count):
+        inputs = torch.randn(16, 16, generator=generator)
+        time.sleep(STEP_SECONDS)  # It stands for a GPU's computation.
+        yield inputs, inputs[:, :4].sin() + inputs[:, 4:8] * inputs[:, 8:12]
+
+
+def loss_of(model, batch):
+    return (model(batch[0]) - batch[1]).square().mean()
+
+
+def weights_of(model):
+    return torch.cat([each.detach().flatten() for each in model.parameters()])
+
+
+def adamw(model, **options):
+    return torch.optim.AdamW(model.parameters(), 3e-3, **options)
+
+
+def train(model, optimizer, between=lambda: None):
+    start = weights_of(model)
+    for batch in batches():
+        optimizer.zero_grad()
+        loss_of(model, batch).backward()
+        between()
+        optimizer.step()
+    return {"start": start, "end": weights_of(model)}
+
+
+def usual():
+    """Accumulates, clips, follows a schedule, and makes collective calls in every step."""
+    net = new_model()
+    optimizer = adamw(net)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 2 * NUM_STEPS)
+    if os.path.exists("checkpoint.pt"):
+        optimizer.load_state_dict(torch.load("checkpoint.pt"))
+    model = DistributedDataParallel(net)
+    start = weights_of(net)
+    for number, batch in enumerate(batches(2 * NUM_STEPS)):
+        with nullcontext() if number % 2 else model.no_sync():
+            loss = loss_of(model, batch)
+            loss.backward()
+        if number % 2:
+            nn.utils.clip_grad_norm_(net.parameters(), 0.5)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+            dist.all_reduce(loss.detach())
+            dist.barrier()
+    assert type(optimizer) is torch.optim.AdamW
+    assert isinstance(model, DistributedDataParallel)
+    assert optimizer.state_dict().keys() == {"state", "param_groups"}
+    if RANK == 0:
+        torch.save(optimizer.state_dict(), "optimizer.pt")
+    return {"start": start, "end": weights_of(net)}
+
+
+def overflowing(loss, step):
+    return loss * float("inf") if (step, RANK) == (OVERFLOWING_STEP, SIZE - 1) else loss
+
+
+def scaler(**options):
+    """One rank overflows once. The schedule advances only if the scale has not fallen."""
+    model = DistributedDataParallel(new_model())
+    optimizer = adamw(model, **options)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024)
+    start = weights_of(model)
+    scales = []
+    for step, batch in enumerate(batches()):
+        scales.append(scaler.get_scale())
+        optimizer.zero_grad()
+        scaler.scale(overflowing(loss_of(model, batch), step)).backward()
+        if not options:
+            scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        scaler.step(optimizer)
+        scaler.update()
+        if scaler.get_scale() >= scales[-1]:
+            scheduler.step()
+    return {"start": start, "end": weights_of(model), "scales": scales}
+
+
+def fused_scaler():
+    return scaler(fused=True)
+
+
+def skipping():
+    """Skips a step whose norm is not finite, together with that step's collective call."""
+    model = DistributedDataParallel(new_model())
+    optimizer = adamw(model)
+    start = weights_of(model)
+    skipped = []
+    for step, batch in enumerate(batches()):
+        optimizer.zero_grad()
+        overflowing(loss_of(model, batch), step).backward()
+        if not nn.utils.clip_grad_norm_(model.parameters(), 0.5).isfinite():
+            skipped.append(step)
+            continue
+        optimizer.step()
+        dist.barrier()
+    return {"start": start, "end": weights_of(model), "skipped": skipped}
+
+
+def diverging():
+    model = DistributedDataParallel(new_model())
+    optimizer = adamw(model)
+    for step, batch in enumerate(batches()):
+        optimizer.zero_grad()
+        overflowing(loss_of(model, batch), step).backward()
+        optimizer.step()
+
+
+def subclass():
+    """Has its own class of wrapper, a frozen layer, BatchNorm, and a parameter that no pass uses."""
+
+    class Wrapper(DistributedDataParallel):
+        def forward(self, inputs):
+            return super().forward(2 * inputs)
+
+    net = new_model(nn.BatchNorm1d(64), nn.Linear(64, 64).requires_grad_(False))
+    net.unused = nn.Parameter(torch.ones(3))
+    model = Wrapper(net, find_unused_parameters=True, broadcast_buffers=False)
+    # The bias before BatchNorm has only rounding errors for a gradient, which Adam would enlarge.
+    return train(model, torch.optim.SGD(net.parameters(), 0.05))
+
+
+def static_graph():
+    """Also casts the model after training, while the last gradients may be in flight."""
+    model = DistributedDataParallel(new_model(), static_graph=True, gradient_as_bucket_view=True)
+    result = train(model, adamw(model))
+    model.half()
+    return result
+
+
+def two_wrappers():
+    first, _, last = new_model()
+    model = nn.Sequential(DistributedDataParallel(first), nn.Tanh(), DistributedDataParallel(last))
+    return train(model, adamw(model))
+
+
+def two_optimizers():
+    net = new_model()
+    other = torch.optim.SGD(net[0].parameters(), 0.05, momentum=0.5)
+
+    def step_other():
+        other.step()
+        other.zero_grad()
+
+    return train(DistributedDataParallel(net), adamw(net[2]), step_other)
+
+
+def clipping_by_value():
+    model = DistributedDataParallel(new_model())
+    return train(model, adamw(model), lambda: nn.utils.clip_grad_value_(model.parameters(), 0.01))
+
+
+def hook():
+    model = DistributedDataParallel(new_model())
+    model.register_comm_hook(None, fp16_compress_hook)
+    return train(model, adamw(model))
+
+
+def lbfgs():
+    model = DistributedDataParallel(new_model())
+    optimizer = torch.optim.LBFGS(model.parameters(), 0.1, max_iter=2)
+    start = weights_of(model)
+    for batch in batches(3):
+
+        def closure(batch=batch):
+            optimizer.zero_grad()
+            loss = loss_of(model, batch)
+            loss.backward()
+            return loss
+
+        optimizer.step(closure)
+    return {"start": start, "end": weights_of(model)}
+
+
+def average_by_hand(model):
+    for each in model.parameters():
+        dist.all_reduce(each.grad)
+        each.grad /= SIZE
+
+
+def by_hand():
+    model = new_model()
+    for each in model.parameters():
+        dist.broadcast(each.data, 0)
+    return train(model, adamw(model), lambda: average_by_hand(model))
+
+
+def by_hand_too():
+    model = DistributedDataParallel(new_model())
+    return train(model, adamw(model), lambda: average_by_hand(model))
+
+
+def uneven():
+    """The ranks have different numbers of batches."""
+    model = DistributedDataParallel(new_model())
+    optimizer = adamw(model)
+    start = weights_of(model)
+    with model.join():
+        for batch in batches(NUM_STEPS + 5 * RANK):
+            optimizer.zero_grad()
+            loss_of(model, batch).backward()
+            optimizer.step()
+    return {"start": start, "end": weights_of(model)}
+
+
+def sharded():
+    from torch.distributed.fsdp import fully_shard
+
+    model = fully_shard(new_model())
+    optimizer = adamw(model)
+    for batch in batches(5):
+        optimizer.zero_grad()
+        loss_of(model, batch).backward()
+        optimizer.step()
+
+
+def alone():
+    model = new_model()
+    return train(model, adamw(model))
+
+
+if __name__ == "__main__":
+    dist.init_process_group(os.environ.get("BACKEND", "gloo"))
+    results = {name: globals()[name]() for name in sys.argv[1:]}
+    names = "RANK WORLD_SIZE LOCAL_RANK LOCAL_WORLD_SIZE GROUP_RANK CUDA_VISIBLE_DEVICES".split()
+    results["variables"] = {name: os.environ.get(name) for name in names}
+    torch.save(results, f"rank{RANK}.pt")
+    if RANK > 0:  # Scripts differ in whether they make this call.
+        dist.destroy_process_group()
