@@ -15,6 +15,20 @@ FORECAST = ("--algorithm", "pipesgd", "--setting", "forecast=true", "--setting",
 HIDDEN = "usual scaler fused_scaler skipping subclass static_graph two_wrappers two_optimizers".split()
 LEFT_TO_DDP = ["hook", "lbfgs", "by_hand", "uneven"]
 HABITS = [*HIDDEN, "clipping_by_value", *LEFT_TO_DDP]
+TRAINER = """
+import torch
+from transformers import Trainer, TrainingArguments
+
+class Model(torch.nn.Linear):
+    def forward(self, inputs, labels):
+        return {"loss": (super().forward(inputs) - labels).square().mean()}
+
+torch.manual_seed(0)
+rows = [{"inputs": each, "labels": each.tanh()} for each in torch.randn(64, 4)]
+trainer = Trainer(Model(4, 4), TrainingArguments("out", learning_rate=0.01), train_dataset=rows)
+trainer.train()
+trainer.save_model()
+"""
 
 
 def under_torchrun(folder, habits, num_ranks=2, **variables):
@@ -150,6 +164,7 @@ def test_a_checkpoint_that_only_the_first_host_has_is_named(hosts):  # noqa: F81
             "warning: the script itself all-reduces as many values in a step as the model has",
         ),
         ("diverging", 1, "the gradient of rank 1 was not finite a few steps ago"),
+        ("contrastive", 0, "which may learn nothing, because the script gathers features from all ranks"),
         ("sharded", 0, "no communication is hidden"),
     ],
 )
@@ -171,7 +186,8 @@ def test_a_script_that_resumes_goes_on_without_a_lost_host(hosts, monkeypatch): 
 
 @pytest.mark.slow
 def test_a_trainer_comes_through_its_own_ddp_path(hosts, tmp_path):  # noqa: F811
-    script = str(SCRIPTS / "finetune.py")
+    (file := tmp_path / "trainer.py").write_text(TRAINER)
+    script = str(file)
     command = launched(2, python(script), "torchrun")
     done = run_command(command, cwd=tmp_path, timeout_seconds=SECONDS, env={"ACCELERATE_USE_CPU": "true"})
     assert done.exit_code == 0, done.output

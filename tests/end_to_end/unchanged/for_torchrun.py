@@ -238,6 +238,18 @@ def uneven():
     return {"start": start, "end": weights_of(model)}
 
 
+def contrastive():
+    model = DistributedDataParallel(new_model())
+    optimizer = adamw(model)
+    for inputs, _ in batches(5):
+        features = model(inputs)
+        gathered = [torch.empty_like(features) for _ in range(SIZE)]
+        dist.all_gather(gathered, features)
+        optimizer.zero_grad()
+        (features @ torch.cat(gathered).T).logsumexp(1).mean().backward()
+        optimizer.step()
+
+
 def sharded():
     from torch.distributed.fsdp import fully_shard
 

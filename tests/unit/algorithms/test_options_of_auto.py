@@ -60,6 +60,13 @@ def test_a_ddp_script_that_began_with_rounded_gradients_is_not_promised_the_same
     assert reason_for(best_option(given), given).startswith("you get nearly the same model")
 
 
+@pytest.mark.parametrize("link_bits", [2.2, 0.01])
+def test_ranks_that_compare_their_features_keep_the_same_weights(link_bits):
+    option = best_option(given := facts(link_bits, job=Job.of_ddp(2)._replace(compares_ranks=True)))
+    assert option.kind is Kind.WAITING
+    assert "the script gathers features from all ranks" in reason_for(option, given)
+
+
 def test_the_slowest_rank_of_a_ddp_script_sets_the_pace():
     given = replace(facts(2000), seconds_by_rank=[1.0, 1.0, 4.0], ranks_on_host=[2, 2, 1], job=Job.of_ddp(3))
     option = best_option(given)

@@ -23,6 +23,9 @@ UNLIKE_DDP = (
     "Unlike under DDP, each rank keeps its own buffers, and code that reads or clips .grad may see only that rank's "
     "gradient"
 )
+COMPARED_FEATURES = (
+    "the script gathers features from all ranks, which are comparable only if their weights are equal"
+)
 _METHODS = {
     Kind.WAITING: "it waits for the gradients",
     Kind.FORECAST: "it hides that time behind a forecast",
@@ -140,6 +143,8 @@ def _of_divided_batches(option: Option, facts: Facts) -> str:
         f"{work} takes {duration(facts.batch.divided)} and averaging its gradients in {bits} bits "
         f"{duration(gradient_seconds(facts, bits))}, so {_METHODS[option.kind].format(rank=facts.batch.fastest_rank)}"
     )
+    if facts.job is not None and facts.job.compares_ranks:
+        return f"{text}. It cannot hide that time, because {COMPARED_FEATURES}"
     unhindered = replace(facts, obstacle_to_forecast="", unknown_optimizer="")
     if facts.obstacle_to_forecast and best_option(unhindered).kind is Kind.FORECAST:
         text += f". It cannot use a forecast, because {facts.obstacle_to_forecast}"

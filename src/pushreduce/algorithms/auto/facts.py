@@ -46,6 +46,8 @@ class Job(NamedTuple):
     """Whether the reference is a script under DDP instead. See `of_ddp`."""
     has_inexact_start: bool = False
     """Whether such a script has taken its first steps with another algorithm than exact all-reduce SGD."""
+    compares_ranks: bool = False
+    """Whether the loss compares features from several ranks, which must then have the same weights."""
 
     @classmethod
     def of_ddp(cls, num_ranks: int) -> Job:

@@ -98,7 +98,7 @@ def best_together(facts: Facts, job: Job) -> Option:
     best = _waiting(facts, job)
     is_link_slow = best.seconds - facts.batch.divided > NEGLIGIBLE_SECONDS
     # The other options change the result, so they must not rest on a guess, unless only float32 could replace them.
-    if facts.unknown_optimizer or not (facts.is_timed or facts.offloads):
+    if facts.unknown_optimizer or job.compares_ranks or not (facts.is_timed or facts.offloads):
         return best
     # Whoever names another outer step wants its model rather than one machine's.
     if is_link_slow and facts.outer == SCALED and not facts.obstacle_to_forecast:

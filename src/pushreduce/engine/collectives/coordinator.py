@@ -213,6 +213,8 @@ class Coordinator:
         """The reductions and gathers outside `consensus()` that had more than one number from a rank."""
         self.num_reduced_elements = 0
         """The total size of the tensors that this rank has reduced."""
+        self.has_gathered_features = False
+        """Whether this rank has gathered a matrix that needs a gradient, as a contrastive loss does."""
         self._has_time_limit = True
         self.waited_seconds = 0.0
         """The time that this rank has spent in calls, without drains."""

@@ -16,6 +16,7 @@ from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.engine import process, trainers
+from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards import final_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.ddp.overflows import SharedOverflows
@@ -41,7 +42,7 @@ class AttachedOptimizer(DistributedOptimizer):
 
     @staticmethod
     def _first_job(ranks: Communicator) -> Job:
-        return Job.of_ddp(ranks.size)
+        return Job.of_ddp(ranks.size)._replace(compares_ranks=compares_features(ranks))
 
     def _register(self, *, has_loaded_part: bool) -> None:
         trainers.optimizers.add(self)
@@ -89,6 +90,11 @@ class AttachedOptimizer(DistributedOptimizer):
         shared = process.mean(self.sample())
         moved = float(torch.dist(shared, self._first_sample))
         return float(torch.dist(own, shared)) / moved if moved else 0.0
+
+
+def compares_features(ranks: Communicator) -> bool:
+    """Returns whether the script has gathered its model's outputs while it trained under DDP. It is collective."""
+    return any(ranks.allgather(coordinator_of(ranks).has_gathered_features))
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from pushreduce.algorithms import AUTO
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import is_local
-from pushreduce.algorithms.auto.explanation import UNLIKE_DDP
+from pushreduce.algorithms.auto.explanation import COMPARED_FEATURES, UNLIKE_DDP
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.initial_model import keeping
 from pushreduce.algorithms.base.local_update import needs_closure
@@ -30,7 +30,7 @@ from pushreduce.engine.guards.parameters import sharding_of
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.ddp import connection, wrappers
-from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
+from pushreduce.integrations.ddp.optimizer import AttachedOptimizer, compares_features
 from pushreduce.integrations.ddp.request import Request
 from pushreduce.integrations.ddp.resumption import Origin, refuse_differing
 from pushreduce.integrations.overrides import overriding
@@ -232,6 +232,12 @@ def _is_any_passive(own: Sequence[torch.nn.Module]) -> bool:
 
 
 def _what_you_get(name: str, algorithm: Algorithm) -> str:
+    """Returns the line for an algorithm that the user has named. It is collective."""
+    if compares_features(algorithm.communicator) and not algorithm.holds_shared_weights:
+        return (
+            f"warning: with {name}, you get a different model from DDP's, which may learn nothing, because "
+            f"{COMPARED_FEATURES}: remove --algorithm and --setting, so that auto chooses"
+        )
     is_near = algorithm.forecasts or name == ALL_REDUCE.algorithm
     model = "nearly the same model as" if is_near else "a different model from"
     return f"with {name}, you get {model} DDP's. {UNLIKE_DDP}"
