@@ -14,7 +14,7 @@ SCRIPT = str(SCRIPTS / "for_torchrun.py")
 FORECAST = ("--algorithm", "pipesgd", "--setting", "forecast=true", "--setting", "compression=4bit:hadamard")
 HIDDEN = "usual scaler fused_scaler skipping subclass static_graph two_wrappers two_optimizers".split()
 LEFT_TO_DDP = ["hook", "lbfgs", "by_hand", "uneven"]
-HABITS = [*HIDDEN, "clipping_by_value", *LEFT_TO_DDP]
+HABITS = [*HIDDEN, "gan", "clipping_by_value", *LEFT_TO_DDP]
 TRAINER = """
 import torch
 from transformers import Trainer, TrainingArguments
@@ -74,6 +74,7 @@ def test_a_forecast_stays_near_ddp_whatever_the_habits(hosts, reference, tmp_pat
         assert distance(results[0][name], reference[name]) < 1e-5, name
     assert_same_branches(results)
     assert set(results[1]["fused_scaler"]["scales"]) == {1024, 512}
+    assert [each["gan"]["scale"] for each in (*results, reference)] == [512] * 3
     assert "the reference is this script under torchrun on 2 ranks" in output
     assert "code that reads or clips .grad may see only that rank's" in output
     for cause in ("communication hook", "LBFGS", "join()"):
@@ -165,10 +166,11 @@ def test_a_checkpoint_that_only_the_first_host_has_is_named(hosts):  # noqa: F81
         ),
         ("diverging", 1, "the gradient of rank 1 was not finite a few steps ago"),
         ("contrastive", 0, "which may learn nothing, because the script gathers features from all ranks"),
+        ("reloading_on_rank_0", 0, "only some ranks have loaded weights"),
         ("sharded", 0, "no communication is hidden"),
     ],
 )
-def test_a_script_that_gains_nothing_is_told_so(hosts, habit, exit_code, text):  # noqa: F811
+def test_a_script_with_a_costly_habit_is_told_so(hosts, habit, exit_code, text):  # noqa: F811
     output, _ = finish(hosts.start_both("--ddp", *FORECAST, SCRIPT, habit), exit_code)
     assert text in output
 

@@ -132,6 +132,42 @@ def skipping():
     return {"start": start, "end": weights_of(model), "skipped": skipped}
 
 
+def gan():
+    """The generator's pass also leaves gradients in the discriminator, which clears them only before its own."""
+    generator = DistributedDataParallel(new_model())
+    discriminator = DistributedDataParallel(nn.Linear(4, 1))
+    of_generator = adamw(generator)
+    of_discriminator = adamw(discriminator)
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024)
+    start = weights_of(generator)
+    for step, (noise, real) in enumerate(batches()):
+        fake = generator(noise)
+        of_discriminator.zero_grad()
+        for_real, for_fake = discriminator(torch.cat([real, fake.detach()])).chunk(2)
+        loss = nn.functional.softplus(for_fake).mean() + nn.functional.softplus(-for_real).mean()
+        scaler.scale(overflowing(loss, step)).backward()
+        scaler.step(of_discriminator)
+        of_generator.zero_grad()
+        scaler.scale(nn.functional.softplus(-discriminator(fake)).mean()).backward()
+        scaler.step(of_generator)
+        scaler.update()
+    return {"start": start, "end": weights_of(generator), "scale": scaler.get_scale()}
+
+
+def reloading_on_rank_0():
+    """Returns to earlier weights from a file, which only the first host has."""
+    model = DistributedDataParallel(new_model())
+    optimizer = adamw(model)
+    for step, batch in enumerate(batches()):
+        if step == NUM_STEPS // 4 and RANK == 0:
+            torch.save(model.state_dict(), "best.pt")
+        if step == NUM_STEPS // 2 and os.path.exists("best.pt"):
+            model.load_state_dict(torch.load("best.pt"))
+        optimizer.zero_grad()
+        loss_of(model, batch).backward()
+        optimizer.step()
+
+
 def diverging():
     model = DistributedDataParallel(new_model())
     optimizer = adamw(model)

@@ -160,8 +160,10 @@ class Script:
             return self.reported_failure
         for rank in self._ranks:
             if rank.exit_code and not rank.has_crashed:
+                # A script for torchrun fails before it connects, because it finds no RANK.
+                hint = "" if rank.ready or self._options.is_ddp else ". If it needs torchrun, add --ddp"
                 return Failed(
-                    f"error: the script has ended with code {rank.exit_code}: see its output",
+                    f"error: the script has ended with code {rank.exit_code}: see its output{hint}",
                     rank.exit_code,
                     False,
                 )

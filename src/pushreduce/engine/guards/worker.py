@@ -53,6 +53,8 @@ class GuardedWorker(ScriptWorker):
     ) -> None:
         self._averages_in_step = False
         self.has_sampler = False
+        self.has_dropped_step = False
+        """Whether the last step was dropped, because the other ranks had lost it in a restart."""
         self.equal_samples: int | None = None
         """What the coming step counts on every rank, if another worker's loop has already weighed the loss."""
         self.at_drain: Callable[[], None] = lambda: None
@@ -209,7 +211,8 @@ class GuardedWorker(ScriptWorker):
             for guard in self._guards:
                 guard.before_step()
             self.has_stepped = True
-            if self._weights.steps_to_skip > 0:
+            self.has_dropped_step = self._weights.steps_to_skip > 0
+            if self.has_dropped_step:
                 self._weights.steps_to_skip -= 1
                 return
             with self.coordinator.stepping(self.algorithm, "step()"):

@@ -53,7 +53,8 @@ class SharedOverflows(BatchSource):
         worker = self._worker
         if not worker.syncs_after_backward:
             return
-        if self._is_spoilt:  # The script may have clipped before it skipped.
+        was_spoilt = self._is_spoilt
+        if was_spoilt:  # The script may have clipped before it skipped.
             worker.clipping_limit = None
             self._num_passes = 0
         self._num_passes += 1
@@ -64,8 +65,10 @@ class SharedOverflows(BatchSource):
             torch_private.foreach_mul_(worker.gradients, math.nan)
         elif not is_like_ddp and not worker.algorithm.updater.gradients_are_finite():
             torch_private.foreach_zero_(worker.gradients)
-            self._has_overflowed = True
-            self._is_step_lost = True
+            # Our own NaN may still be there, since a GAN clears a network's gradients only before its own pass.
+            if not was_spoilt:
+                self._has_overflowed = True
+                self._is_step_lost = True
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         worker = self._worker
@@ -74,15 +77,13 @@ class SharedOverflows(BatchSource):
                 f"the gradient of rank {self._culprit} was not finite a few steps ago, and the script does not skip "
                 "such steps: lower the learning rate, or warm it up"
             )
-        self._num_unreported_steps += 1
-        period = 1 if worker.algorithm.replicas_are_identical else _STEPS_BETWEEN_LOCAL_REPORTS
-        is_due = self._num_unreported_steps >= period and not self._is_alone
-        if is_due:  # It goes first, so that it does not queue behind this step's message.
-            self._messages.send_to_all(self._topic, bytes([self._has_overflowed]))
-        num_drains = self._num_drains
         worker.step(1 if is_usable and not self._is_step_lost else None)
-        if is_due and num_drains == self._num_drains:
+        if not worker.has_dropped_step:  # Only this rank drops it, so the others would send no report for it.
+            self._num_unreported_steps += 1
+        period = 1 if worker.algorithm.replicas_are_identical else _STEPS_BETWEEN_LOCAL_REPORTS
+        if self._num_unreported_steps >= period and not self._is_alone:
             self._num_unreported_steps = 0
+            self._messages.send_to_all(self._topic, bytes([self._has_overflowed]))
             self._read_earlier_reports()
         self._is_step_lost = False
         self._is_spoilt = False
