@@ -215,7 +215,8 @@ def test_named_files_commands_and_options_exist(document: Path):
             name, *arguments = re.split(" -- | --$| python ", call)[0].split()
             if re.fullmatch("[a-z][a-z-]*", name):
                 assert name in COMMANDS, line
-                if name == "run" and "--hosts" in arguments:  # The later options are the script's.
+                # The later options are the script's.
+                if name == "run" and {"--hosts", "--ddp"} & set(arguments):
                     parser_of(name).parse_or_raise(arguments)
                     continue
                 options = {each for each in arguments if each.startswith("--")}
