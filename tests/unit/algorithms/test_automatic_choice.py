@@ -87,6 +87,41 @@ def test_the_measured_link_predicts_an_average_of_the_whole_model(latency_second
     assert link.average_seconds(20 * NUM_PARAMETERS, "2bit") == pytest.approx(seconds * 2.125 / 32, rel=0.15)
 
 
+class BehindTokenBucket:
+    """A communicator and its clock. Its link lets a burst pass after a pause, as a provider's traffic shaper does."""
+
+    BYTES_PER_SECOND = 280_000
+    BURST_BYTES = 65_536
+    LATENCY_SECONDS = 0.015
+
+    def __init__(self):
+        self.clock = self
+        self._seconds = 1.0
+        self._bucket_empty_at = 0.0
+
+    def now(self):
+        return self._seconds
+
+    def average(self, message, name, out):
+        since = max(self._bucket_empty_at, self._seconds - self.BURST_BYTES / self.BYTES_PER_SECOND)
+        self._bucket_empty_at = since + message.nbytes / self.BYTES_PER_SECOND
+        self._seconds = max(self._seconds, self._bucket_empty_at) + self.LATENCY_SECONDS
+
+    def barrier(self):
+        self._seconds += 2 * self.LATENCY_SECONDS
+
+    def allgather(self, value):
+        self.barrier()
+        return [value]
+
+
+def test_a_burst_after_a_pause_is_not_taken_for_the_links_rate():
+    link = measure_link(BehindTokenBucket(), 10**6, torch.device("cpu"), [])
+    bytes_per_second = 4 / link.seconds_per_element["none"]
+    # The bucket still fills during one latency, which is up to 6 % of the timed average.
+    assert bytes_per_second == pytest.approx(BehindTokenBucket.BYTES_PER_SECOND, rel=0.065)
+
+
 @pytest.mark.slow_except("sgd", "adam")
 @pytest.mark.parametrize("family", OPTIMIZERS)
 def test_slower_links_get_lossier_candidates(family):

@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from functools import partial
 from statistics import fmean
 
 import torch
@@ -61,21 +60,16 @@ def measure_link(
     Args:
         compressed_on: where the values of the compressed averages are stored, if that is not `device`.
     """
-    latency_seconds = _average_seconds(communicator, Staging(device), "none", 1)
-    enough = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
-    largest, seconds_per_element = min(num_elements, _MAX_ELEMENTS), {}
+    latency_seconds = _Averages(communicator, Staging(device), "none").sustained_seconds(1)
+    largest = min(num_elements, _MAX_ELEMENTS)
     first = min(_FIRST_ELEMENTS, largest)
+    seconds_per_element = {}
     for compression in dict.fromkeys([*["none"] * with_uncompressed, *compressions]):
         place = Staging(
             device, None if compression == "none" or compressed_on in (None, device) else num_elements
         )
-        size, seconds_of = first, partial(_average_seconds, communicator, place)
-        while (
-            seconds := seconds_of(compression, size, enough * (size < largest))
-        ) < enough and size < largest:
-            # The last message should be only just large enough, because a short job may send little more.
-            needed = _MARGIN * (enough - latency_seconds) / max(seconds - latency_seconds, 1e-9)
-            size = min(_FIRST_ELEMENTS * math.ceil(size * min(needed, _GROWTH) / _FIRST_ELEMENTS), largest)
+        averages = _Averages(communicator, place, compression)
+        size, seconds = _time_large_average(averages, first, largest, latency_seconds)
         seconds_per_element[compression] = max(seconds - latency_seconds, 0.0) / size
         if compression == "none":  # As many compressed values are no more than the link can carry.
             first = min(size, _MAX_ELEMENTS_ON_CPU)
@@ -100,33 +94,68 @@ def measure_links_of_hosts(
     return Link(link.latency_seconds, {"none": uncompressed, **link.seconds_per_element})
 
 
-def _average_seconds(
-    communicator: Communicator, place: Staging, compression: str, size: int, enough_seconds: float = 0.0
-) -> float:
-    """Returns the shortest of a few trials. The first may have to open connections and to grow TCP's window.
+def _time_large_average(
+    averages: _Averages, size: int, largest: int, latency_seconds: float
+) -> tuple[int, float]:
+    """Enlarges a message until it shows the bandwidth, and returns its size and its sustained time."""
+    enough = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
+    may_be_enough = False
+    while size < largest:
+        seconds = averages.sustained_seconds(size) if may_be_enough else averages.seconds_of_one(size)
+        if may_be_enough and seconds >= enough:
+            return size, seconds
+        # The last message should be only just large enough, because a short job may send little more.
+        needed = _MARGIN * (enough - latency_seconds) / max(seconds - latency_seconds, 1e-9)
+        may_be_enough = needed <= _MARGIN * _GROWTH
+        factor = max(needed, 1.0) if may_be_enough else _GROWTH
+        size = _FIRST_ELEMENTS * math.ceil(size * factor / _FIRST_ELEMENTS)
+    return largest, averages.sustained_seconds(largest)
 
-    A trial that takes less than `enough_seconds` is not repeated, because the caller goes on to a larger size.
-    """
-    # Random values keep a VPN that compresses its traffic from looking faster than it is.
-    values, name, trials = _random_values(size), f"auto.{compression}.{size}", []
-    message, mean = (place.empty(size, values.dtype) for _ in range(2))
-    for _ in range(_NUM_TRIALS):
-        message.copy_(values)
+
+@dataclass(frozen=True)
+class _Averages:
+    """Times averages in one format. The methods are collective, and return the same on all ranks."""
+
+    communicator: Communicator
+    place: Staging
+    compression: str
+
+    def seconds_of_one(self, size: int) -> float:
+        """Returns the time of a single average, which is only a rough guide."""
+        return self._time_in_a_row(size, 1)[0]
+
+    def sustained_seconds(self, size: int) -> float:
+        """Returns the time of an average that directly follows another, as it does behind a forecast.
+
+        The first after a pause does not count. It may have to grow TCP's window, or else be too fast, because a traffic
+        shaper lets a burst pass.
+        """
+        return min(self._time_in_a_row(size, 1 + _NUM_TRIALS)[1:])
+
+    def _time_in_a_row(self, size: int, count: int) -> list[float]:
+        communicator = self.communicator
+        # Random values keep a VPN that compresses its traffic from looking faster than it is.
+        values = _random_values(size)
+        message, mean = (self.place.empty(size, values.dtype) for _ in range(2))
+        own = []
         communicator.barrier()
-        start = communicator.clock.now()
-        if compression == "none":
-            communicator.average(message, name, out=mean)
+        for _ in range(count):
+            message.copy_(values)
+            start = communicator.clock.now()
+            self._average(message, mean)
+            own.append(communicator.clock.now() - start)
+        # The ranks begin at different times, so only their mean is the duration of one average.
+        return [fmean(by_rank) for by_rank in zip(*communicator.allgather(own), strict=True)]
+
+    def _average(self, message: torch.Tensor, mean: torch.Tensor) -> None:
+        name = f"auto.{self.compression}.{len(message)}"
+        if self.compression == "none":
+            self.communicator.average(message, name, out=mean)
         else:
-            with place.aside():  # It selects the model's GPU for values in host memory.
-                communicator.average_compressed_async(
-                    message, name, format_named(compression), out=mean
-                ).wait()
+            wire_format = format_named(self.compression)
+            with self.place.aside():  # It selects the model's GPU for values in host memory.
+                self.communicator.average_compressed_async(message, name, wire_format, out=mean).wait()
         mean[-1].item()  # This waits for a GPU.
-        # The ranks leave a barrier at different times, so only their mean is the duration of one average.
-        trials.append(fmean(communicator.allgather(communicator.clock.now() - start)))
-        if trials[-1] < enough_seconds:
-            break
-    return min(trials)
 
 
 def measure_arithmetic(

@@ -204,9 +204,8 @@ def _one_host(facts: Facts, job: Job) -> Option | None:
     )
     staleness = max(math.ceil(period_seconds / shortest.num_fragments / facts.batch.alone), 1)
     candidate = _adapted(facts, only_worker(facts.worker_of_rank[rank], staleness, offload=facts.offloads))
-    if (
-        _transfer_seconds(facts, 32) < NEGLIGIBLE_SECONDS
-    ):  # Rounding would change the model, and save no time.
+    # On a fast link, rounding would change the model and save no time.
+    if _transfer_seconds(facts, 32) < NEGLIGIBLE_SECONDS:
         candidate = candidate.with_settings(compression=FORMATS[32])
     lost = facts.arithmetic_seconds / candidate.period + _drain_seconds(facts, candidate) / job.num_steps
     return Option(Kind.ONE_HOST, candidate, facts.batch.alone + lost + facts.host_seconds)
