@@ -45,7 +45,6 @@ _SECONDS_TO_FIND_JOB = 12.0
 _SECONDS_TO_STOP_ALL = 6.0
 """A user who stops a job goes from one terminal to the next in this time."""
 _MAX_ERROR_LENGTH = 20_000
-_CRASHED = "the script has crashed on this host"
 _CANNOT_RESUME = (
     "the script cannot resume: start all hosts again, with --script-resumes if it loads its own checkpoints"
 )
@@ -381,7 +380,7 @@ class Agent:
             stop.error = self._error(script.reported_failure if stop.reason else script.failure)
             if stop.error is not None:
                 self._publish_failure(stop.error.failed)
-        lost_rank = _CRASHED if script.has_crashed else self._lost_member(others)
+        lost_rank = self._own_crash(script) or self._lost_member(others)
         if lost_rank or stop.error is not None:
             stop.has_lost_rank = True
         if stop.is_due:
@@ -413,6 +412,15 @@ class Agent:
             return False
         _, seen_at = self._seen.get(member.name, (None, 0.0))
         return self._network.has_departed(member.name) or time.monotonic() > seen_at + _SECONDS_TO_RECONNECT
+
+    def _own_crash(self, script: Script) -> str:
+        """Returns a line about a crash of this host's script, or "". Other hosts may print it too."""
+        if not script.has_crashed:
+            return ""
+        group = self._own.group
+        label = rendezvous.labels_of(group)[group.index(self._own.member)]
+        cause = f" with signal {script.fatal_signal}" if script.fatal_signal else ""
+        return f"the script has crashed on {label}{cause}"
 
     def _lost_member(self, others: Statuses) -> str:
         """Returns a line that names a member which will not answer any more, or ""."""

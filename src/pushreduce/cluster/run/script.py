@@ -177,6 +177,12 @@ class Script:
         return self._was_terminated or any(each.has_crashed for each in self._ranks)
 
     @property
+    def fatal_signal(self) -> int | None:
+        """The number of the signal that has ended a process, if any."""
+        codes = (each.exit_code or 0 for each in self._ranks)
+        return next((-code for code in codes if code < 0), None)
+
+    @property
     def has_finished(self) -> bool:
         return all(each.exit_code == 0 for each in self._ranks)
 
