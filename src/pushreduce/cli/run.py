@@ -7,8 +7,9 @@
     horovodrun -np 32 pushreduce run --ddp --algorithm lasgd train.py
 
 A script with the Trainer of Transformers or Lightning needs no change. A plain loop needs the lines of `prepare`.
-With --ddp, any script that works under torchrun needs none.
-One listed host must be reachable, on port 29600 unless its entry names another. All traffic is encrypted.
+With --ddp, a script for torchrun and DistributedDataParallel needs none.
+One listed host must be reachable, on port 29600 unless its entry names another.
+With --hosts, all traffic is encrypted. Under a launcher, it is not.
 """
 
 from __future__ import annotations
