@@ -4,6 +4,7 @@ import re
 import sys
 
 import pytest
+import test_run
 import torch
 from launch import launched, python, run_command
 from safetensors.torch import load_file
@@ -28,6 +29,17 @@ rows = [{"inputs": each, "labels": each.tanh()} for each in torch.randn(64, 4)]
 trainer = Trainer(Model(4, 4), TrainingArguments("out", learning_rate=0.01), train_dataset=rows)
 trainer.train()
 trainer.save_model()
+"""
+COUNTING_BYTES = """
+from pushreduce.cli.main import main
+from pushreduce.communication.encrypted.reliable import Channel
+
+async def send_and_count(self, address, data, send=Channel.send, log=open("sent.txt", "w")):
+    print(len(data), file=log, flush=True)
+    await send(self, address, data)
+
+Channel.send = send_and_count
+main()
 """
 
 
@@ -166,6 +178,8 @@ def test_a_checkpoint_that_only_the_first_host_has_is_named(hosts):  # noqa: F81
         ),
         ("diverging", 1, "the gradient of rank 1 was not finite a few steps ago"),
         ("contrastive", 0, "which may learn nothing, because the script gathers features from all ranks"),
+        ("contrastive_without_gradient", 0, "If the loss compares the ranks' features, it may learn nothing"),
+        ("without_optimizer", 0, "DDP itself averages the gradients, and no communication is hidden"),
         ("reloading_on_rank_0", 0, "only some ranks have loaded weights"),
         ("sharded", 0, "no communication is hidden"),
     ],
@@ -173,6 +187,22 @@ def test_a_checkpoint_that_only_the_first_host_has_is_named(hosts):  # noqa: F81
 def test_a_script_with_a_costly_habit_is_told_so(hosts, habit, exit_code, text):  # noqa: F811
     output, _ = finish(hosts.start_both("--ddp", *FORECAST, SCRIPT, habit), exit_code)
     assert text in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), FORECAST], ids=["auto", "forecast"])
+def test_a_frozen_base_does_not_cross_the_link(hosts, monkeypatch, options):  # noqa: F811
+    monkeypatch.setattr(test_run, "WITHOUT_COST", COUNTING_BYTES)
+    finish(hosts.start_both("--ddp", *options, SCRIPT, "frozen_base"))
+    for host in range(2):
+        num_bytes = sum(map(int, (hosts.disk(host) / "sent.txt").read_text().split()))
+        assert 20_000 < num_bytes < 1_000_000
+
+
+@pytest.mark.slow
+def test_a_killed_rank_is_named_with_its_signal(hosts):  # noqa: F811
+    _, output = finish(hosts.start_both("--ddp", SCRIPT, "killed"), exit_code=2)
+    assert re.search(r"the script has crashed on (?!this host).+ with signal 9", output), output
 
 
 @pytest.mark.slow

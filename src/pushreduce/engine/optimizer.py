@@ -254,8 +254,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self.part_keeper.load(loaded if all(are_own) or ranks.rank == 0 else outlines[0])
         self._register(has_loaded_part=bool(outlines[0]))
 
-    @staticmethod
-    def _first_job(ranks: Communicator) -> Job | None:
+    def _first_job(self, ranks: Communicator) -> Job | None:
         """Returns what `auto` knows of the job from the start."""
         return None
 

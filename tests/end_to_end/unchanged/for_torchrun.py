@@ -4,6 +4,7 @@ Each habit trains a model of its own. Every rank saves what it has seen in `rank
 """
 
 import os
+import signal
 import sys
 import time
 from contextlib import nullcontext
@@ -274,16 +275,42 @@ def uneven():
     return {"start": start, "end": weights_of(model)}
 
 
-def contrastive():
+def contrastive(sent=lambda features: features):
     model = DistributedDataParallel(new_model())
     optimizer = adamw(model)
     for inputs, _ in batches(5):
         features = model(inputs)
         gathered = [torch.empty_like(features) for _ in range(SIZE)]
-        dist.all_gather(gathered, features)
+        dist.all_gather(gathered, sent(features))
         optimizer.zero_grad()
         (features @ torch.cat(gathered).T).logsumexp(1).mean().backward()
         optimizer.step()
+
+
+def contrastive_without_gradient():
+    contrastive(torch.Tensor.detach)
+
+
+def without_optimizer():
+    model = DistributedDataParallel(new_model())
+    for batch in batches(101):
+        model.zero_grad()
+        loss_of(model, batch).backward()
+        for each in model.parameters():
+            each.data -= 0.01 * each.grad
+
+
+def frozen_base():
+    """All ranks have the same frozen layers of 4 MB, and train a small model behind them."""
+    torch.manual_seed(0)
+    base = nn.Sequential(nn.Linear(16, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 16))
+    model = DistributedDataParallel(nn.Sequential(base.requires_grad_(False), new_model()))
+    return train(model, adamw(model))
+
+
+def killed():
+    model = DistributedDataParallel(new_model())
+    train(model, adamw(model), lambda: RANK > 0 and signal.raise_signal(signal.SIGKILL))
 
 
 def sharded():

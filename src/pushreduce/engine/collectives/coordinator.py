@@ -213,8 +213,10 @@ class Coordinator:
         """The reductions and gathers outside `consensus()` that had more than one number from a rank."""
         self.num_reduced_elements = 0
         """The total size of the tensors that this rank has reduced."""
+        self.num_gathered_matrices = 0
+        """The number of floating-point tensors with several dimensions that this rank has gathered."""
         self.has_gathered_features = False
-        """Whether this rank has gathered a matrix that needs a gradient, as a contrastive loss does."""
+        """Whether one of those matrices has needed a gradient, as in a contrastive loss."""
         self._has_time_limit = True
         self.waited_seconds = 0.0
         """The time that this rank has spent in calls, without drains."""

@@ -55,7 +55,9 @@ def gather(coordinator: Coordinator, name: str, tensor: torch.Tensor) -> list[to
     """Returns every rank's tensor in rank order, on this rank's device. The shapes may differ."""
     parts = [unpack_tensor(each).to(tensor.device) for each in coordinator.meet(name, pack_tensor(tensor))]
     _count(coordinator, parts)
-    coordinator.has_gathered_features |= tensor.requires_grad and tensor.dim() > 1
+    if tensor.is_floating_point() and tensor.dim() > 1:
+        coordinator.num_gathered_matrices += 1
+        coordinator.has_gathered_features |= tensor.requires_grad
     return parts
 
 

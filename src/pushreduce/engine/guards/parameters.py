@@ -67,7 +67,12 @@ def layout_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[object
     """Returns the shapes, dtypes, `requires_grad` flags and group sizes, which must be the same on all ranks."""
     tensors, local = shared_tensors(model), rank_local_tensors(model)
     groups = [sum(each not in local for each in group["params"]) for group in optimizer.param_groups]
-    return [[(tuple(each.shape), str(each.dtype), each.requires_grad) for each in tensors], groups]
+    return [layout_of_tensors(tensors), groups]
+
+
+def layout_of_tensors(tensors: Iterable[torch.Tensor]) -> list[tuple[tuple[int, ...], str, bool]]:
+    """Returns each tensor's shape, dtype and `requires_grad` flag."""
+    return [(tuple(each.shape), str(each.dtype), each.requires_grad) for each in tensors]
 
 
 def warn_of_uncovered(algorithm: Algorithm, covered: set[nn.Parameter]) -> None:

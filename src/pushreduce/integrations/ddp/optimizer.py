@@ -20,6 +20,7 @@ from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards import final_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.ddp.overflows import SharedOverflows
+from pushreduce.integrations.ddp.own_calls import OwnCalls
 from pushreduce.integrations.ddp.request import Request
 from pushreduce.integrations.overrides import overriding
 
@@ -30,7 +31,13 @@ class AttachedOptimizer(DistributedOptimizer):
     """A `DistributedOptimizer` that the script never sees. The script's checkpoints therefore hold nothing of it."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, request: Request) -> None:
+        coordinator = coordinator_of(process.own_communicator())
+        self.compares_features = any(
+            coordinator.meet("an optimizer's step", coordinator.has_gathered_features)
+        )
+        """Whether the script has gathered its model's outputs while it trained under DDP."""
         super().__init__(optimizer, model, request.algorithm, **request.settings)
+        self.own_calls = OwnCalls(coordinator)
         self.batches.follow_ddp(SharedOverflows(self._worker))
         self._worker.around_drain = self.as_in_training
         if self._automatic is not None:
@@ -40,9 +47,8 @@ class AttachedOptimizer(DistributedOptimizer):
         self._sampled = list(self._worker.parameters)
         self._first_sample = self.sample()
 
-    @staticmethod
-    def _first_job(ranks: Communicator) -> Job:
-        return Job.of_ddp(ranks.size)._replace(compares_ranks=compares_features(ranks))
+    def _first_job(self, ranks: Communicator) -> Job:
+        return Job.of_ddp(ranks.size)._replace(compares_ranks=self.compares_features)
 
     def _register(self, *, has_loaded_part: bool) -> None:
         trainers.optimizers.add(self)
@@ -90,11 +96,6 @@ class AttachedOptimizer(DistributedOptimizer):
         shared = process.mean(self.sample())
         moved = float(torch.dist(shared, self._first_sample))
         return float(torch.dist(own, shared)) / moved if moved else 0.0
-
-
-def compares_features(ranks: Communicator) -> bool:
-    """Returns whether the script has gathered its model's outputs while it trained under DDP. It is collective."""
-    return any(ranks.allgather(coordinator_of(ranks).has_gathered_features))
 
 
 @contextmanager

@@ -17,7 +17,6 @@ from pushreduce.algorithms import AUTO
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import is_local
 from pushreduce.algorithms.auto.explanation import COMPARED_FEATURES, UNLIKE_DDP
-from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.initial_model import keeping
 from pushreduce.algorithms.base.local_update import needs_closure
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
@@ -30,7 +29,7 @@ from pushreduce.engine.guards.parameters import sharding_of
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.ddp import connection, wrappers
-from pushreduce.integrations.ddp.optimizer import AttachedOptimizer, compares_features
+from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
 from pushreduce.integrations.ddp.request import Request
 from pushreduce.integrations.ddp.resumption import Origin, refuse_differing
 from pushreduce.integrations.overrides import overriding
@@ -38,6 +37,8 @@ from pushreduce.integrations.overrides import overriding
 _STEP_OF_REVIEW = 3
 _PASS_OF_REVIEW = 100
 """By that step it is known how a script trains. One that updates its weights without an optimizer has only passes."""
+_STEPS_OF_HABIT = 3
+"""A call that comes in this many steps in a row belongs to training, and not to an evaluation."""
 _OF_SCRIPT = ("step", "grad_scale", "found_inf")
 """What a scheduler, Accelerate or a `GradScaler` puts on an optimizer for the script's call of `step`."""
 _LEFT_TO_DDP = f"leave all to DDP with {ALL_REDUCE.options}"
@@ -77,8 +78,6 @@ class Training:
         self._is_in_plain_step = False
         self._num_steps = 0
         self._num_passes = 0
-        self._reduced_before = 0
-        """The elements that the script had reduced by itself when the last step began."""
         self._is_finished = True
 
     @uncompiled
@@ -102,7 +101,6 @@ class Training:
         self._num_steps += 1
         if self._num_steps == _STEP_OF_REVIEW:
             self._review()
-        self._reduced_before = _num_reduced_elements()
 
     def _step_algorithm(self, optimizer: Optimizer, call: _Call) -> Any:
         attached = self._attached[optimizer]
@@ -113,6 +111,7 @@ class Training:
         # It runs outside the algorithm, because it may step other optimizers.
         with torch.enable_grad():
             loss = None if call.closure is None else call.closure()
+        self._warn_of_own_calls(attached)
         with _set_aside(optimizer) as of_script, overriding(self, _is_in_algorithm=True):
             if not of_script.get("found_inf"):  # All ranks see such an overflow in the same step.
                 self._is_finished = False
@@ -122,8 +121,15 @@ class Training:
     def before_backward(self) -> None:
         """Counts a backward pass."""
         self._num_passes += 1
-        if self._num_passes == _PASS_OF_REVIEW and not self._num_steps and not self.wrappers:
+        if self._num_passes != _PASS_OF_REVIEW or self._num_steps:
+            return
+        if not self.wrappers:
             self._review()
+        elif self._request.size > 1:  # It updates its weights by hand, or it is still accumulating.
+            _say_once(
+                f"no optimizer has taken a step in {_PASS_OF_REVIEW} backward passes. Until one does, DDP itself "
+                "averages the gradients, and no communication is hidden"
+            )
 
     def after_loading(self, optimizer: Optimizer, file: str) -> None:
         """Notes that the script has loaded an optimizer's state, probably from `file`."""
@@ -165,7 +171,7 @@ class Training:
             atexit.register(self._finish_at_exit)
         self._attached[optimizer] = attached
         if self._request.algorithm != AUTO:  # Its own line says what the user gets.
-            _say_once(_what_you_get(self._request.algorithm, attached.algorithm))
+            _say_once(_what_you_get(self._request.algorithm, attached))
         return True
 
     def _compare_origins(self, optimizer: Optimizer) -> None:
@@ -189,9 +195,19 @@ class Training:
             )
         if not self._has_met_wrapper:
             _say_nothing_is_hidden("no optimizer steps the parameters of a DDP wrapper that the script calls")
+
+    def _warn_of_own_calls(self, attached: AttachedOptimizer) -> None:
+        """Counts a step, and names the script's own calls if they do not go well with an algorithm."""
+        calls = attached.own_calls
         num_trained = sum(each.algorithm.parameters.num_elements for each in self._attached.values())
-        num_reduced = _num_reduced_elements() - self._reduced_before
-        if self._attached and self.wrappers.are_passive and num_reduced >= num_trained:
+        calls.count_step(num_trained)
+        may_compare = calls.num_gathering_steps >= _STEPS_OF_HABIT and not attached.compares_features
+        if may_compare and not attached.algorithm.holds_shared_weights:
+            _say_once(
+                "warning: the script gathers a matrix from all ranks in every step, but each rank computes with its "
+                f"own weights. If the loss compares the ranks' features, it may learn nothing: then {_LEFT_TO_DDP}"
+            )
+        if calls.num_reducing_steps >= _STEPS_OF_HABIT and self.wrappers.are_passive:
             _say_once(
                 "warning: the script itself all-reduces as many values in a step as the model has weights, and no "
                 "algorithm can hide that: remove that call if it averages the gradients, which DDP does too"
@@ -231,9 +247,10 @@ def _is_any_passive(own: Sequence[torch.nn.Module]) -> bool:
     return any(isinstance(each, PassiveDDP) for each in own)
 
 
-def _what_you_get(name: str, algorithm: Algorithm) -> str:
-    """Returns the line for an algorithm that the user has named. It is collective."""
-    if compares_features(algorithm.communicator) and not algorithm.holds_shared_weights:
+def _what_you_get(name: str, attached: AttachedOptimizer) -> str:
+    """Returns the line for an algorithm that the user has named."""
+    algorithm = attached.algorithm
+    if attached.compares_features and not algorithm.holds_shared_weights:
         return (
             f"warning: with {name}, you get a different model from DDP's, which may learn nothing, because "
             f"{COMPARED_FEATURES}: remove --algorithm and --setting, so that auto chooses"
@@ -253,10 +270,6 @@ def _obstacle_in(optimizer: Optimizer, call: _Call) -> str:
     if needs_closure(optimizer) or (call.closure is not None and not is_local(type(optimizer))):
         return f"{name} may compute several gradients in a step"
     return ""
-
-
-def _num_reduced_elements() -> int:
-    return coordinator_of(process.own_communicator()).num_reduced_elements if process.is_initialised() else 0
 
 
 @contextmanager

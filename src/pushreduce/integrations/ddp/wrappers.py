@@ -20,6 +20,7 @@ from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards.conventions import copies_buffers
 from pushreduce.engine.guards.ddp import PassiveDDP
+from pushreduce.engine.guards.parameters import layout_of_tensors
 
 
 class Wrappers:
@@ -136,8 +137,7 @@ def _copy_from_rank_0(wrapper: DistributedDataParallel, with_buffers: bool) -> N
     tensors = [
         each for each in shared_tensors(wrapper.module) if with_buffers or isinstance(each, nn.Parameter)
     ]
-    layout = [(tuple(each.shape), each.dtype, each.requires_grad) for each in tensors]
-    layouts = coordinator_of(ranks).meet("DistributedDataParallel()", layout)
+    layouts = coordinator_of(ranks).meet("DistributedDataParallel()", layout_of_tensors(tensors))
     if any(each != layouts[0] for each in layouts):
         raise UsageError(
             "the ranks' models differ in their tensors' shapes, types or requires_grad: give the script the same "

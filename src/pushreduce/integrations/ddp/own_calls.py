@@ -1,0 +1,28 @@
+"""Counts the collective calls that a DDP script makes by itself between its steps."""
+
+from __future__ import annotations
+
+from pushreduce.engine.collectives.coordinator import Coordinator
+
+
+class OwnCalls:
+    """What the script has reduced and gathered between the steps of one optimizer."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._total_reduced = coordinator.num_reduced_elements
+        self._total_gathered = coordinator.num_gathered_matrices
+        self.num_reducing_steps = 0
+        """The number of the latest steps in a row for which it has reduced as many values as there are weights."""
+        self.num_gathering_steps = 0
+        """The number of the latest steps in a row for which it has gathered a matrix."""
+
+    def count_step(self, num_weights: int) -> None:
+        """Attributes all calls since the last step to the one that begins now."""
+        coordinator = self._coordinator
+        has_reduced = coordinator.num_reduced_elements - self._total_reduced >= num_weights
+        self.num_reducing_steps = self.num_reducing_steps + 1 if has_reduced else 0
+        has_gathered = coordinator.num_gathered_matrices > self._total_gathered
+        self.num_gathering_steps = self.num_gathering_steps + 1 if has_gathered else 0
+        self._total_reduced = coordinator.num_reduced_elements
+        self._total_gathered = coordinator.num_gathered_matrices
