@@ -9,7 +9,7 @@
 A script with the Trainer of Transformers or Lightning needs no change. A plain loop needs the lines of `prepare`.
 With --ddp, a script for torchrun and DistributedDataParallel needs none.
 One listed host must be reachable, on port 29600 unless its entry names another.
-With --hosts, all traffic is encrypted. Under a launcher, it is not.
+With --hosts, all traffic is encrypted. Under horovodrun, mpirun or torchrun, none is.
 """
 
 from __future__ import annotations

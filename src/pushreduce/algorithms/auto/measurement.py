@@ -21,6 +21,8 @@ _ENOUGH_SECONDS, _ENOUGH_LATENCIES = 0.25, 5.0
 """A message is large enough if its average takes this long. Smaller ones show the latency instead of the bandwidth."""
 _MARGIN = 1.2
 _NUM_TRIALS = 2
+_SUSPECT_RATIO = 1.5
+"""An average that takes this many times as long as the one before may have met a busy moment, and is timed again."""
 _FIRST_WINDOW_BYTES = 14_600
 _USABLE_SHARE = 0.85
 _SAMPLE_COLUMNS, _MAX_ELEMENTS_ON_CPU = 2048, 1 << 21
@@ -99,17 +101,11 @@ def _time_large_average(
 ) -> tuple[int, float]:
     """Enlarges a message until it shows the bandwidth, and returns its size and its sustained time."""
     enough = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
-    may_be_enough = False
-    while size < largest:
-        seconds = averages.sustained_seconds(size) if may_be_enough else averages.seconds_of_one(size)
-        if may_be_enough and seconds >= enough:
-            return size, seconds
+    while (seconds := averages.sustained_seconds(size)) < enough and size < largest:
         # The last message should be only just large enough, because a short job may send little more.
         needed = _MARGIN * (enough - latency_seconds) / max(seconds - latency_seconds, 1e-9)
-        may_be_enough = needed <= _MARGIN * _GROWTH
-        factor = max(needed, 1.0) if may_be_enough else _GROWTH
-        size = _FIRST_ELEMENTS * math.ceil(size * factor / _FIRST_ELEMENTS)
-    return largest, averages.sustained_seconds(largest)
+        size = min(_FIRST_ELEMENTS * math.ceil(size * min(needed, _GROWTH) / _FIRST_ELEMENTS), largest)
+    return size, seconds
 
 
 @dataclass(frozen=True)
@@ -120,26 +116,26 @@ class _Averages:
     place: Staging
     compression: str
 
-    def seconds_of_one(self, size: int) -> float:
-        """Returns the time of a single average, which is only a rough guide."""
-        return self._time_in_a_row(size, 1)[0]
-
     def sustained_seconds(self, size: int) -> float:
         """Returns the time of an average that directly follows another, as it does behind a forecast.
 
-        The first after a pause does not count. It may have to grow TCP's window, or else be too fast, because a traffic
-        shaper lets a burst pass.
+        The first after a pause does not count. It may be slow while TCP's window grows, or fast while a traffic shaper
+        lets a burst pass.
         """
-        return min(self._time_in_a_row(size, 1 + _NUM_TRIALS)[1:])
+        first, second = self._time_two_in_a_row(size)
+        if second <= _SUSPECT_RATIO * first:
+            return second
+        _, repeated = self._time_two_in_a_row(size)
+        return min(second, repeated)
 
-    def _time_in_a_row(self, size: int, count: int) -> list[float]:
+    def _time_two_in_a_row(self, size: int) -> list[float]:
         communicator = self.communicator
         # Random values keep a VPN that compresses its traffic from looking faster than it is.
         values = _random_values(size)
         message, mean = (self.place.empty(size, values.dtype) for _ in range(2))
         own = []
         communicator.barrier()
-        for _ in range(count):
+        for _ in range(2):
             message.copy_(values)
             start = communicator.clock.now()
             self._average(message, mean)

@@ -33,7 +33,7 @@ class AttachedOptimizer(DistributedOptimizer):
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, request: Request) -> None:
         coordinator = coordinator_of(process.own_communicator())
         self.compares_features = any(
-            coordinator.meet("an optimizer's step", coordinator.has_gathered_features)
+            coordinator.meet("an optimizer's first step", coordinator.has_gathered_features)
         )
         """Whether the script has gathered its model's outputs while it trained under DDP."""
         super().__init__(optimizer, model, request.algorithm, **request.settings)

@@ -12,17 +12,17 @@ class OwnCalls:
         self._coordinator = coordinator
         self._total_reduced = coordinator.num_reduced_elements
         self._total_gathered = coordinator.num_gathered_matrices
-        self.num_reducing_steps = 0
+        self.reducing_streak = 0
         """The number of the latest steps in a row for which it has reduced as many values as there are weights."""
-        self.num_gathering_steps = 0
+        self.gathering_streak = 0
         """The number of the latest steps in a row for which it has gathered a matrix."""
 
     def count_step(self, num_weights: int) -> None:
         """Attributes all calls since the last step to the one that begins now."""
         coordinator = self._coordinator
         has_reduced = coordinator.num_reduced_elements - self._total_reduced >= num_weights
-        self.num_reducing_steps = self.num_reducing_steps + 1 if has_reduced else 0
+        self.reducing_streak = self.reducing_streak + 1 if has_reduced else 0
         has_gathered = coordinator.num_gathered_matrices > self._total_gathered
-        self.num_gathering_steps = self.num_gathering_steps + 1 if has_gathered else 0
+        self.gathering_streak = self.gathering_streak + 1 if has_gathered else 0
         self._total_reduced = coordinator.num_reduced_elements
         self._total_gathered = coordinator.num_gathered_matrices

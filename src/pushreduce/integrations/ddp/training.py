@@ -111,7 +111,7 @@ class Training:
         # It runs outside the algorithm, because it may step other optimizers.
         with torch.enable_grad():
             loss = None if call.closure is None else call.closure()
-        self._warn_of_own_calls(attached)
+        self._watch_own_calls(attached)
         with _set_aside(optimizer) as of_script, overriding(self, _is_in_algorithm=True):
             if not of_script.get("found_inf"):  # All ranks see such an overflow in the same step.
                 self._is_finished = False
@@ -196,18 +196,19 @@ class Training:
         if not self._has_met_wrapper:
             _say_nothing_is_hidden("no optimizer steps the parameters of a DDP wrapper that the script calls")
 
-    def _warn_of_own_calls(self, attached: AttachedOptimizer) -> None:
+    def _watch_own_calls(self, attached: AttachedOptimizer) -> None:
         """Counts a step, and names the script's own calls if they do not go well with an algorithm."""
         calls = attached.own_calls
         num_trained = sum(each.algorithm.parameters.num_elements for each in self._attached.values())
         calls.count_step(num_trained)
-        may_compare = calls.num_gathering_steps >= _STEPS_OF_HABIT and not attached.compares_features
+        may_compare = calls.gathering_streak >= _STEPS_OF_HABIT and not attached.compares_features
         if may_compare and not attached.algorithm.holds_shared_weights:
             _say_once(
                 "warning: the script gathers a matrix from all ranks in every step, but each rank computes with its "
-                f"own weights. If the loss compares the ranks' features, it may learn nothing: then {_LEFT_TO_DDP}"
+                "own weights. That is harmless for metrics. If the loss compares the ranks' features, it may learn "
+                f"nothing: then {_LEFT_TO_DDP}"
             )
-        if calls.num_reducing_steps >= _STEPS_OF_HABIT and self.wrappers.are_passive:
+        if calls.reducing_streak >= _STEPS_OF_HABIT and self.wrappers.are_passive:
             _say_once(
                 "warning: the script itself all-reduces as many values in a step as the model has weights, and no "
                 "algorithm can hide that: remove that call if it averages the gradients, which DDP does too"
