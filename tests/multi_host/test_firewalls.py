@@ -22,7 +22,7 @@ def test_two_hosts_behind_nats_join_one_with_a_mapped_port(own, tmp_path):
     )
     own.output("sh", "-c", 'echo 1 > /proc/sys/net/ipv4/ip_forward && nft "$0"', rules, host=3)
     options = (
-        f"--algorithm auto --join {router}:40123,node1,node2 --model mlp --optimizer adamw --base-lr 0.004"
+        f"--algorithm auto --join {router}:40123,node1,node2 --model mlp --optimizer adamw --base-lr 0.04"
     )
     hosts = TrainHosts(own, [f"{options} --emulated-step-seconds 0.1 --epochs 10"] * 3)
     for host in range(3):

@@ -79,7 +79,7 @@ def test_a_job_stays_inside_the_vpn(own, in_vpn, tmp_path):
 
 @pytest.mark.slow
 def test_hosts_join_inside_the_vpn_and_outlive_a_power_failure_of_the_first(own, in_vpn):
-    options = "--algorithm auto --join 10.8.0.1,10.8.0.2 --backend torch --optimizer adamw --base-lr 0.004"
+    options = "--algorithm auto --join 10.8.0.1,10.8.0.2 --backend torch --optimizer adamw --base-lr 0.04"
     options += " --model mlp --emulated-step-seconds 0.05 --epochs 8 --run-dir run"
     command = ["env", "PUSHREDUCE_SECRET=a secret for tests", *warm_training(*options.split())]
     first, second = (own.start("run", "--host", host, "--", *command, cwd=own.disks) for host in "01")
