@@ -45,7 +45,12 @@ esac
 venv=${PUSHREDUCE_TEST_ENVIRONMENT:-.venv}
 [ -n "${PUSHREDUCE_TEST_ENVIRONMENT-}" ] || scripts/setup.sh
 enter_environment "$root/$venv"
-[ "$extent" = all ] || export PYTEST_ADDOPTS="-m 'not slow' ${PYTEST_ADDOPTS-}"
+if [ "$extent" = all ]; then
+  # The time limit is for tests that hang, and a slow test may get only a part of a core.
+  export PYTEST_ADDOPTS="--timeout 900 --durations 20 ${PYTEST_ADDOPTS-}"
+else
+  export PYTEST_ADDOPTS="-m 'not slow' ${PYTEST_ADDOPTS-}"
+fi
 # nproc would report OMP_NUM_THREADS. A worker and its ranks need up to 3 GiB of memory.
 num_workers=$(env -u OMP_NUM_THREADS nproc)
 max_workers=$(awk '/^MemAvailable/ { n = int($2 / 3 / 1024 / 1024); print (n < 2 ? 2 : n > 16 ? 16 : n) }' /proc/meminfo)
@@ -87,6 +92,7 @@ skip() { echo "skipped  $1: $2" >>"$summary"; }
 # start_in_background COMMAND...: starts the command and holds back its output until wait_for_background is called.
 start_in_background() {
   : >"$logs/background"
+  echo "Further tests run in the background. To watch them: tail -f $logs/background"
   # Job control gives the command its own process group. Without it, the command and all its children would ignore SIGINT,
   # which some tests send.
   set -m
@@ -149,7 +155,7 @@ on_ranks_of_other_mpi() {
 
 # on_cores NUM_WORKERS PYTEST_ARGUMENTS...: runs tests side by side. A single worker needs no process to direct it.
 # shellcheck disable=SC2317
-on_cores() { OMP_NUM_THREADS=1 python -m pytest -n "$(($1 > 1 ? $1 : 0))" "${@:2}"; }
+on_cores() { OMP_NUM_THREADS=1 python -m pytest --instafail -n "$(($1 > 1 ? $1 : 0))" "${@:2}"; }
 
 of_commands=(tests/end_to_end tests/compatibility tests/conformance --ignore tests/end_to_end/test_soak.py)
 
@@ -192,7 +198,7 @@ parts_that_wait() {
   elif ! command -v ip >/dev/null || ! command -v tc >/dev/null; then
     skip "multi-host tests" "ip and tc (iproute2) are not installed"
   else
-    part "multi-host tests" yielding python -m pytest tests/multi_host
+    part "multi-host tests" yielding python -m pytest --instafail tests/multi_host
   fi
   [ "$extent" = all ] || return 0
   part "parallel tests, 4 ranks" yielding on_ranks 4 tests/parallel --cluster real --default-settings
