@@ -7,17 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from operator import mul
 
 import torch
 from torch import nn
 
 from pushreduce import torch_private
-from pushreduce.algorithms.base.batch_queue import interleave
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.automatic_choice import AutomaticChoice
+from pushreduce.engine.batches.assignment import Assignment
 from pushreduce.engine.batches.divided import DividedScript
 from pushreduce.engine.collectives.coordinator import call_site
 from pushreduce.engine.guards.worker import GuardedWorker
@@ -43,6 +44,9 @@ class WholeMicroBatches(DividedScript):
         self._shares_of_step: list[float] = []
         self._used: list[nn.Parameter] = []
         """The parameters that got a gradient from this rank's last micro-batch."""
+        self._seen_rows = 0
+        self._seen_size = 0
+        """The total size of the `_seen_rows`, which are those of all ranks in all steps so far."""
 
     def accumulate(self, count: int, run: Callable[[int], object], factor: float = 1.0) -> None:
         """Runs this rank's part of `count` micro-batches, and leaves the gradients as DDP's last pass would.
@@ -51,21 +55,40 @@ class WholeMicroBatches(DividedScript):
             run: Runs the forward and backward pass of the micro-batch with this index.
             factor: The gradient of the batch is this multiple of the sum over all passes, over the number of ranks.
         """
-        if self.is_repeated_everywhere:
-            size = self.ranks.size
-            self._accumulate(count * size, lambda _: [run(index) for index in range(count)], factor / size)
+        self.accumulate_rows([1] * count, [1] * count, lambda number, _: run(number), factor)
+
+    def accumulate_rows(
+        self,
+        num_rows: Sequence[int],
+        row_sizes: Sequence[int],
+        run: Callable[[int, range], object],
+        factor: float,
+    ) -> None:
+        """Works like `accumulate`, for micro-batches that may be cut or differ in size.
+
+        Args:
+            num_rows, row_sizes: See `Assignment`. They must be positive, and the same on all ranks.
+            run: Runs the passes for some rows of the micro-batch with this index.
+        """
+        if not self.is_repeated_everywhere:
+            self._accumulate(num_rows, row_sizes, run, factor)
             return
+        size = self.ranks.size
 
-        def run_own(counts: Sequence[int]) -> None:
-            for index in interleave(range(count), dict(enumerate(map(range, counts))))[self.ranks.rank]:
-                run(index)
+        def run_copy(index: int, _: range) -> None:
+            number = index // size
+            run(number, range(num_rows[number]))
 
-        self._accumulate(count, run_own, factor)
+        # The ranks take turns, so each gets one copy of every micro-batch.
+        copies = [1] * (len(num_rows) * size)
+        self._accumulate(copies, copies, run_copy, factor / size)
 
     def count_rows(self, batch_size: int) -> None:
         """Changes the size of a typical batch, when the trainer begins or ceases to cut by rows."""
         self.shares.change_unit(batch_size)
         self.batch_size = batch_size
+        self._seen_rows = 0
+        self._seen_size = 0
 
     def repeat_everywhere(self) -> None:
         """Makes every rank compute all micro-batches from now on, so that each has one machine's buffers."""
@@ -81,13 +104,16 @@ class WholeMicroBatches(DividedScript):
             f"To use all, {remedy}"
         )
 
-    def accumulate_rows(self, count: int, run: Callable[[slice], object], factor: float) -> None:
-        """Works like `accumulate`, but `run` gets this rank's part of `count` rows."""
-        self._accumulate(count, lambda counts: run(self.own_rows(counts)), factor)
-
-    def _accumulate(self, count: int, run: Callable[[Sequence[int]], object], factor: float) -> None:
+    def _accumulate(
+        self,
+        num_rows: Sequence[int],
+        row_sizes: Sequence[int],
+        run: Callable[[int, range], object],
+        factor: float,
+    ) -> None:
         worker = self.worker
         size = self.ranks.size
+        count = sum(num_rows)
         if self.communicates or self.is_repeated_everywhere:
             self._num_passes = self._num_passes or count
             self.give_each(count, self._num_passes)
@@ -95,9 +121,15 @@ class WholeMicroBatches(DividedScript):
             self.give_each(self._least)
         counts = self.divide(count)
         num_own = counts[self.ranks.rank]
-        timed = self.clock.computing(lambda seconds: self.shares.add_times(num_own, seconds, 0.0))
+        assignment = Assignment(num_rows, counts)
+        if not self.communicates:
+            assignment.balance(row_sizes)
+        own = assignment.rows_of(self.ranks.rank)
+        work = self._count_work(own, num_rows, row_sizes)
+        timed = self.clock.computing(lambda seconds: self.shares.add_times(work, seconds, 0.0))
         with worker.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), timed:
-            run(counts)
+            for number, rows in own.items():
+                run(number, rows)
         if num_own:
             self._used = [each for each in worker.parameters if each.grad is not None]
         elif worker.early_average is not None:
@@ -119,6 +151,13 @@ class WholeMicroBatches(DividedScript):
         if not (is_averaged or worker.gradients):
             for each in self._used or worker.parameters:
                 each.grad = torch.zeros_like(each) if each.requires_grad else None
+
+    def _count_work(self, own: dict[int, range], num_rows: Sequence[int], row_sizes: Sequence[int]) -> float:
+        """Returns this rank's work in rows of the job's mean size, so that long rows do not make it look slow."""
+        self._seen_rows += sum(num_rows)
+        self._seen_size += sum(map(mul, num_rows, row_sizes))
+        own_size = sum(len(rows) * row_sizes[number] for number, rows in own.items())
+        return own_size * self._seen_rows / self._seen_size
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         count = self._num_samples if is_usable else 0

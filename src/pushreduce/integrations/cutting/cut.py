@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Literal, NamedTuple
@@ -74,20 +73,6 @@ class Piece(NamedTuple):
             return len(self.rows) / layout.num_rows(self.whole)
         total = sum(by_row)
         return sum(by_row[self.rows.start : self.rows.stop]) / total if total else 0.0
-
-
-def pieces_of(micro_batches: Sequence[Any], cut: Cut, own: slice) -> Iterator[Piece]:
-    """Yields the pieces that make up some of a step's rows.
-
-    Of two micro-batches with four rows each, rows 3 to 7 are the last row of the first, and all of the second.
-    """
-    ends = itertools.accumulate((cut.layout.num_rows(each) for each in micro_batches), initial=0)
-    for number, (first, end) in enumerate(itertools.pairwise(ends)):
-        rows = range(max(own.start, first) - first, min(own.stop, end) - first)
-        if len(rows) == end - first:
-            yield Piece.uncut(number, micro_batches[number])
-        elif rows:
-            yield Piece(number, micro_batches[number], rows, cut)
 
 
 def combined(operation: Operation, values: Sequence[Any]) -> Any:

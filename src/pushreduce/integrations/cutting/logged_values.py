@@ -27,6 +27,7 @@ class _Term(NamedTuple):
     origin: Origin
     first_row: int
     num_rows: int
+    is_whole: bool
     name: str
     operation: Operation | None
     """It is None if no trial has shown it."""
@@ -61,7 +62,16 @@ class LoggedValues:
             weight = None if reduction.divisor is None else piece.weight_in(reduction)
             operation = known.operation if known else None
             self._terms.append(
-                _Term(origin, piece.rows.start, len(piece.rows), name, operation, weight, value)
+                _Term(
+                    origin,
+                    piece.rows.start,
+                    len(piece.rows),
+                    piece.cut is None,
+                    name,
+                    operation,
+                    weight,
+                    value,
+                )
             )
 
     def merge(self) -> dict[Origin, dict[str, Any]]:
@@ -78,6 +88,9 @@ class LoggedValues:
 
     def _merged(self, terms: Sequence[_Term]) -> Any:
         """Returns a micro-batch's value from those of its pieces."""
+        # Hosts whose batches have just begun to differ may both have computed it. `CutRule` reports that.
+        if whole := next((each for each in terms if each.is_whole), None):
+            return whole.value
         first = terms[0]
         if first.operation is None:
             if not all(is_zero(each.value) for each in terms):

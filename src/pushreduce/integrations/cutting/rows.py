@@ -73,6 +73,11 @@ class Layout(NamedTuple):
         return result
 
 
+def size_of(inputs: Any) -> int:
+    """Returns the number of elements in a micro-batch's tensors, which grows with its padded length."""
+    return sum(each.numel() for _, each in _columns(inputs) if isinstance(each, torch.Tensor))
+
+
 def _is_column(value: Any) -> bool:
     """Returns whether the value has an entry for each row. A collator leaves texts in a list or a tuple."""
     if isinstance(value, torch.Tensor):

@@ -8,6 +8,7 @@ whole.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import fmean
@@ -16,8 +17,8 @@ from typing import Any
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.engine.batches.micro_batches import WholeMicroBatches
 from pushreduce.engine.membership.description import describe_sample
-from pushreduce.integrations.cutting.cut import Cut, Piece, Reduction, pieces_of
-from pushreduce.integrations.cutting.rows import Count, Layout
+from pushreduce.integrations.cutting.cut import Cut, Piece, Reduction
+from pushreduce.integrations.cutting.rows import Count, Layout, size_of
 from pushreduce.integrations.cutting.trial import Verdict, rows_of_pieces, try_cut
 
 _ENOUGH_MICRO_BATCHES = 4
@@ -61,6 +62,9 @@ class CutRule:
         """The reductions that have fitted in all trials."""
         self._shown: set[Count] = set()
         """The counts in which the pieces of a trial have differed."""
+        self._checksum_of_sizes = 0
+        """A checksum of the sizes of all micro-batches since the last comparison."""
+        self._have_batches_differed = False
         self.cut: Cut | None = None
         """The cut of the present step, or None if its micro-batches are whole."""
 
@@ -85,7 +89,9 @@ class CutRule:
             is_last: Whether the step is known to be the last of the training.
         """
         self._num_steps += 1
-        is_compared = begins_epoch or self._num_steps.bit_count() == 1
+        sizes = [size_of(each) for each in micro_batches]
+        self._checksum_of_sizes = zlib.crc32(repr(sizes).encode(), self._checksum_of_sizes)
+        is_compared = begins_epoch or is_last or self._num_steps.bit_count() == 1
         is_alike = not is_compared or self._have_same_batches(micro_batches)
         if self._is_whole:
             return
@@ -111,27 +117,28 @@ class CutRule:
 
     def compute(self, micro_batches: Sequence[Any], run: Callable[[Piece], object], factor: float) -> None:
         """Runs this rank's pieces. See `WholeMicroBatches.accumulate` for the result and for `factor`."""
-        if self._is_whole:
-            self._source.accumulate(
-                len(micro_batches), lambda number: run(Piece.uncut(number, micro_batches[number])), factor
-            )
-            return
-        cut = self.cut or Cut(self._layout, Reduction(), {})
+        num_rows = [1 if self._is_whole else self._layout.num_rows(each) for each in micro_batches]
 
-        def run_rows(own: slice) -> None:
-            for piece in pieces_of(micro_batches, cut, own):
-                if self.cut is not None:
-                    run(piece)
-                elif piece.rows.start == 0:  # Without a verdict, the rank with the first row computes all.
-                    run(Piece.uncut(piece.number, piece.whole))
+        def run_rows(number: int, rows: range) -> None:
+            if self.cut is not None and len(rows) < num_rows[number]:
+                run(Piece(number, micro_batches[number], rows, self.cut))
+            elif rows.start == 0:  # Without a verdict, the rank with the first row computes all.
+                run(Piece.uncut(number, micro_batches[number]))
 
-        self._source.accumulate_rows(sum(map(self._layout.num_rows, micro_batches)), run_rows, factor)
+        self._source.accumulate_rows(num_rows, self._row_sizes(micro_batches, num_rows), run_rows, factor)
+
+    def _row_sizes(self, micro_batches: Sequence[Any], num_rows: Sequence[int]) -> list[int]:
+        """Returns the size of a row of each micro-batch, or one size for all if the ranks might not agree on them."""
+        sizes = [max(size_of(each) // count, 1) for each, count in zip(micro_batches, num_rows, strict=True)]
+        return [round(fmean(sizes))] * len(sizes) if self._have_batches_differed else sizes
 
     def _have_same_batches(self, micro_batches: Sequence[Any]) -> bool:
-        """Compares the first micro-batch between the ranks, and names a difference. It is collective."""
-        own = describe_sample(micro_batches[0])
+        """Compares the ranks' first micro-batches and all recent sizes, and names a difference. It is collective."""
+        own = describe_sample(micro_batches[0]), self._checksum_of_sizes
+        self._checksum_of_sizes = 0
         are_same = len(set(self._source.worker.coordinator.meet("the comparison of batches", own))) == 1
         if not are_same:
+            self._have_batches_differed = True
             self._source.note_difference(
                 "each host draws its own batches, because the loaders have other workers or an unseeded generator"
             )

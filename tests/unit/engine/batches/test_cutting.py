@@ -9,7 +9,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 
-from pushreduce.integrations.cutting.cut import MEAN_OVER_ROWS, Cut, Reduction, pieces_of, weighing_gradients
+from pushreduce.engine.batches.assignment import Assignment
+from pushreduce.integrations.cutting.cut import MEAN_OVER_ROWS, Cut, Piece, Reduction, weighing_gradients
 from pushreduce.integrations.cutting.rows import Count, Layout
 from pushreduce.integrations.cutting.saved_state import SavedState
 from pushreduce.integrations.cutting.trial import try_cut
@@ -172,8 +173,10 @@ def test_the_weighted_pieces_of_a_step_have_its_gradient(inputs):
     expected = model.weight.grad
     model.zero_grad()
     cut = Cut(Layout(), Reduction("sum", Count("labels", "labels")), {})
-    for own in (slice(0, 5), slice(5, 8), slice(8, 12)):
-        for piece in pieces_of([inputs, inputs], cut, own):
+    assignment = Assignment([6, 6], [5, 3, 4])
+    for rank in range(3):
+        for number, own in assignment.rows_of(rank).items():
+            piece = Piece(number, inputs, own, cut)
             rows = piece.inputs()
             with weighing_gradients(model, piece.weight):
                 of_labels(model(rows["features"]), rows).backward()

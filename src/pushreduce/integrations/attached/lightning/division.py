@@ -139,7 +139,11 @@ class Division:
         if not (self._has_logged or self._reads_outputs or is_due or may_skip_step):
             return [None] * len(micro_batches)
         records = self._merge()
-        present = [records.pop(Origin(self._num_steps, number)) for number in range(len(micro_batches))]
+        # Hosts whose batches have just begun to differ may leave a micro-batch out, but its hooks need outputs.
+        # `CutRule` reports that.
+        stand_in = records[max(records)]
+        origins = [Origin(self._num_steps, number) for number in range(len(micro_batches))]
+        present = [records.pop(each, stand_in) for each in origins]
         self._deliver_late(list(records.values()))
         return list(present)
 

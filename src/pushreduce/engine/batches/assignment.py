@@ -1,0 +1,145 @@
+"""Assigns a step's rows to the ranks, so that no rank gets most of the long ones.
+
+The ranks' speeds decide how many rows each gets, and this module decides which. Two ranks that take turns on
+micro-batches of 400, 100, 300 and 200 tokens would compute 700 and 300 tokens. After one swap, both compute 500.
+
+A swap never changes a rank's number of rows. So it costs little if a pass takes as long for short rows as for long
+ones, as on a GPU that waits for its CPU.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import islice, product
+from typing import NamedTuple
+
+from pushreduce.algorithms.base.batch_queue import interleave
+
+_COST_OF_PASS = 0.1
+"""The assumed fixed cost of a pass, as a share of a mean micro-batch. It prevents cuts that would gain little."""
+_MIN_GAIN = 1.01
+"""A swap must speed up the later of its two ranks by this factor."""
+
+
+class _Swap(NamedTuple):
+    """An exchange of `num_rows` rows of the micro-batch `given` for as many of the micro-batch `taken`."""
+
+    given: int
+    taken: int
+    num_rows: int
+
+    def of_partner(self) -> _Swap:
+        """Returns the same exchange as the other rank sees it."""
+        return _Swap(self.taken, self.given, self.num_rows)
+
+
+class _Load:
+    """The rows of one rank, and the cost of computing them. See `Assignment.balance` for `row_sizes`.
+
+    Costs are integers, so that all hosts get the same sums, whatever their versions of Python.
+    """
+
+    def __init__(self, rows: Counter[int], row_sizes: Sequence[int], cost_of_pass: int) -> None:
+        self._rows = rows
+        self._row_sizes = row_sizes
+        self._cost_of_pass = cost_of_pass
+        # A rank has time for its rows, but not for one more. Measured speeds would depend on the earlier swaps.
+        self._speed = rows.total() + 0.5
+        self._cost = _size_of(rows, row_sizes) + cost_of_pass * len(rows)
+
+    def duration(self) -> float:
+        """Returns the rank's expected time, in a unit that all ranks share."""
+        return self._cost / self._speed
+
+    def relieve_with(self, partner: _Load) -> bool:
+        """Makes the best swap with a rank that finishes earlier, and returns whether any was worth making."""
+
+        def later_after(swap: _Swap) -> float:
+            own = self._cost_after(swap) / self._speed
+            its = partner._cost_after(swap.of_partner()) / partner._speed
+            return max(own, its)
+
+        best = min(self._swaps_with(partner), key=later_after, default=None)
+        if best is None or _MIN_GAIN * later_after(best) >= self.duration():
+            return False
+        self._apply(best)
+        partner._apply(best.of_partner())
+        return True
+
+    def _swaps_with(self, partner: _Load) -> Iterator[_Swap]:
+        """Yields for each pair of micro-batches the largest swap, and the one that best evens out the two ranks."""
+        even_cost = (self._cost + partner._cost) * self._speed / (self._speed + partner._speed)
+        for given, taken in product(self._rows, partner._rows):
+            saved_per_row = self._row_sizes[given] - self._row_sizes[taken]
+            if saved_per_row <= 0:
+                continue
+            most = min(self._rows[given], partner._rows[taken])
+            yield _Swap(given, taken, most)
+            needed = round((self._cost - even_cost) / saved_per_row)
+            if 0 < needed < most:
+                yield _Swap(given, taken, needed)
+
+    def _cost_after(self, swap: _Swap) -> int:
+        cost = self._cost + swap.num_rows * (self._row_sizes[swap.taken] - self._row_sizes[swap.given])
+        if swap.taken not in self._rows:
+            cost += self._cost_of_pass
+        if swap.num_rows == self._rows[swap.given]:
+            cost -= self._cost_of_pass
+        return cost
+
+    def _apply(self, swap: _Swap) -> None:
+        self._cost = self._cost_after(swap)
+        self._rows[swap.taken] += swap.num_rows
+        self._rows[swap.given] -= swap.num_rows
+        if not self._rows[swap.given]:
+            del self._rows[swap.given]
+
+
+class Assignment:
+    """The rows that each rank computes of each micro-batch of a step.
+
+    At first, the ranks take turns on micro-batches that stay whole. Of others they get consecutive rows, which needs
+    the fewest cuts.
+
+    Args:
+        num_rows: The rows of each micro-batch. One that stays whole counts as one row.
+        counts: The rows of each rank, which have the same sum.
+    """
+
+    def __init__(self, num_rows: Sequence[int], counts: Sequence[int]) -> None:
+        if max(num_rows) == 1:
+            turns = {rank: range(count) for rank, count in enumerate(counts)}
+            by_rank = list(interleave(range(len(num_rows)), turns).values())
+        else:
+            numbers = (number for number, count in enumerate(num_rows) for _ in range(count))
+            by_rank = [list(islice(numbers, count)) for count in counts]
+        self._rows_by_rank = [Counter(each) for each in by_rank]
+
+    def balance(self, row_sizes: Sequence[int]) -> None:
+        """Swaps rows for as long as that relieves the rank that would finish last.
+
+        Args:
+            row_sizes: The size of a row of each micro-batch, with its padding.
+        """
+        if len(set(row_sizes)) == 1:
+            return
+        total = sum(_size_of(each, row_sizes) for each in self._rows_by_rank)
+        cost_of_pass = round(_COST_OF_PASS * total / len(row_sizes))
+        loads = [_Load(each, row_sizes, cost_of_pass) for each in self._rows_by_rank if each]
+        while True:
+            *earlier, last = sorted(loads, key=_Load.duration)
+            if not any(last.relieve_with(each) for each in earlier):
+                return
+
+    def rows_of(self, rank: int) -> dict[int, range]:
+        """Returns a rank's rows by the number of their micro-batch, in the order of the step."""
+        rows = {}
+        for number, count in sorted(self._rows_by_rank[rank].items()):
+            first = sum(each[number] for each in self._rows_by_rank[:rank])
+            rows[number] = range(first, first + count)
+        return rows
+
+
+def _size_of(rows: Counter[int], row_sizes: Sequence[int]) -> int:
+    return sum(count * row_sizes[number] for number, count in rows.items())

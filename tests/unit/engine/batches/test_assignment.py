@@ -1,0 +1,113 @@
+"""Rows of uneven length are spread over the ranks, and each is still computed once. All times are virtual."""
+
+import random
+
+import pytest
+import torch
+from torch import nn
+
+from pushreduce import DistributedOptimizer
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.batches.assignment import Assignment
+from pushreduce.integrations.cutting.cut import Cut, Reduction
+from pushreduce.integrations.cutting.logged_values import LoggedValues
+from pushreduce.integrations.cutting.rows import Layout
+from pushreduce.integrations.cutting.rule import CutRule
+
+SECONDS_PER_TOKEN = 0.01
+
+
+def balanced(num_rows, counts, sizes):
+    assignment = Assignment(num_rows, counts)
+    assignment.balance(sizes)
+    return [assignment.rows_of(rank) for rank in range(len(counts))]
+
+
+def padded_lengths(generator, count):
+    """Returns the lengths of micro-batches of two rows, which vary as those of chats do."""
+    pairs = [[generator.lognormvariate(0, 0.6) for _ in range(2)] for _ in range(count)]
+    return [round(32 * min(max(each), 4)) for each in pairs]
+
+
+def test_every_row_is_assigned_once_and_each_rank_keeps_its_count():
+    generator = random.Random(0)
+    for _ in range(200):
+        most = generator.choice([1, 2, 8])
+        num_rows = [generator.randint(1, most) for _ in range(generator.randint(1, 10))]
+        owners = generator.choices(range(5), k=sum(num_rows))
+        counts = [owners.count(rank) for rank in range(5)]
+        by_rank = balanced(num_rows, counts, padded_lengths(generator, len(num_rows)))
+        assert [sum(map(len, each.values())) for each in by_rank] == counts
+        for number, count in enumerate(num_rows):
+            assert [row for each in by_rank for row in each.get(number, ())] == list(range(count))
+
+
+def test_a_micro_batch_is_not_cut_for_a_small_gain():
+    assert balanced([8, 8], [8, 8], [100, 110]) == [{0: range(8)}, {1: range(8)}]
+    assert balanced([8, 8], [8, 8], [100, 300])[0] == {0: range(4), 1: range(4)}
+
+
+def train(num_ranks, lengths_of, num_steps, repeats=False):
+    """Returns each rank's weights, its tokens in each step, and its measured time for a whole step."""
+
+    def body(communicator):
+        model = nn.Linear(1, 1, bias=False, dtype=torch.float64)
+        nn.init.zeros_(model.weight)
+        plain = torch.optim.SGD(model.parameters(), lr=1.0)
+        optimizer = DistributedOptimizer(
+            plain, model, "allreduce", communicator=communicator, divide_batches=True
+        )
+        source = optimizer.batches.divide_micro_batches(8)
+        if repeats:
+            source.repeat_everywhere()
+        rule = CutRule(source, Layout(), Cut(Layout(), Reduction(), {}), [], "accumulation")
+        logged = LoggedValues(source)
+        tokens = []
+
+        def run(piece):
+            rows = piece.inputs()
+            tokens[-1] += rows.numel()
+            communicator.clock.sleep(SECONDS_PER_TOKEN * rows.numel())
+            model(rows).sum().backward()
+            logged.add(len(tokens), piece, {"sums": rows.sum((1, 2))})
+
+        for step in range(num_steps):
+            tokens.append(0)
+            values = torch.tensor([1.0, 2.0], dtype=torch.float64).view(2, 1, 1)
+            batches = [values.expand(2, each, 1) for each in lengths_of(communicator.rank, step)]
+            rule.review(batches, None, begins_epoch=False, is_last=step == num_steps - 1)
+            rule.compute(batches, run, num_ranks)
+            optimizer.step()
+            optimizer.zero_grad()
+        logged.merge()
+        optimizer.finish()
+        return model.weight.item(), tokens, source.shares.own_speed.seconds_for(source.batch_size)
+
+    return zip(*SimulatedCluster(num_ranks).run(body), strict=True)
+
+
+@pytest.mark.parametrize(("num_ranks", "busy_share"), [(2, 0.97), (4, 0.93)])
+def test_ranks_stay_busy_and_take_one_machines_steps(num_ranks, busy_share):
+    generator = random.Random(0)
+    lengths = [padded_lengths(generator, 8) for _ in range(20)]
+    weights, tokens, seconds = train(num_ranks, lambda _, step: lengths[step], 20)
+    total_length = sum(map(sum, lengths))
+    assert weights == pytest.approx([-3 * total_length] * num_ranks)
+    assert 2 * total_length / num_ranks >= busy_share * sum(map(max, *tokens))
+    assert seconds == pytest.approx([SECONDS_PER_TOKEN * 2 * total_length / 20] * num_ranks, rel=0.03)
+
+
+def test_ranks_that_repeat_a_step_compute_all_of_it():
+    weights, tokens, _ = train(2, lambda *_: range(1, 9), 3, repeats=True)
+    assert weights == pytest.approx([-3 * 36 * 3] * 2)
+    assert tokens == ([72] * 3,) * 2
+
+
+def test_sizes_that_differ_between_two_comparisons_are_reported_and_end_the_swaps(capfd):
+    def lengths_of(rank, step):
+        return [10] * 8 if (rank, step) == (1, 2) else [30, 10] * 4
+
+    weights, tokens, _ = train(2, lengths_of, 4)
+    assert "each host draws its own batches" in capfd.readouterr().err
+    assert weights[0] == weights[1]
+    assert tokens[0] == [160, 160, 160, 240]
