@@ -6,6 +6,8 @@ import pytest
 import torch
 
 from pushreduce.communication.interface import compressed_average
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import CorruptMessageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedCommunicator
 from pushreduce.compression.formats import format_named
@@ -45,6 +47,24 @@ def test_the_mean_and_the_residuals_add_up_to_the_values(ranks, name):
 
     for means in ranks.run(body):
         assert all(each == means[0] for each in means)
+
+
+@pytest.mark.parametrize("name", ["4bit:hadamard", "topk:0.25"])
+@pytest.mark.usefixtures("small_chunks")
+def test_a_deferred_mean_and_its_errors_equal_the_immediate_ones(ranks, name):
+    def body(communicator):
+        errors = values_of(communicator.rank, 12_345)
+        expected = torch.empty_like(errors)
+        communicator.average_compressed_async(errors, "x", format_named(name), out=expected).wait()
+        for backend in (type(communicator), Communicator):  # A user's own backend inherits the second.
+            buffer = values_of(communicator.rank, 12_345)
+            mean = DeferredMean()
+            backend.average_deferred_async(communicator, buffer, "x", format_named(name), mean).wait()
+            assert torch.equal(buffer, errors)
+            mean.write()
+            assert torch.equal(buffer, expected)
+
+    ranks.run(body)
 
 
 @pytest.mark.parametrize(("name", "stage"), [("2bit", "encode"), ("2bit", "reduce"), ("topk:0.25", "reduce")])

@@ -76,6 +76,32 @@ def test_ranks_with_the_same_gradients_take_the_steps_of_one_process(kind, dtype
         torch.testing.assert_close(result, alone, rtol=0, atol=0)
 
 
+def test_a_provisional_step_in_portions_equals_a_whole_one(monkeypatch):
+    monkeypatch.setattr("pushreduce.algorithms.pipesgd.forecast._MIN_PORTION_ELEMENTS", 1)
+
+    def body(ranks):
+        dtypes = [torch.float32, torch.bfloat16] * 3
+        model = torch.nn.ParameterList(torch.linspace(1, 2, 8, dtype=each) for each in dtypes)
+        plain = torch.optim.AdamW(model.parameters(), 1 / 16)
+        optimizer = wrap(plain, model, ranks)
+        weights = []
+        for _ in range(4):
+            optimizer.zero_grad()
+            sum(each.square().sum() for each in model).backward()
+            optimizer.step()
+            if ranks is not None and weights:
+                with optimizer.algorithm.without_forecast():
+                    torch.testing.assert_close(list(model), weights[-1], rtol=0, atol=0)
+            weights.append([each.detach().clone() for each in model])
+        if ranks is not None:
+            optimizer.finish()
+        return weights, [plain.state[each] for each in model]
+
+    alone = body(None)
+    for result in SimulatedCluster(2).run(body):
+        torch.testing.assert_close(result, alone, rtol=0, atol=0)
+
+
 def gradient_of(rank, number, x):
     return x - np.random.default_rng([rank, number]).standard_normal(len(x))
 

@@ -45,7 +45,7 @@ _MAX_FAST_RATIO = 1.5
 """A worker keeps up with the fastest if its steps take at most this many times as long."""
 _MAX_EXTRA_COPIES = 4
 """Local steps need no more copies of the float32 weights than this, with their intermediate results."""
-_COPIES_OF_FORECAST = 14
+_COPIES_OF_FORECAST = 6
 _FOR_ONE_SHARDED_HOST = Candidate("lasgd", {"worker": "host"})  # Alone, it only runs the optimizer.
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
 _MAX_PLAIN_MOMENTUM, _MAX_NESTEROV_MOMENTUM = 0.5, 0.9

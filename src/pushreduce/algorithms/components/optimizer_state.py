@@ -7,7 +7,7 @@ tensor but lies in CUDA's managed memory, which the GPU's kernels can reach.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from contextlib import contextmanager
 from copy import deepcopy
 
@@ -27,7 +27,9 @@ def computing_device(tensor: torch.Tensor) -> torch.device:
 
 
 @contextmanager
-def keeping_state(optimizer: torch.optim.Optimizer, *, offloads: bool = False) -> Iterator[None]:
+def keeping_state(
+    optimizer: torch.optim.Optimizer, *, offloads: bool = False, untouched: Set[torch.Tensor] = frozenset()
+) -> Iterator[None]:
     """Returns a context that undoes all changes to the optimizer's state.
 
     The optimizer works on copies of ordinary tensors, which saves copying them back. It keeps a tensor that has
@@ -35,10 +37,12 @@ def keeping_state(optimizer: torch.optim.Optimizer, *, offloads: bool = False) -
 
     Args:
         offloads: Whether to back up all tensors in host memory instead, which is slower.
+        untouched: The parameters whose state will not change, and so needs no copy.
     """
     entries = {
         parameter: {key: each if torch.is_tensor(each) else deepcopy(each) for key, each in state.items()}
         for parameter, state in optimizer.state.items()
+        if parameter not in untouched
     }
     tensors = {each for state in entries.values() for each in state.values() if torch.is_tensor(each)}
     copies = {} if offloads else _copies_of([each for each in tensors if is_plain(each) and not vars(each)])
@@ -46,7 +50,8 @@ def keeping_state(optimizer: torch.optim.Optimizer, *, offloads: bool = False) -
         each: each.detach().to("cpu" if offloads else each.device, copy=True)
         for each in tensors - copies.keys()
     }
-    for state in optimizer.state.values():
+    for parameter in entries:
+        state = optimizer.state[parameter]
         state.update({key: copies.get(each, each) for key, each in state.items() if torch.is_tensor(each)})
     try:
         yield
@@ -54,7 +59,7 @@ def keeping_state(optimizer: torch.optim.Optimizer, *, offloads: bool = False) -
         with torch.no_grad():
             for each, backup in backups.items():
                 each.copy_(backup)
-        for parameter in optimizer.state.keys() - entries.keys():
+        for parameter in optimizer.state.keys() - entries.keys() - untouched:
             del optimizer.state[parameter]
         for parameter, state in entries.items():
             optimizer.state[parameter].clear()

@@ -7,11 +7,11 @@ from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 def _memory_model_sizes(settings: PipeSGDSettings) -> float:
     """Returns the memory of the pipeline and its residuals, plus a copy each for damping and look-ahead.
 
-    Low-rank compression needs only one residual and the decompressed gradients. A forecast needs three copies of the
-    weights and one of the optimizer's state, for which Adam's is counted.
+    Low-rank compression needs only one residual and the decompressed gradients. A forecast needs two messages, a copy
+    of the weights, and a quarter of the optimizer's state, for which Adam's is counted.
     """
     if settings.forecast:
-        return 7.0 + 3.0 * settings.is_compressed
+        return 4.5 if settings.is_compressed else 3.5
     pipeline = (settings.pipeline_steps + 1.0) * (1 + settings.is_compressed)
     return (
         (2.0 if settings.chosen_compression.rank else pipeline)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -17,7 +17,10 @@ from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.compression.error_feedback import views_of
 
 _KNOWN_MODULES = ("torch.optim.", "bitsandbytes.", "transformers.", "pushreduce.")
-"""A step of their optimizers changes only the parameters and the entries of `state`."""
+"""A step of their optimizers changes only the parameters and the entries of `state`, for each parameter by itself."""
+_NUM_PORTIONS = 4
+_MIN_PORTION_ELEMENTS = 1 << 22
+"""The provisional step runs on a portion of the parameters at a time, because it needs a copy of their state."""
 
 
 def irreversible_part(optimizer: torch.optim.Optimizer) -> str:
@@ -33,7 +36,8 @@ def irreversible_part(optimizer: torch.optim.Optimizer) -> str:
 class Forecast:
     """Moves the parameters between the shared weights and this rank's forecast of the next ones.
 
-    It stores both and the `writes`, and during `make` a copy of the optimizer's state.
+    It owns one copy of the weights. While a forecast is in place, that copy holds the forecast without the script's
+    writes, and borrowed memory holds the shared weights. Otherwise the copy holds the `writes`.
 
     Raises:
         UsageError: if the optimizer's step may not be reversible.
@@ -47,58 +51,74 @@ class Forecast:
             )
         self._flat = flat
         self._optimizer = optimizer
-        self._shared = [torch.empty_like(each) for each in flat.buffers]
-        self._forecast = [torch.empty_like(each) for each in flat.buffers]
-        self._is_in_place = False
-        self.writes = [torch.zeros_like(each) for each in flat.buffers]
-        """The sum of a script's changes between steps, such as a clamp's. It is added to each forecast."""
+        self._portions = _in_portions(flat.parameters)
+        self._shared: torch.Tensor | None = None
+        """The shared weights as a payload. It is None unless a forecast is in place."""
+        self._copies = [torch.zeros_like(each) for each in flat.buffers]
 
-    def make(self, *, has_gradients: bool) -> None:
-        """Takes a step with the gradients in `.grad`. Neither the optimizer's state nor its hooks see that."""
-        torch_private.foreach_copy_(self._shared, self._flat.buffers)
+    @property
+    def writes(self) -> list[torch.Tensor]:
+        """The sum of a script's changes between steps, such as a clamp's. It is added to each forecast."""
+        assert self._shared is None
+        return self._copies
+
+    def make(self, memory: torch.Tensor, *, has_gradients: bool) -> None:
+        """Takes a step with the gradients in `.grad`. Neither the optimizer's state nor its hooks see that.
+
+        Args:
+            memory: A payload that nothing else may use until the forecast is retracted.
+        """
+        self._flat.copy_to(memory)
         try:
             if has_gradients:
                 self._step()
         finally:  # A script may go on after it has run out of memory.
-            torch_private.foreach_copy_(self._forecast, self._flat.buffers)
             for buffer, writes in zip(self._flat.buffers, self.writes, strict=True):
                 buffer.add_(writes)
-            self._is_in_place = True
+            self._subtract_copies_from_weights()
+            self._shared = memory
 
     def _step(self) -> None:
-        rank_local = set(parameters_of(self._optimizer)) - set(self._flat.parameters)
-        with without_gradients(rank_local):
-            for part in parts_of(self._optimizer):
-                with keeping_state(part), torch_private.without_step_hooks(part):
+        for part in parts_of(self._optimizer):
+            parameters = set(parameters_of(part))
+            for portion in self._portions:
+                others = parameters - portion
+                with (
+                    without_gradients(others),
+                    keeping_state(part, untouched=others),
+                    torch_private.without_step_hooks(part),
+                ):
                     part.step()
+
+    def _subtract_copies_from_weights(self) -> None:
+        """Turns the stored writes into the forecast or the reverse, because the weights are the sum of both."""
+        for buffer, copy in zip(self._flat.buffers, self._copies, strict=True):
+            torch.sub(buffer, copy, out=copy)
 
     def retract(self) -> None:
         """Restores the shared weights, and keeps a script's changes in `writes`."""
-        if not self._is_in_place:
+        if self._shared is None:
             return
-        for buffer, forecast, writes in zip(self._flat.buffers, self._forecast, self.writes, strict=True):
-            torch.sub(buffer, forecast, out=writes)
-        torch_private.foreach_copy_(self._flat.buffers, self._shared)
-        self._is_in_place = False
+        self._subtract_copies_from_weights()
+        self._flat.copy_from(self._shared)
+        self._shared = None
 
     @contextmanager
     def set_aside(self) -> Iterator[None]:
-        """Restores the shared weights for a while."""
-        was_in_place = self._is_in_place
-        self.retract()
+        """Restores the shared weights for a while, in which they may only be read."""
+        if self._shared is None:
+            yield
+            return
+        forecast = self._flat.host_copies()
+        self._flat.copy_from(self._shared)
         try:
             yield
         finally:
-            if was_in_place:
-                for buffer, forecast, writes in zip(
-                    self._flat.buffers, self._forecast, self.writes, strict=True
-                ):
-                    torch.add(forecast, writes, out=buffer)
-                self._is_in_place = True
+            self._flat.restore(forecast)
 
     def discard(self) -> list[nn.Parameter]:
         """Restores the shared weights, drops the `writes`, and returns the parameters that had none."""
-        if not self._is_in_place:
+        if self._shared is None:
             return []
         self.retract()
         untouched = [
@@ -110,3 +130,17 @@ class Forecast:
         for each in self.writes:
             each.zero_()
         return untouched
+
+
+def _in_portions(parameters: Sequence[nn.Parameter]) -> list[set[nn.Parameter]]:
+    """Divides the parameters into a few sets of about equal size. A small model stays one."""
+    enough = max(sum(each.numel() for each in parameters) / _NUM_PORTIONS, _MIN_PORTION_ELEMENTS)
+    portions: list[set[nn.Parameter]] = [set()]
+    num_elements = 0
+    for parameter in parameters:
+        if num_elements >= enough:
+            portions.append(set())
+            num_elements = 0
+        portions[-1].add(parameter)
+        num_elements += parameter.numel()
+    return portions

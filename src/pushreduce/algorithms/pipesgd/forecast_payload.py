@@ -21,6 +21,8 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.averaged_gradients import Contributions, own_gradients
 from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.staging import Staging
 from pushreduce.compression.compressors import CombinedHandle
 from pushreduce.compression.error_feedback import ErrorFeedback, views_of
 from pushreduce.compression.formats import format_named
@@ -44,7 +46,11 @@ class Rounding:
 
 
 class ForecastPayload:
-    """One slot of the pipeline, with the methods of `ElementwisePayload`. No kernel is launched per parameter."""
+    """One slot of the pipeline, with the methods of `ElementwisePayload`. No kernel is launched per parameter.
+
+    Its only vector is `message`. That holds in turn the weighted gradient, the errors of rounding it, and the mean. It
+    is free from the update with that mean until the next `write`.
+    """
 
     def __init__(self, algorithm: Algorithm, rounding: Rounding | None) -> None:
         self._algorithm = algorithm
@@ -53,11 +59,12 @@ class ForecastPayload:
         self._finite = algorithm.new_finite_check()
         self.contributions = Contributions(self._parameters, algorithm.optimizer)
         self.num_elements = self.contributions.num_elements
-        self._message = message = algorithm.parameters.new_payload()
+        self.message = message = algorithm.parameters.new_payload()
         self._parts = views_of(message, self._parameters)
-        self._mean = torch.empty_like(message) if rounding else message
-        self._means = views_of(self._mean, self._parameters)
+        self._mean = DeferredMean()
         self._sent_while_idle: torch.Tensor | None = None
+        """A copy of the message in host memory, if this rank had no gradient."""
+        self._staging = Staging(message.device, len(message))
         self.num_bytes = rounding.format.num_bytes(len(message)) if rounding else message.nbytes
 
     @torch.no_grad()
@@ -66,43 +73,51 @@ class ForecastPayload:
         contributions.copy_(torch.tensor(own, dtype=payload.dtype, device="cpu"))
         gradients = own_gradients(self._parameters, weight)
         if len(gradients) < len(self._parameters):
-            self._message.zero_()
+            self.message.zero_()
         if gradients:
             torch_private.foreach_copy_([self._parts[index] for index in gradients], list(gradients.values()))
-            self._message.mul_(weight)
+            self.message.mul_(weight)
         if not self._algorithm.updater.tolerates_non_finite:
-            self._algorithm.check_finite(self._finite, [self._message])
+            self._algorithm.check_finite(self._finite, [self.message])
         self._sent_while_idle = None
         if self._rounding and weight:
             expected = weight / (self._algorithm.relative_batch_size or 1.0)
-            self._message.add_(self._rounding.residual, alpha=_RETURNED_SHARE * expected)
+            self.message.add_(self._rounding.residual, alpha=_RETURNED_SHARE * expected)
             self._rounding.residual.mul_(1 - _RETURNED_SHARE)
         elif self._rounding:
-            self._sent_while_idle = self._rounding.residual * (_RETURNED_SHARE * self._rounding.mean_weight)
-            self._message.copy_(self._sent_while_idle)
+            share = _RETURNED_SHARE * self._rounding.mean_weight
+            torch.mul(self._rounding.residual, share, out=self.message)
+            self._sent_while_idle = self._staging.empty(len(self.message), self.message.dtype)
+            self._sent_while_idle.copy_(self.message, non_blocking=self.message.is_cuda)
 
     def average_async(self, weight: float, name: str, counters: Handle) -> Handle:
         ranks = self._algorithm.communicator
         if self._rounding:
-            handle = ranks.average_compressed_async(
-                self._message, name, self._rounding.format, out=self._mean
-            )
+            self._mean.discard()  # The slot's last round may have been dropped.
+            handle = ranks.average_deferred_async(self.message, name, self._rounding.format, self._mean)
         else:
-            handle = ranks.average_async(self._message, name, out=self._mean)
+            handle = ranks.average_async(self.message, name, out=self.message)
         return CombinedHandle([counters, handle], handle.wait)
 
     def read(self, num_samples: int, payload: torch.Tensor, reduced: torch.Tensor) -> None:
         *presences, mean_weight = reduced.tolist()
-        self._mean.div_(mean_weight)
-        if self._sent_while_idle is not None:
-            self._message.sub_(self._sent_while_idle)
         if self._rounding:
-            self._rounding.mean_weight = mean_weight
-            self._rounding.residual.add_(self._message, alpha=1 / mean_weight)
-            unused = {index: each for index, each in enumerate(self._means) if not presences[index]}
+            self._keep_errors(self._rounding, mean_weight)
+            self._mean.write()
+        self.message.div_(mean_weight)
+        if self._rounding:
+            unused = {index: each for index, each in enumerate(self._parts) if not presences[index]}
             self._rounding.feedback.add(unused)
-        by_dtype = {self._mean.dtype: self._means}
+        by_dtype = {self.message.dtype: self._parts}
         for dtype in {each.dtype for each in self._parameters} - by_dtype.keys():
-            by_dtype[dtype] = views_of(self._mean.to(dtype), self._parameters)
+            by_dtype[dtype] = views_of(self.message.to(dtype), self._parameters)
         gradients = [by_dtype[each.dtype][index] for index, each in enumerate(self._parameters)]
         self.contributions.place(gradients, reduced, num_samples)
+
+    def _keep_errors(self, rounding: Rounding, mean_weight: float) -> None:
+        """Adds the errors that the average has left in `message` to the residual."""
+        if self._sent_while_idle is not None:
+            for errors, sent in self._staging.pieces(self.message, self._sent_while_idle):
+                errors.sub_(sent)
+        rounding.mean_weight = mean_weight
+        rounding.residual.add_(self.message, alpha=1 / mean_weight)

@@ -58,7 +58,8 @@ class ForecastingPipeSGD(PipeSGD):
     def _new_slots(self, num_slots: int, seed: int) -> Sequence[Slot]:
         if self.forecasts and self.settings.is_compressed:
             self._rounding = Rounding(self, self.settings.chosen_compression)
-        return [ForecastPayload(self, self._rounding) for _ in range(num_slots)]
+        self._slots = [ForecastPayload(self, self._rounding) for _ in range(num_slots)]
+        return self._slots
 
     def _step(self, num_samples: int) -> None:
         if not self.forecasts:
@@ -68,10 +69,11 @@ class ForecastingPipeSGD(PipeSGD):
             self._forecast.retract()
         super()._step(num_samples)
         has_gradients = self._in_flight[-1].num_samples > 0
+        free_slot = self._slots[(self._round + len(self._in_flight)) % len(self._slots)]
         with self._timed("local_update_seconds"):
             if has_gradients:
                 self.updater.clip()
-            self._forecast.make(has_gradients=has_gradients)
+            self._forecast.make(free_slot.message, has_gradients=has_gradients)
         if has_gradients:
             self._record("forecast", learning_rate=self._learning_rate)
 

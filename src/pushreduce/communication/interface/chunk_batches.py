@@ -36,8 +36,8 @@ def batches(average: CompressedAverage, max_chunks: int | None = None) -> list[B
     """Divides the chunks into batches, which have no memory for their messages yet."""
     if not (chunks := average.chunks()):
         return []
-    # Values are stored in host memory if the GPU has little room.
-    fewest = 1 if average.is_staged else _MIN_ELEMENTS
+    saves_memory = average.is_staged or average.deferred is not None
+    fewest = 1 if saves_memory else _MIN_ELEMENTS
     num_elements = min(max(len(average.buffer) // _NUM_BATCHES + 1, fewest), _MAX_ELEMENTS)
     length = min(-(-num_elements // chunks[0].stop), max_chunks or _MAX_CHUNKS, _MAX_CHUNKS)
     return [Batch(average, chunks[first : first + length]) for first in range(0, len(chunks), length)]
@@ -65,6 +65,7 @@ class Batch:
     """
 
     def __init__(self, average: CompressedAverage, chunks: Sequence[Chunk]) -> None:
+        self._average = average
         self.chunks, self._format = chunks, average.wire_format
         self._rank, self._size, self._staging = average.rank, average.size, Staging(average.device)
         elements = slice(chunks[0].start, chunks[-1].stop)
@@ -107,16 +108,20 @@ class Batch:
 
     @torch.inference_mode()
     def decode(self) -> None:
-        """Writes the chunks' mean."""
-        by_chunk = [chunk.checked_means() for chunk in self.chunks]
+        """Delivers the chunks' mean."""
+        messages = [each for chunk in self.chunks for each in chunk.checked_means()]
+        self._average.deliver(self._write_mean, messages)
+
+    def _write_mean(self, messages: list[torch.Tensor]) -> None:
+        """Decodes the messages, which are ordered by chunk and then by sender."""
         if not self._format.is_sparse:
             with self._staging.fetched(self._mean, writes=1, creates=1) as (mean,):
-                self._all.decode([each for messages in by_chunk for each in messages], mean)
+                self._all.decode(messages, mean)
             return
         values = torch.empty_like(self._mean.zero_())
         counts = torch.zeros_like(values) if self._format.counts_senders else None
-        for messages in zip(*by_chunk, strict=True):
-            self._own.decode(messages, values)
+        for sender in range(self._size):
+            self._own.decode(messages[sender :: self._size], values)
             self._mean.add_(values)
             if counts is not None:
                 counts.add_(values.ne_(0))

@@ -16,6 +16,7 @@ from typing import Any, NoReturn, Protocol
 
 import torch
 
+from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
@@ -213,6 +214,18 @@ class Communicator(ABC):
             f"{type(self).__name__} cannot average in {wire_format.name}: implement average_compressed_async, "
             "or do not use compression"
         )
+
+    def average_deferred_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
+    ) -> Handle:
+        """Works like `average_compressed_async`, but needs no second vector. Ignore what the handle returns.
+
+        Once the handle has been waited for, `buffer` holds the errors, and `mean.write()` replaces them with the mean.
+        A backend saves that memory only if it overrides this method.
+        """
+        out = torch.empty_like(buffer)
+        mean.add(lambda: buffer.copy_(out))
+        return self.average_compressed_async(buffer, name, wire_format, out=out)
 
     @abstractmethod
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:

@@ -20,14 +20,15 @@ from __future__ import annotations
 
 import random
 import zlib
-from collections.abc import Iterator
-from functools import cache
+from collections.abc import Callable, Iterator
+from functools import cache, partial
 
 import numpy as np
 import torch
 
 from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES
+from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import CorruptMessageError
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat, scratch
 
@@ -47,6 +48,9 @@ class CompressedAverage:
 
     Its arithmetic runs on the calling thread's current stream, and checking a message waits for that stream.
 
+    Args:
+        deferred: takes the encoded mean, so that `out` is written only later, and may be `buffer` itself.
+
     Raises:
         ValueError: if `buffer` and `out` do not fit each other.
     """
@@ -59,6 +63,7 @@ class CompressedAverage:
         out: torch.Tensor,
         rank: int,
         size: int,
+        deferred: DeferredMean | None = None,
     ) -> None:
         if buffer.dim() != 1 or buffer.dtype not in (torch.float32, torch.float64):
             raise ValueError(f"'{name}' must be a float32 or float64 vector")
@@ -67,10 +72,11 @@ class CompressedAverage:
         is_exact = out.dtype in (sent_dtype, buffer.dtype, torch.float64)
         if not is_exact or (out.shape, out.device) != (buffer.shape, buffer.device):
             raise ValueError(f"'{name}' and its `out` must have the same length, dtype and device")
-        if _overlap(buffer, out):
+        if deferred is None and _overlap(buffer, out):
             raise ValueError(f"'{name}' and its `out` must not share memory")
         self.buffer, self.out = buffer.detach(), out
         self.name, self.wire_format, self.rank, self.size = name, wire_format, rank, size
+        self.deferred = deferred
         self.is_staged = not wire_format.is_sparse and all(map(pinned_memory.serves_gpu, (buffer, out)))
         self.device = torch.device("cuda", torch.cuda.current_device()) if self.is_staged else buffer.device
         """Where the arithmetic runs. A GPU fetches the values from pinned memory."""
@@ -101,6 +107,13 @@ class CompressedAverage:
                 chunk.reduce()
                 chunk.decode()
         return self.out
+
+    def deliver(self, decode: Callable[[list[torch.Tensor]], None], messages: list[torch.Tensor]) -> None:
+        """Decodes checked messages of the second stage now, or leaves that to the reader of a deferred mean."""
+        if self.deferred is None:
+            decode(messages)
+        else:  # The next chunk of the lane uses the messages' memory.
+            self.deferred.add(partial(decode, [each.clone() for each in messages]))
 
     def report(self, sender: int, fault: str) -> None:
         """Records that a message of rank `sender` is bad."""
@@ -165,8 +178,11 @@ class Chunk:
 
     @torch.inference_mode()
     def decode(self) -> None:
-        """Writes the chunk's mean."""
-        size, messages = self._average.size, self.checked_means()
+        """Delivers the chunk's mean."""
+        self._average.deliver(self._write_mean, self.checked_means())
+
+    def _write_mean(self, messages: list[torch.Tensor]) -> None:
+        size = self._average.size
         for sender, message in enumerate(messages):
             mean = self._part(self._mean, sender)
             alpha = None if self.has_first_stage or sender == 0 else 1.0

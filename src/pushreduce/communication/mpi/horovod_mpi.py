@@ -24,6 +24,7 @@ from horovod.torch.mpi_ops import _allreduce_async, _broadcast_async
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import Handle, HostSplit, dtype_of_sum
 from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
@@ -89,7 +90,17 @@ class HorovodMPI(RealCommunicator):
     def average_compressed_async(
         self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
     ) -> Handle:
-        average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
+        return self._start_compressed(CompressedAverage(buffer, name, wire_format, out, self.rank, self.size))
+
+    def average_deferred_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
+    ) -> Handle:
+        return self._start_compressed(
+            CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
+        )
+
+    def _start_compressed(self, average: CompressedAverage) -> Handle:
+        name = average.name
         if self.size == 1:
             return SingleRankHandle(average.run_alone())
         self._claim(name)
@@ -110,7 +121,7 @@ class HorovodMPI(RealCommunicator):
             raise_first_error(lanes)
             if average.error is not None:
                 raise average.error
-            return out
+            return average.out
 
         return HorovodHandle(self, name, is_done, take)
 

@@ -25,6 +25,7 @@ from pushreduce.communication.interface.communicator import (
     dtype_of_sum,
 )
 from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.simulated.exchange import (
@@ -162,7 +163,17 @@ class SimulatedCommunicator(Communicator):
         self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
     ) -> CompressedHandle:
         """Starts a compressed average, which is matched in the same way as in `average_async`."""
-        average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
+        return self._start_compressed(CompressedAverage(buffer, name, wire_format, out, self.rank, self.size))
+
+    def average_deferred_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
+    ) -> CompressedHandle:
+        return self._start_compressed(
+            CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
+        )
+
+    def _start_compressed(self, average: CompressedAverage) -> CompressedHandle:
+        name = average.name
         return CompressedHandle(
             self._exchange, self._claim(name), average, partial(self._outstanding.remove, name)
         )

@@ -216,7 +216,7 @@ class CompressedHandle(AverageHandle):
     """The handle of a compressed average. Its second stage starts in the background once the first is complete.
 
     The caller's buffer is NaN until the end, so that a premature read is noticed. That is left out for one in pinned
-    memory, which a GPU may still be writing.
+    memory, which a GPU may still be writing, and for a GPU's deferred mean, whose memory the copy would misrepresent.
 
     Args:
         use: how many times this rank has used the name before.
@@ -226,8 +226,11 @@ class CompressedHandle(AverageHandle):
         self, exchange: Exchange, use: int, average: CompressedAverage, release: Callable[[], object]
     ) -> None:
         name, wire_format, rank, size = average.name, average.wire_format, average.rank, average.size
-        values = average.buffer if average.is_staged else average.buffer.clone()
-        self._average = CompressedAverage(values, name, wire_format, average.out, rank, size)
+        self._is_in_place = average.is_staged or (average.deferred is not None and average.buffer.is_cuda)
+        values = average.buffer if self._is_in_place else average.buffer.clone()
+        self._average = CompressedAverage(
+            values, name, wire_format, average.out, rank, size, average.deferred
+        )
         self._batches = chunk_batches.batches(self._average) if average.device.type == "cuda" else []
         self._chunks = [chunk for batch in self._batches for chunk in batch.chunks] or self._average.chunks()
         self._use = use
@@ -244,7 +247,7 @@ class CompressedHandle(AverageHandle):
         self._encoded = (
             torch.cuda.current_stream(average.device).record_event() if average.is_staged else None
         )
-        if not average.is_staged:
+        if not self._is_in_place:
             with torch.inference_mode():
                 average.buffer.fill_(torch.nan)
 
@@ -305,7 +308,7 @@ class CompressedHandle(AverageHandle):
 
     @torch.inference_mode()
     def _gather(self) -> None:
-        if not (self._average.is_staged or self._buffer.isnan().all()):
+        if not (self._is_in_place or self._buffer.isnan().all()):
             self._raise_buffer_changed()
         for sender, (_, messages) in self._meeting.values.items():
             for chunk, message in zip(self._chunks, messages(), strict=True):
@@ -314,7 +317,7 @@ class CompressedHandle(AverageHandle):
             each.decode()
         if self._average.is_staged:
             torch.cuda.synchronize(self._average.device)
-        else:
+        if not self._is_in_place:
             self._buffer.copy_(self._average.buffer)
         self._out = self._average.out
 

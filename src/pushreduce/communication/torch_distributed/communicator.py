@@ -12,6 +12,7 @@ import torch
 
 from pushreduce.communication.interface.communicator import Handle, HostSplit
 from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
@@ -72,14 +73,27 @@ class TorchDistributed(RealCommunicator):
     def average_compressed_async(
         self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
     ) -> Handle:
-        average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
+        return self._start_compressed(CompressedAverage(buffer, name, wire_format, out, self.rank, self.size))
+
+    def average_deferred_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
+    ) -> Handle:
+        return self._start_compressed(
+            CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
+        )
+
+    def _start_compressed(self, average: CompressedAverage) -> Handle:
+        name, buffer, out = average.name, average.buffer, average.out
         if self.size == 1:
             return SingleRankHandle(average.run_alone())
         if self.mixes_devices and average.device.type != "cpu":
             values = torch.empty(len(buffer), dtype=buffer.dtype, device="cpu").copy_(buffer)
             mean = torch.empty(len(out), dtype=out.dtype, device="cpu")
-            handle = self.average_compressed_async(values, name, wire_format, out=mean)
-            return _CopyingBack(handle, (out, mean), (buffer, values))
+            handle = self.average_compressed_async(values, name, average.wire_format, out=mean)
+            if average.deferred is None:
+                return _CopyingBack(handle, (out, mean), (buffer, values))
+            average.deferred.add(lambda: out.copy_(mean))
+            return _CopyingBack(handle, (buffer, values))
         return self._post(Operation(name, "compressed average", buffer, out, average), out)
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
