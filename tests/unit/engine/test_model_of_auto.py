@@ -178,7 +178,7 @@ def test_unfreezing_ends_a_forecast_that_no_longer_fits(monkeypatch):
         freeze_at_first()
         model.register_forward_pre_hook(freeze_at_first)
 
-    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=10 * 4 * NUM_WEIGHTS))
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=4 * 4 * NUM_WEIGHTS))
     job = Job(lambda _: 3, num_steps=10)
     job.adapt = adapt
     job.on(2)

@@ -1,5 +1,6 @@
 """Counts on the fake GPU what a forecast adds to a step of LoRA. `pytest -s` prints the figures of docs/forecast.md."""
 
+import gc
 from collections import Counter
 from pkgutil import resolve_name
 
@@ -71,3 +72,25 @@ def test_a_step_launches_no_kernel_per_matrix_and_costs_little(dtype):
 def test_a_forecast_takes_at_most_five_copies_also_on_a_rank_that_idles():
     _, copies = count_work(8, [0, 0, 8], torch.float32)
     assert copies <= 5
+
+
+def test_a_replaced_forecast_frees_its_memory_without_a_garbage_collection(request):
+    gc.disable()
+    request.addfinalizer(gc.enable)
+
+    def body(communicator, gpu):
+        values = torch.randn(8, 1 << 12)
+        model = Weights([values]).to(CUDA)
+        model[0].grad = torch.ones_like(model[0])
+        before = gpu.num_bytes
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        algorithm = build_algorithm("pipesgd", model, optimizer, communicator, SETTINGS)
+        for _ in range(2):
+            algorithm.step(8)
+        algorithm.finish()
+        algorithm.close()
+        algorithm.discard_state()
+        communicator.barrier()
+        return (gpu.num_bytes - before) / values.nbytes
+
+    assert max(run_on_fake_gpus(SimulatedCluster(2, ranks_per_host=1), body, copy_seconds=0.0)) < 0.5

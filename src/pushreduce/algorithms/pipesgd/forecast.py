@@ -19,8 +19,8 @@ from pushreduce.compression.error_feedback import views_of
 _KNOWN_MODULES = ("torch.optim.", "bitsandbytes.", "transformers.", "pushreduce.")
 """A step of their optimizers changes only the parameters and the entries of `state`, for each parameter by itself."""
 _NUM_PORTIONS = 4
-_MIN_PORTION_ELEMENTS = 1 << 22
 """The provisional step runs on a portion of the parameters at a time, because it needs a copy of their state."""
+_MIN_PORTION_ELEMENTS = 1 << 22
 
 
 def irreversible_part(optimizer: torch.optim.Optimizer) -> str:
@@ -81,7 +81,9 @@ class Forecast:
     def _step(self) -> None:
         for part in parts_of(self._optimizer):
             parameters = set(parameters_of(part))
-            for portion in self._portions:
+            # A script's wrapper on `step` may need all gradients at once, as one that clips them does.
+            is_wrapped = torch_private.has_scripts_code_in_step(part)
+            for portion in [set(self._flat.parameters)] if is_wrapped else self._portions:
                 others = parameters - portion
                 with (
                     without_gradients(others),
@@ -115,6 +117,10 @@ class Forecast:
             yield
         finally:
             self._flat.restore(forecast)
+
+    def release(self) -> None:
+        """Frees the copy of the weights after a drain. No forecast can be made afterwards."""
+        self._copies = []
 
     def discard(self) -> list[nn.Parameter]:
         """Restores the shared weights, drops the `writes`, and returns the parameters that had none."""

@@ -79,7 +79,6 @@ class ForecastPayload:
             self.message.mul_(weight)
         if not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, [self.message])
-        self._sent_while_idle = None
         if self._rounding and weight:
             expected = weight / (self._algorithm.relative_batch_size or 1.0)
             self.message.add_(self._rounding.residual, alpha=_RETURNED_SHARE * expected)
@@ -93,7 +92,6 @@ class ForecastPayload:
     def average_async(self, weight: float, name: str, counters: Handle) -> Handle:
         ranks = self._algorithm.communicator
         if self._rounding:
-            self._mean.discard()  # The slot's last round may have been dropped.
             handle = ranks.average_deferred_async(self.message, name, self._rounding.format, self._mean)
         else:
             handle = ranks.average_async(self.message, name, out=self.message)
@@ -113,6 +111,11 @@ class ForecastPayload:
             by_dtype[dtype] = views_of(self.message.to(dtype), self._parameters)
         gradients = [by_dtype[each.dtype][index] for index, each in enumerate(self._parameters)]
         self.contributions.place(gradients, reduced, num_samples)
+
+    def end_round(self) -> None:
+        """Frees the host memory of a round that has been applied or dropped."""
+        self._mean.discard()
+        self._sent_while_idle = None
 
     def _keep_errors(self, rounding: Rounding, mean_weight: float) -> None:
         """Adds the errors that the average has left in `message` to the residual."""

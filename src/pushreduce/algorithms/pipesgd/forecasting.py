@@ -108,6 +108,11 @@ class ForecastingPipeSGD(PipeSGD):
     def discard_forecast(self) -> list[nn.Parameter]:
         return self._forecast.discard()
 
+    def discard_state(self) -> None:
+        self._gradients = self._slots = []
+        self._rounding = None
+        self._forecast.release()
+
     # -- weights and clipping --------------------------------------------------------------------------------------
 
     def _take_divisor(self, num_samples: int, loss_divisor: int | None) -> None:
@@ -130,12 +135,15 @@ class ForecastingPipeSGD(PipeSGD):
         self._is_weighted = False
 
     def _update(self) -> bool:
+        slot = self._slots[self._round % len(self._slots)]
         current = self._options()
         self._set_options(self._options_in_flight.popleft())
         try:
-            return super()._update()
+            all_finishing = super()._update()
         finally:
             self._set_options(current)
+        slot.end_round()
+        return all_finishing
 
     def _options(self) -> _Options:
         groups = [
