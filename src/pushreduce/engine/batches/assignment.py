@@ -44,24 +44,26 @@ class _Load:
         self._rows = rows
         self._row_sizes = row_sizes
         self._cost_of_pass = cost_of_pass
-        # A rank has time for its rows, but not for one more. Measured speeds would depend on the earlier swaps.
-        self._speed = rows.total() + 0.5
+        self._num_rows = rows.total()
         self._cost = _size_of(rows, row_sizes) + cost_of_pass * len(rows)
 
-    def duration(self) -> float:
-        """Returns the rank's expected time, in a unit that all ranks share."""
-        return self._cost / self._speed
+    def cost_per_row(self) -> float:
+        """Returns the mean cost of a row. It stands for the rank's time, because its rows follow its speed."""
+        return self._cost / self._num_rows
 
     def relieve_with(self, partner: _Load) -> bool:
         """Makes the best swap with a rank that finishes earlier, and returns whether any was worth making."""
 
-        def later_after(swap: _Swap) -> float:
-            own = self._cost_after(swap) / self._speed
-            its = partner._cost_after(swap.of_partner()) / partner._speed
+        def later_after(swap: _Swap, spare_rows: int = 0) -> float:
+            own = self._cost_after(swap) / (self._num_rows + spare_rows)
+            its = partner._cost_after(swap.of_partner()) / (partner._num_rows + spare_rows)
             return max(own, its)
 
-        best = min(self._swaps_with(partner), key=later_after, default=None)
-        if best is None or _MIN_GAIN * later_after(best) >= self.duration():
+        # A rank may have time for almost one more row than it has got, and a swap must do no harm in that case either.
+        limit = max(each._cost / (each._num_rows + 1) for each in (self, partner))
+        harmless = (each for each in self._swaps_with(partner) if later_after(each, spare_rows=1) <= limit)
+        best = min(harmless, key=later_after, default=None)
+        if best is None or _MIN_GAIN * later_after(best) >= self.cost_per_row():
             return False
         self._apply(best)
         partner._apply(best.of_partner())
@@ -69,7 +71,7 @@ class _Load:
 
     def _swaps_with(self, partner: _Load) -> Iterator[_Swap]:
         """Yields for each pair of micro-batches the largest swap, and the one that best evens out the two ranks."""
-        even_cost = (self._cost + partner._cost) * self._speed / (self._speed + partner._speed)
+        even_cost = (self._cost + partner._cost) * self._num_rows / (self._num_rows + partner._num_rows)
         for given, taken in product(self._rows, partner._rows):
             saved_per_row = self._row_sizes[given] - self._row_sizes[taken]
             if saved_per_row <= 0:
@@ -128,7 +130,7 @@ class Assignment:
         cost_of_pass = round(_COST_OF_PASS * total / len(row_sizes))
         loads = [_Load(each, row_sizes, cost_of_pass) for each in self._rows_by_rank if each]
         while True:
-            *earlier, last = sorted(loads, key=_Load.duration)
+            *earlier, last = sorted(loads, key=_Load.cost_per_row)
             if not any(last.relieve_with(each) for each in earlier):
                 return
 

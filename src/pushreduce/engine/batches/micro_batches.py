@@ -5,6 +5,7 @@ A whole micro-batch keeps the meaning of any loss. A trainer that knows its loss
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from operator import mul
@@ -47,6 +48,9 @@ class WholeMicroBatches(DividedScript):
         self._seen_rows = 0
         self._seen_size = 0
         """The total size of the `_seen_rows`, which are those of all ranks in all steps so far."""
+        self._checksum_of_sizes = 0
+        """A checksum of the sizes of all micro-batches since the ranks last compared them."""
+        self._have_batches_differed = False
 
     def accumulate(self, count: int, run: Callable[[int], object], factor: float = 1.0) -> None:
         """Runs this rank's part of `count` micro-batches, and leaves the gradients as DDP's last pass would.
@@ -67,7 +71,8 @@ class WholeMicroBatches(DividedScript):
         """Works like `accumulate`, for micro-batches that may be cut or differ in size.
 
         Args:
-            num_rows, row_sizes: See `Assignment`. They must be positive, and the same on all ranks.
+            num_rows, row_sizes: See `Assignment`. They must be positive. If the sizes may differ between the ranks,
+                call `note_sizes` and `have_same_batches`.
             run: Runs the passes for some rows of the micro-batch with this index.
         """
         if not self.is_repeated_everywhere:
@@ -82,6 +87,32 @@ class WholeMicroBatches(DividedScript):
         # The ranks take turns, so each gets one copy of every micro-batch.
         copies = [1] * (len(num_rows) * size)
         self._accumulate(copies, copies, run_copy, factor / size)
+
+    def note_sizes(self, sizes: Sequence[int]) -> None:
+        """Adds the sizes of a step's micro-batches to the next comparison, or to that in `close`."""
+        self._checksum_of_sizes = zlib.crc32(repr(sizes).encode(), self._checksum_of_sizes)
+
+    def have_same_batches(self, description: str) -> bool:
+        """Compares the noted sizes and a description of a micro-batch, and names a difference. It is collective."""
+        own = description, self._checksum_of_sizes
+        self._checksum_of_sizes = 0
+        are_same = len(set(self.worker.coordinator.meet("the comparison of batches", own))) == 1
+        if not are_same:
+            self._note_different_batches()
+        return are_same
+
+    def _note_different_batches(self) -> None:
+        self._have_batches_differed = True
+        self.note_difference(
+            "each host draws its own batches, because the loaders have other workers or an unseeded generator"
+        )
+
+    def close(self) -> None:
+        told = self.worker.coordinator.meet("close()", (self.shares.num_steps, self._checksum_of_sizes))
+        num_steps, checksums = zip(*told, strict=True)
+        if len(set(num_steps)) == 1 and len(set(checksums)) > 1:
+            self._note_different_batches()
+        super().close()
 
     def count_rows(self, batch_size: int) -> None:
         """Changes the size of a typical batch, when the trainer begins or ceases to cut by rows."""
@@ -122,7 +153,7 @@ class WholeMicroBatches(DividedScript):
         counts = self.divide(count)
         num_own = counts[self.ranks.rank]
         assignment = Assignment(num_rows, counts)
-        if not self.communicates:
+        if not (self.communicates or self._have_batches_differed):
             assignment.balance(row_sizes)
         own = assignment.rows_of(self.ranks.rank)
         work = self._count_work(own, num_rows, row_sizes)

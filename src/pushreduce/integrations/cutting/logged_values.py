@@ -88,7 +88,7 @@ class LoggedValues:
 
     def _merged(self, terms: Sequence[_Term]) -> Any:
         """Returns a micro-batch's value from those of its pieces."""
-        # Hosts whose batches have just begun to differ may both have computed it. `CutRule` reports that.
+        # Hosts whose batches have just begun to differ may both have computed it. The source reports that.
         if whole := next((each for each in terms if each.is_whole), None):
             return whole.value
         first = terms[0]

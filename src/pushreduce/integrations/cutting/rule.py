@@ -8,7 +8,6 @@ whole.
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import fmean
@@ -62,9 +61,6 @@ class CutRule:
         """The reductions that have fitted in all trials."""
         self._shown: set[Count] = set()
         """The counts in which the pieces of a trial have differed."""
-        self._checksum_of_sizes = 0
-        """A checksum of the sizes of all micro-batches since the last comparison."""
-        self._have_batches_differed = False
         self.cut: Cut | None = None
         """The cut of the present step, or None if its micro-batches are whole."""
 
@@ -89,10 +85,9 @@ class CutRule:
             is_last: Whether the step is known to be the last of the training.
         """
         self._num_steps += 1
-        sizes = [size_of(each) for each in micro_batches]
-        self._checksum_of_sizes = zlib.crc32(repr(sizes).encode(), self._checksum_of_sizes)
-        is_compared = begins_epoch or is_last or self._num_steps.bit_count() == 1
-        is_alike = not is_compared or self._have_same_batches(micro_batches)
+        self._source.note_sizes([size_of(each) for each in micro_batches])
+        is_compared = begins_epoch or self._num_steps.bit_count() == 1
+        is_alike = not is_compared or self._source.have_same_batches(describe_sample(micro_batches[0]))
         if self._is_whole:
             return
         # Ranks with different rows would not agree on when a trial is due.
@@ -125,24 +120,9 @@ class CutRule:
             elif rows.start == 0:  # Without a verdict, the rank with the first row computes all.
                 run(Piece.uncut(number, micro_batches[number]))
 
-        self._source.accumulate_rows(num_rows, self._row_sizes(micro_batches, num_rows), run_rows, factor)
-
-    def _row_sizes(self, micro_batches: Sequence[Any], num_rows: Sequence[int]) -> list[int]:
-        """Returns the size of a row of each micro-batch, or one size for all if the ranks might not agree on them."""
-        sizes = [max(size_of(each) // count, 1) for each, count in zip(micro_batches, num_rows, strict=True)]
-        return [round(fmean(sizes))] * len(sizes) if self._have_batches_differed else sizes
-
-    def _have_same_batches(self, micro_batches: Sequence[Any]) -> bool:
-        """Compares the ranks' first micro-batches and all recent sizes, and names a difference. It is collective."""
-        own = describe_sample(micro_batches[0]), self._checksum_of_sizes
-        self._checksum_of_sizes = 0
-        are_same = len(set(self._source.worker.coordinator.meet("the comparison of batches", own))) == 1
-        if not are_same:
-            self._have_batches_differed = True
-            self._source.note_difference(
-                "each host draws its own batches, because the loaders have other workers or an unseeded generator"
-            )
-        return are_same
+        pairs = zip(micro_batches, num_rows, strict=True)
+        row_sizes = [max(size_of(each) // count, 1) for each, count in pairs]
+        self._source.accumulate_rows(num_rows, row_sizes, run_rows, factor)
 
     def _uneven_counts(self, inputs: Any) -> dict[Count, list[float]]:
         """Returns the counts by row that differ between these rows, unless a trial has shown their effect."""

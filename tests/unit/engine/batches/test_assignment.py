@@ -47,6 +47,10 @@ def test_a_micro_batch_is_not_cut_for_a_small_gain():
     assert balanced([8, 8], [8, 8], [100, 300])[0] == {0: range(4), 1: range(4)}
 
 
+def test_a_slow_rank_does_not_get_the_only_long_micro_batch():
+    assert 0 in balanced([1] * 8, [7, 1], [130] + [100] * 7)[0]
+
+
 def train(num_ranks, lengths_of, num_steps, repeats=False):
     """Returns each rank's weights, its tokens in each step, and its measured time for a whole step."""
 
@@ -75,12 +79,13 @@ def train(num_ranks, lengths_of, num_steps, repeats=False):
             tokens.append(0)
             values = torch.tensor([1.0, 2.0], dtype=torch.float64).view(2, 1, 1)
             batches = [values.expand(2, each, 1) for each in lengths_of(communicator.rank, step)]
-            rule.review(batches, None, begins_epoch=False, is_last=step == num_steps - 1)
+            rule.review(batches, None, begins_epoch=False, is_last=False)
             rule.compute(batches, run, num_ranks)
             optimizer.step()
             optimizer.zero_grad()
         logged.merge()
         optimizer.finish()
+        optimizer.close()
         return model.weight.item(), tokens, source.shares.own_speed.seconds_for(source.batch_size)
 
     return zip(*SimulatedCluster(num_ranks).run(body), strict=True)
@@ -103,11 +108,12 @@ def test_ranks_that_repeat_a_step_compute_all_of_it():
     assert tokens == ([72] * 3,) * 2
 
 
-def test_sizes_that_differ_between_two_comparisons_are_reported_and_end_the_swaps(capfd):
+@pytest.mark.parametrize("num_steps", [3, 4])
+def test_sizes_that_differ_after_a_comparison_are_reported_and_end_the_swaps(capfd, num_steps):
     def lengths_of(rank, step):
         return [10] * 8 if (rank, step) == (1, 2) else [30, 10] * 4
 
-    weights, tokens, _ = train(2, lengths_of, 4)
+    weights, tokens, _ = train(2, lengths_of, num_steps)
     assert "each host draws its own batches" in capfd.readouterr().err
     assert weights[0] == weights[1]
-    assert tokens[0] == [160, 160, 160, 240]
+    assert tokens[0] == [160, 160, 160, 240][:num_steps]

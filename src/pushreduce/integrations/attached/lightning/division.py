@@ -140,7 +140,7 @@ class Division:
             return [None] * len(micro_batches)
         records = self._merge()
         # Hosts whose batches have just begun to differ may leave a micro-batch out, but its hooks need outputs.
-        # `CutRule` reports that.
+        # The source reports that.
         stand_in = records[max(records)]
         origins = [Origin(self._num_steps, number) for number in range(len(micro_batches))]
         present = [records.pop(each, stand_in) for each in origins]
