@@ -41,3 +41,9 @@ def test_auto_hides_a_slow_link_behind_a_forecast_and_gives_nearly_one_machines_
     assert first.equal(second)
     assert first.dist(expected) < 0.5 * reshuffled.dist(expected)
     assert first.dist(expected) < 0.15 * untrained.dist(expected)
+
+
+def test_the_agent_does_not_delay_the_script_by_importing_torch(tmp_path):
+    code = "import sys, pushreduce.cli.main, pushreduce.cluster.run.agent; assert 'torch' not in sys.modules"
+    done = run_command(python("-c", code), cwd=tmp_path, timeout_seconds=SECONDS)
+    assert done.exit_code == 0, done.output

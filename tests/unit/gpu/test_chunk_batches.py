@@ -30,7 +30,7 @@ class Gloo:
     def send(self, tensors, to, tag):
         assert not is_on_gpu(tensors[0])
         message = tensors[0].numpy().copy()
-        message[0] ^= self._damages and self.rank() == 1 and not self.sent
+        message.view("uint8")[0] ^= self._damages and self.rank() == 1 and not self.sent
         self.sent.append(message.tobytes())
         self._match((self.rank(), to, tag), "send", "recv").append(message)
         return SimpleNamespace(wait=lambda timeout: None)

@@ -19,7 +19,7 @@ from torch.profiler import record_function
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.spec import Quantity
-from pushreduce.communication.interface.communicator import Clock
+from pushreduce.communication.interface.clock import Clock
 
 _UNNAMED: AbstractContextManager[object] = nullcontext()
 

@@ -33,9 +33,9 @@ from pushreduce.communication.encrypted.messages import (
 )
 from pushreduce.communication.encrypted.neighbours import MAX_WAITING_BYTES, Link, Neighbours
 from pushreduce.communication.encrypted.reliable import Channel
+from pushreduce.communication.interface.clock import WallClock
 from pushreduce.communication.interface.host_network import HostNetwork, Mesh, Signal, Transfer
 from pushreduce.communication.interface.peer_messages import BadMessageError, decode, encode
-from pushreduce.communication.runtime.waiting import WallClock
 
 _BEAT_SECONDS, _HOSTS_PER_BEAT = 0.25, 8
 """With more neighbours, the heartbeats get rarer."""

@@ -16,22 +16,13 @@ from typing import Any, NoReturn, Protocol
 
 import torch
 
+from pushreduce.communication.interface.clock import Clock
 from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
-
-
-class Clock(Protocol):
-    """The cluster's time, which is real or virtual. Every recorded duration comes from this clock."""
-
-    def now(self) -> float:
-        """Returns monotonic time, in seconds since an arbitrary start."""
-
-    def sleep(self, seconds: float) -> None:
-        """Lets time pass without using the CPU. Emulated and simulated computation use this."""
 
 
 class Handle(Protocol):
@@ -172,6 +163,8 @@ class Communicator(ABC):
     can_mix_devices = False
     mixes_devices = False
     """All ranks set it if only some compute on GPUs. Those then post their operations from host memory."""
+    sums_within_hosts: bool = False
+    """Whether an average sends one message per host, although some hosts have several ranks."""
     has_locked_vectors: bool = True
     """Whether the backend supports `open_vectors`."""
     can_split_by_host: bool = True
@@ -201,8 +194,9 @@ class Communicator(ABC):
         All ranks get the same mean, and the errors are left in the buffers. Once all ranks are done,
         sum(buffers before) = size x mean + sum(buffers after), to the precision of `buffer`. Each rank keeps the error
         of the values that it sent. For each element, one rank keeps `size` times the error of encoding the mean
-        instead. The format's `error_blocks` may limit that to some blocks. The handle's `wait` raises
-        CorruptMessageError if a message was damaged.
+        instead. The format's `error_blocks` may limit that to some blocks. If the backend sums within each host first,
+        only one rank of a host sends and keeps errors. The handle's `wait` raises CorruptMessageError if a message was
+        damaged.
 
         Args:
             buffer: a float32 or float64 tensor [num_elements]. Do not read or change it until the handle is done.

@@ -89,6 +89,12 @@ class CompressedAverage:
         )
         self._chunk_elements = max(1, num_blocks) * block * num_parts
 
+    def among(self, rank: int, size: int) -> CompressedAverage:
+        """Returns the same average for another group, such as that of the hosts' leaders."""
+        return CompressedAverage(
+            self.buffer, self.name, self.wire_format, self.out, rank, size, self.deferred
+        )
+
     def chunks(self) -> list[Chunk]:
         """Returns the chunks, which have no memory for their messages yet."""
         starts = range(0, len(self.buffer), self._chunk_elements)
@@ -230,6 +236,18 @@ class Chunk:
         for sender in self._peers:
             self._check(messages[sender], sender, f"mean {sender}")
         return messages
+
+    def share_means(self, broadcast: Callable[[torch.Tensor], None]) -> None:
+        """Passes the messages of the second stage on to processes that have sent none, so that those can `decode`.
+
+        Args:
+            broadcast: overwrites a vector of bytes with that of the process that has the messages.
+        """
+        rank = self._average.rank
+        self.outgoing[rank].copy_(self.incoming[rank])
+        broadcast(self.outgoing.view(-1))
+        self.incoming[rank].copy_(self.outgoing[rank])
+        self._check(self.incoming[rank], rank, f"mean {rank}")
 
     def _num_senders(self, messages: list[torch.Tensor]) -> torch.Tensor:
         """Returns for each element how many of the sparse messages have a value for it, but at least 1."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from pushreduce.communication.interface.communicator import Clock
+from pushreduce.communication.interface.clock import Clock
 
 
 class Signal(Protocol):

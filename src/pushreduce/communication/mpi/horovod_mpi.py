@@ -24,12 +24,10 @@ from horovod.torch.mpi_ops import _allreduce_async, _broadcast_async
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import Handle, HostSplit, dtype_of_sum
 from pushreduce.communication.interface.compressed_average import CompressedAverage
-from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.mpi.channels import MPIByteChannel, MPISideChannel
 from pushreduce.communication.mpi.collectives import horovod_thread, host_leaders
 from pushreduce.communication.mpi.collectives.compressed_averages import CompressedAverages, NamedMessages
@@ -85,18 +83,6 @@ class HorovodMPI(RealCommunicator):
             source = work.copy_(buffer)
         return self._start(
             name, self._average_segment, _segments(_linear(source), _linear(work)), work, result
-        )
-
-    def average_compressed_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
-    ) -> Handle:
-        return self._start_compressed(CompressedAverage(buffer, name, wire_format, out, self.rank, self.size))
-
-    def average_deferred_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
-    ) -> Handle:
-        return self._start_compressed(
-            CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
         )
 
     def _start_compressed(self, average: CompressedAverage) -> Handle:

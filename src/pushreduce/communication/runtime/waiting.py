@@ -9,8 +9,12 @@ from typing import NoReturn
 
 import torch
 
-from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.clock import WallClock
+from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
+from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.runtime.health import shutdown
 
 _SHORTEST_PAUSE_SECONDS = 20e-6
@@ -22,16 +26,6 @@ _STALL_SECONDS = 1.0  # A longer pause between polls means that the process coul
 
 stalled_seconds = 0.0
 """The part of this process's waiting time during which it could not run."""
-
-
-class WallClock:
-    """The machine's monotonic clock."""
-
-    def now(self) -> float:
-        return time.perf_counter()
-
-    def sleep(self, seconds: float) -> None:
-        time.sleep(seconds)
 
 
 class SingleRankHandle:
@@ -60,6 +54,26 @@ class RealCommunicator(Communicator):
     @property
     def stood_still_seconds(self) -> float:  # type: ignore[override]
         return stalled_seconds
+
+    def average_compressed_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
+    ) -> Handle:
+        return self._start_compressed(CompressedAverage(buffer, name, wire_format, out, self.rank, self.size))
+
+    def average_deferred_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
+    ) -> Handle:
+        if buffer.is_cpu:  # A CPU decodes slowly, so that is worth a second vector in the background.
+            return super().average_deferred_async(buffer, name, wire_format, mean)
+        return self._start_compressed(
+            CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
+        )
+
+    def _start_compressed(self, average: CompressedAverage) -> Handle:
+        """Starts sending the messages of a compressed average. By default, a backend refuses that."""
+        return super().average_compressed_async(
+            average.buffer, average.name, average.wire_format, out=average.out
+        )
 
     def at_end(self, left_undone: Callable[[], str]) -> None:
         shutdown.at_end(left_undone)

@@ -12,12 +12,10 @@ import torch
 
 from pushreduce.communication.interface.communicator import Handle, HostSplit
 from pushreduce.communication.interface.compressed_average import CompressedAverage
-from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.runtime.health import outage
@@ -59,7 +57,8 @@ class TorchDistributed(RealCommunicator):
         super().__init__(ranks.rank, ranks.size)
         self.local_rank, self.local_size = local
         if ranks.size > 1:
-            self._scheduler = Scheduler(ranks)
+            self._scheduler = Scheduler(ranks, machines)
+            self.sums_within_hosts = self._scheduler.sums_within_hosts
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         if self.size == 1:
@@ -69,18 +68,6 @@ class TorchDistributed(RealCommunicator):
             on_host = buffer.cpu()
             return _CopyingBack(self.average_async(on_host, name, out=on_host), (result, on_host))
         return self._post(Operation(name, "average", buffer, result), result)
-
-    def average_compressed_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
-    ) -> Handle:
-        return self._start_compressed(CompressedAverage(buffer, name, wire_format, out, self.rank, self.size))
-
-    def average_deferred_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
-    ) -> Handle:
-        return self._start_compressed(
-            CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
-        )
 
     def _start_compressed(self, average: CompressedAverage) -> Handle:
         name, buffer, out = average.name, average.buffer, average.out
@@ -142,10 +129,7 @@ class TorchDistributed(RealCommunicator):
 
     def split_by_host(self) -> HostSplit:
         hosts = list(dict.fromkeys(self._machines))
-        own = self._machines[self.rank]
-        in_host = self._ranks.subset([rank for rank, each in enumerate(self._machines) if each == own])
-        leaders = self._ranks.subset([self._machines.index(host) for host in hosts])
-        assert in_host is not None
+        in_host, leaders = self._ranks.split_by(self._machines)
         among_leaders = None if leaders is None else TorchDistributed(leaders, hosts, (0, 1))
         if among_leaders is not None:
             among_leaders.mixes_devices = self.mixes_devices

@@ -18,7 +18,7 @@ from pushreduce.communication.torch_distributed.groups import FOREVER
 
 MAX_RANKS = 16
 """With more ranks, a message to each of them costs more than gloo's ring."""
-_SMALL_BYTES = 4096
+SMALL_BYTES = 4096
 """Up to this size, every rank receives and sums the whole tensor, which saves the second stage."""
 _PARTS, _MEANS = 0, 1  # the tags of the two stages
 
@@ -40,12 +40,16 @@ start the stages of their chunks in the same order.
 """
 
 
-def stages(group: Any, source: torch.Tensor, target: torch.Tensor) -> Stages:
-    """Yields the stages that average one chunk [num_elements] into `target`, which may be `source` itself."""
+def stages(group: Any, source: torch.Tensor, target: torch.Tensor, divisor: int | None = None) -> Stages:
+    """Yields the stages that average one chunk [num_elements] into `target`, which may be `source` itself.
+
+    Args:
+        divisor: the number of ranks whose values the group's sum includes. By default, it is the group's size.
+    """
     rank, size = group.rank(), group.size()
     values = source.to("cpu", dtype_of_sum(source.dtype))
     result = target if (target.dtype, target.device) == (values.dtype, values.device) else values
-    is_small = values.nbytes <= _SMALL_BYTES
+    is_small = values.nbytes <= SMALL_BYTES
     parts = [values if is_small else part_of(values, peer, size) for peer in range(size)]
     means = [result if is_small else part_of(result, peer, size) for peer in range(size)]
     received = [parts[rank] if peer == rank else torch.empty_like(parts[rank]) for peer in range(size)]
@@ -54,7 +58,9 @@ def stages(group: Any, source: torch.Tensor, target: torch.Tensor) -> Stages:
         total = torch.add(received[0], received[1], out=received[0 if rank > 0 else 1])
         for each in received[2:]:
             total.add_(each)
-        return torch.div(total, size, out=means[rank])  # Dividing last keeps sums of whole numbers exact.
+        return torch.div(
+            total, divisor or size, out=means[rank]
+        )  # Dividing last keeps sums of whole numbers exact.
 
     yield from exchange(group, (parts, received), reduce, None if is_small else means)
     if result is not target:

@@ -20,10 +20,14 @@ from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
 from pushreduce.communication.interface.staging import synchronise_stream
 from pushreduce.communication.torch_distributed import direct_average
+from pushreduce.communication.torch_distributed.host_sums import HostSums
 from pushreduce.communication.torch_distributed.links import ending_job_on_failure
 
 _SEGMENTS_IN_FLIGHT = 2
 """One segment is prepared or finished while another one is being sent."""
+_MAX_HOST_SUM_ELEMENTS = 1 << 24
+"""The most elements that a host sums at a time, which bounds the float32 copy of a tensor in 16 bits."""
+_NO_TRANSFERS = partial(direct_average.together, [])
 
 
 @dataclass(eq=False)
@@ -66,9 +70,13 @@ class Runner:
     Args:
         gloo: the group for CPU tensors and compressed messages, and for CUDA tensors if NCCL cannot be used.
         make_nccl: takes this rank's GPU, and returns an NCCL group of the same ranks or None.
+        host: the sums within this rank's host, if only the hosts' leaders are to send large averages.
     """
 
-    def __init__(self, gloo: Any, make_nccl: Callable[[torch.device], Any]) -> None:
+    def __init__(
+        self, gloo: Any, make_nccl: Callable[[torch.device], Any], host: HostSums | None = None
+    ) -> None:
+        self._host = host
         self._gloo, self._make_nccl = gloo, make_nccl
         self._rank, self._size = gloo.rank(), gloo.size()
         self._has_collectives = not getattr(gloo, "is_point_to_point", False)
@@ -87,7 +95,7 @@ class Runner:
             elif first.kind == "compressed average":
                 self._average_compressed(group, operations)
             elif len(operations) == 1 and first.source.is_contiguous() and first.target.is_contiguous():
-                self._average_in_segments(group, first.source.view(-1), first.target.view(-1))
+                self._average_vector(group, first.source.view(-1), first.target.view(-1))
             else:
                 self._average_fused(group, operations)
 
@@ -118,40 +126,50 @@ class Runner:
             yield group
             synchronise_stream(device)
 
+    def _average_vector(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> None:
+        host = self._host
+        is_small = len(source) * dtype_of_sum(source.dtype).itemsize <= direct_average.SMALL_BYTES
+        # NCCL's rings cross each host's link only once by themselves.
+        if host is None or is_small or group is self._nccl:
+            self._average_in_segments(group, source, target)
+            return
+        length = _MAX_HOST_SUM_ELEMENTS
+        for values, mean in zip(source.split(length), target.split(length), strict=True):
+            total = _summand(values, mean)
+            host.sum_on_leader(total)
+            if host.leaders is not None:
+                self._average_in_segments(host.leaders, total, total)
+            host.broadcast(total)
+            if total is not mean:
+                mean.copy_(total)
+
     def _average_in_segments(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> None:
-        stages = direct_average.stages if self._is_direct(source) else self._average
-        num_bytes, depth = self._segments_of(source)
+        """Sums `source` over the group, and writes that sum over the number of all ranks to `target`."""
+        is_direct = self._is_direct(group, source)
+        stages = direct_average.stages if is_direct else _stages_of_allreduce
+        num_bytes, depth = self._segments_of(group, source)
         length = num_bytes // dtype_of_sum(source.dtype).itemsize
         pairs = zip(source.split(length), target.split(length), strict=True)
-        _pipeline((stages(group, *pair) for pair in pairs), depth, in_waves=self._is_direct(source))
+        _pipeline((stages(group, *pair, self._size) for pair in pairs), depth, in_waves=is_direct)
 
-    def _is_direct(self, tensor: torch.Tensor) -> bool:
+    def _is_direct(self, group: Any, tensor: torch.Tensor) -> bool:
         """Returns whether `tensor` is averaged with point-to-point messages instead of the group's collectives."""
         if not self._has_collectives:
             return True
-        return tensor.device.type == "cpu" and self._size <= direct_average.MAX_RANKS
+        return tensor.device.type == "cpu" and group.size() <= direct_average.MAX_RANKS
 
-    def _segments_of(self, tensor: torch.Tensor) -> tuple[int, int]:
+    def _segments_of(self, group: Any, tensor: torch.Tensor) -> tuple[int, int]:
         """Returns the bytes in a segment of `tensor`, and the number of segments that may be in flight."""
-        if not self._is_direct(tensor):
+        if not self._is_direct(group, tensor):
             return SEGMENT_BYTES, _SEGMENTS_IN_FLIGHT
         depth, num_bytes = BYTES_IN_FLIGHT // CHUNK_BYTES, CHUNK_BYTES
         # All ranks must choose the same size, and another one may hold the tensor in a wider fusion buffer.
         total_bytes = tensor.numel() * dtype_of_sum(tensor.dtype).itemsize
         # Connections that share a link advance unevenly. If all chunks start at once, the link is idle at the end,
         # while the slowest connection catches up.
-        while self._size > 2 and num_bytes > CHUNK_BYTES // 4 and 2 * depth * num_bytes > total_bytes:
+        while group.size() > 2 and num_bytes > CHUNK_BYTES // 4 and 2 * depth * num_bytes > total_bytes:
             num_bytes //= 2
         return num_bytes, depth
-
-    def _average(self, group: Any, source: torch.Tensor, target: torch.Tensor) -> Iterator[Any]:
-        wire = dtype_of_sum(source.dtype)
-        if wire != source.dtype:
-            total = source.to(wire)
-        else:
-            total = target if target.data_ptr() == source.data_ptr() else target.copy_(source)
-        yield lambda: group.allreduce(total)
-        torch.div(total, self._size, out=target)  # Dividing last keeps sums of whole numbers exact.
 
     def _average_fused(self, group: Any, operations: Sequence[Operation]) -> None:
         sizes = [operation.source.numel() for operation in operations]
@@ -167,7 +185,7 @@ class Runner:
         ]
         torch_private.foreach_copy_(parts, [operation.source for operation in operations])
         # A tensor that is contiguous on another rank takes the direct path there, with the same segments.
-        self._average_in_segments(group, fused, fused)
+        self._average_vector(group, fused, fused)
         torch_private.foreach_copy_([operation.target for operation in operations], parts)
 
     def _broadcast(self, group: Any, tensor: torch.Tensor) -> Iterator[Any]:
@@ -177,52 +195,119 @@ class Runner:
             tensor.copy_(dense)
 
     def _average_compressed(self, group: Any, operations: Sequence[Operation]) -> None:
-        """Runs the lanes of all the averages side by side, so that they share their round trips."""
-
-        def by_collectives(chunk: Chunk) -> Iterator[Any]:
-            if chunk.has_first_stage:
-                chunk.encode()
-                yield lambda: group.alltoall_base(chunk.incoming.view(-1), chunk.outgoing.view(-1), [], [])
-            message = chunk.reduce()
-            yield lambda: group.allgather(list(chunk.outgoing), message)
-            chunk.decode()
-
-        def directly(chunk: Chunk) -> Iterator[Any]:
-            if chunk.has_first_stage:
-                chunk.encode()
-            yield from _exchange(group, chunk, chunk.reduce)
-            chunk.decode()
-
-        stages = directly if self._is_direct(operations[0].source) else by_collectives
         averages = [each.compressed for each in operations if each.compressed is not None]
-        if operations[0].is_on_gpu:
-            in_batches = partial(self._stages_of_batch, operations[0].device)
+        # The sum of a host's sparse messages would have more values than the format can hold.
+        if self._host is None or averages[0].wire_format.is_sparse:
+            self._run_lanes(group, averages, None)
+        else:
+            averages = [each.among(self._host.index, self._host.num_hosts) for each in averages]
+            self._average_by_host(self._host, averages)
+        for operation, average in zip(operations, averages, strict=True):
+            operation.failure = operation.failure or average.error
+
+    def _average_by_host(self, host: HostSums, averages: Sequence[CompressedAverage]) -> None:
+        """Averages the hosts' sums, and leaves all errors with the leaders."""
+        ranks_per_host = self._size / host.num_hosts
+        # The CPU works on a buffer in pinned memory, which the GPU may still be writing.
+        synchronise_stream(averages[0].device)
+        for each in averages:
+            host.sum_on_leader(each.buffer)
+            if host.leaders is None:
+                each.buffer.zero_()
+            else:
+                each.buffer.div_(ranks_per_host)
+        self._run_lanes(host.leaders, averages, host)
+        if host.leaders is not None:
+            synchronise_stream(averages[0].device)
+            for each in averages:
+                each.buffer.mul_(ranks_per_host)
+
+    def _run_lanes(self, group: Any, averages: Sequence[CompressedAverage], host: HostSums | None) -> None:
+        """Runs the lanes of all the averages side by side, so that they share their round trips.
+
+        Args:
+            group: is None on a rank that only decodes what its leader passes on. All chunks have equally many stages,
+                so they end in the same order on that rank as on the leader.
+        """
+        device = averages[0].device
+
+        def pass_on(chunk: Chunk) -> None:
+            if host is not None:
+                chunk.share_means(host.broadcast)
+
+        def stages_of_chunk(chunk: Chunk) -> Iterator[Any]:
+            if group is None:
+                yield _NO_TRANSFERS
+            else:
+                yield from _send_chunk(group, chunk, is_direct=self._is_direct(group, averages[0].buffer))
+            pass_on(chunk)
+            chunk.decode()
+
+        def stages_of_batch(batch: chunk_batches.Batch) -> Iterator[Any]:
+            if group is None:
+                yield _NO_TRANSFERS
+            else:
+                yield from _send_batch(group, batch, device)
+            for chunk in batch.chunks:
+                pass_on(chunk)
+            batch.decode()
+
+        lanes: list[Iterator[Iterator[Any]]]
+        if device.type == "cuda":
             lanes = [
-                chain.from_iterable(map(in_batches, chunk_batches.lane(batches, number)))
+                map(stages_of_batch, chunk_batches.lane(batches, number))
                 for batches in map(chunk_batches.batches, averages)
                 for number in range(chunk_batches.NUM_LANES)
             ]
         else:
-            lanes = [chain.from_iterable(map(stages, lane)) for each in averages for lane in each.lanes()]
-        _pipeline(lanes, depth=len(lanes) + 1)
-        for operation, average in zip(operations, averages, strict=True):
-            operation.failure = operation.failure or average.error
+            lanes = [map(stages_of_chunk, lane) for each in averages for lane in each.lanes()]
+        _pipeline(map(chain.from_iterable, lanes), depth=len(lanes) + 1)
 
-    def _stages_of_batch(self, device: torch.device, batch: chunk_batches.Batch) -> Iterator[Any]:
-        means: list[torch.Tensor] = []
-        exchanges = [_exchange(self._gloo, chunk, partial(means.pop, 0)) for chunk in batch.chunks]
-        if batch.chunks[0].has_first_stage:
-            batch.encode()
-            synchronise_stream(device)
-            batch.write_parts()
-            # The sends follow the receives at once, so that the link is busy while the next batch is encoded.
-            receives, sends = ([next(each) for each in exchanges] for _ in range(2))
-            yield partial(direct_average.together, receives + sends)
-        batch.reduce()
+
+def _summand(source: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+    """Returns the values of `source` in memory that can take their sum, which is `target` if that is wide enough."""
+    wire = dtype_of_sum(source.dtype)
+    if wire != source.dtype:
+        return source.to(wire)
+    return target if target.data_ptr() == source.data_ptr() else target.copy_(source)
+
+
+def _stages_of_allreduce(
+    group: Any, source: torch.Tensor, target: torch.Tensor, divisor: int
+) -> Iterator[Any]:
+    total = _summand(source, target)
+    yield lambda: group.allreduce(total)
+    torch.div(total, divisor, out=target)  # Dividing last keeps sums of whole numbers exact.
+
+
+def _send_chunk(group: Any, chunk: Chunk, *, is_direct: bool) -> Iterator[Any]:
+    """Yields the stages after which a chunk on the CPU can be decoded."""
+    if chunk.has_first_stage:
+        chunk.encode()
+    if is_direct:
+        yield from _exchange(group, chunk, chunk.reduce)
+        return
+    if chunk.has_first_stage:
+        yield lambda: group.alltoall_base(chunk.incoming.view(-1), chunk.outgoing.view(-1), [], [])
+    message = chunk.reduce()
+    yield lambda: group.allgather(list(chunk.outgoing), message)
+
+
+def _send_batch(group: Any, batch: chunk_batches.Batch, device: torch.device) -> Iterator[Any]:
+    """Yields the stages after which a batch of chunks on a GPU can be decoded."""
+    means: list[torch.Tensor] = []
+    exchanges = [_exchange(group, chunk, partial(means.pop, 0)) for chunk in batch.chunks]
+    if batch.chunks[0].has_first_stage:
+        batch.encode()
         synchronise_stream(device)
-        means.extend(batch.write_means())
-        yield partial(direct_average.together, [next(each) for each in exchanges])
-        batch.decode()
+        batch.write_parts()
+        # The sends follow the receives at once, so that the link is busy while the next batch is encoded.
+        receives, sends = ([next(each) for each in exchanges] for _ in range(2))
+        yield partial(direct_average.together, receives + sends)
+    batch.reduce()
+    synchronise_stream(device)
+    means.extend(batch.write_means())
+    yield partial(direct_average.together, [next(each) for each in exchanges])
 
 
 def _exchange(group: Any, chunk: Chunk, reduce: Callable[[], torch.Tensor]) -> direct_average.Stages:

@@ -84,6 +84,12 @@ class Ranks:
             Ranks(self._topics, topic, [self.members[rank] for rank in ranks]) if self.rank in ranks else None
         )
 
+    def split_by(self, machines: Sequence[str]) -> tuple[Ranks, Ranks | None]:
+        """Returns the ranks of this rank's machine, and the first ranks of all machines if it is one of those."""
+        in_host = self.subset([rank for rank, each in enumerate(machines) if each == machines[self.rank]])
+        assert in_host is not None
+        return in_host, self.subset([machines.index(each) for each in dict.fromkeys(machines)])
+
     def Free(self) -> None:  # noqa: N802
         """Releases the topic."""
         self._topics.listeners.pop(self._topic, None)

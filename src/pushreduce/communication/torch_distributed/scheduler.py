@@ -4,8 +4,8 @@ Every rank tells rank 0 when it posts an operation. Once all have, rank 0 gives 
 each rank runs it in a background thread. Small averages that become ready while others are being sent are fused, as in
 Horovod. No collective call ever waits for a slow rank, so none blocks the others or keeps a GPU busy.
 
-CPU and GPU tensors have separate queues, because control counters must not wait behind tensors that a GPU has yet to
-compute. The dictionaries here that have a bool as their key hold the CPU's entry at False and the GPU's at True.
+Tensors on a GPU and compressed messages have a queue of their own, the slow one, because control counters must wait
+neither for a GPU nor for a saturated link. The dictionaries here that have a bool as their key hold its entry at True.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import math
 import queue
 import threading
 import time
+from collections.abc import Sequence
 from typing import Any
 
 from pushreduce.communication.interface.averages import SEGMENT_BYTES
@@ -21,6 +22,7 @@ from pushreduce.communication.interface.errors import CoordinationError
 from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed import links
+from pushreduce.communication.torch_distributed.host_sums import open_host_sums
 from pushreduce.communication.torch_distributed.operations import Operation, Runner
 from pushreduce.communication.torch_distributed.ranks import Ranks
 
@@ -29,24 +31,31 @@ _BATCHES_AHEAD = 2
 
 
 class Scheduler:
-    """One rank's queues of operations. The constructor is collective, and `shutdown.shut_down` ends it."""
+    """One rank's queues of operations. The constructor is collective, and `shutdown.shut_down` ends it.
 
-    def __init__(self, ranks: Ranks) -> None:
+    Args:
+        machines: see `open_host_sums`.
+    """
+
+    def __init__(self, ranks: Ranks, machines: Sequence[str] = ()) -> None:
         self._ranks = ranks.Dup()
         self._posted: dict[str, Operation] = {}
         self._batches: dict[bool, queue.SimpleQueue[list[Operation] | None]] = {
-            on_gpu: queue.SimpleQueue() for on_gpu in (False, True)
+            is_slow: queue.SimpleQueue() for is_slow in (False, True)
         }
         self._may_use_nccl = True
         self._idle_since = dict.fromkeys(self._batches, -math.inf)
         self._order = _Order(self._ranks) if ranks.rank == 0 else None
         self._ranks.listen(self._handle_message)
+        host_sums = open_host_sums(ranks, machines, len(self._batches))
+        self.sums_within_hosts = None not in host_sums
         self._runners = {
-            on_gpu: Runner(ranks.new_gloo_group(), ranks.nccl_group_maker()) for on_gpu in self._batches
+            is_slow: Runner(ranks.new_gloo_group(), ranks.nccl_group_maker(), host)
+            for is_slow, host in zip(self._batches, host_sums, strict=True)
         }
         self._threads = [
-            threading.Thread(target=self._run, args=(on_gpu,), name="averages", daemon=True)
-            for on_gpu in self._batches
+            threading.Thread(target=self._run, args=(is_slow,), name="averages", daemon=True)
+            for is_slow in self._batches
         ]
         for thread in self._threads:
             thread.start()
@@ -66,20 +75,20 @@ class Scheduler:
         if would_use_nccl and (nccl.is_left_to_script or nccl.sizes_of_scripts_groups()):
             self._ranks.isend(["script has NCCL"], 0)
         self._posted[operation.name] = operation
-        self._ranks.isend(["posted", operation.name, form, source.numel(), num_bytes, operation.is_on_gpu], 0)
+        self._ranks.isend(["posted", operation.name, form, source.numel(), num_bytes, _is_slow(operation)], 0)
 
     def seconds_unanswered(self, operation: Operation) -> float:
         """Returns how long `operation` has waited for other ranks to post it, rather than for earlier transfers."""
         if operation.is_scheduled:
             return 0.0
-        since = max(operation.posted_at, self._idle_since[operation.is_on_gpu])
+        since = max(operation.posted_at, self._idle_since[_is_slow(operation)])
         return max(0.0, time.perf_counter() - since)
 
     def _handle_message(self, source: int, message: list[Any]) -> None:
         match message:
-            case ["posted", name, form, num_elements, num_bytes, on_gpu]:
+            case ["posted", name, form, num_elements, num_bytes, is_slow]:
                 assert self._order is not None
-                self._order.add(source, name, form, num_elements, num_bytes, on_gpu)
+                self._order.add(source, name, form, num_elements, num_bytes, is_slow)
             case ["script has NCCL"]:
                 assert self._order is not None
                 self._order.leave_nccl()
@@ -87,27 +96,27 @@ class Scheduler:
                 if self._may_use_nccl and self._ranks.rank == 0:
                     nccl.announce_fallback("gloo", nccl.USED_BY_SCRIPT)
                 self._may_use_nccl = False
-            case ["run", names, on_gpu]:
+            case ["run", names, is_slow]:
                 batch = [self._posted.pop(name) for name in names]
                 for operation in batch:
                     operation.is_scheduled, operation.may_use_nccl = True, self._may_use_nccl
-                self._batches[on_gpu].put(batch)
+                self._batches[is_slow].put(batch)
             case ["refuse", name, reason]:
                 self._posted.pop(name).failure = CoordinationError(reason)
             case ["close"]:
                 for batches in self._batches.values():
                     batches.put(None)
 
-    def _run(self, on_gpu: bool) -> None:
-        while (batch := self._batches[on_gpu].get()) is not None:
-            self._idle_since[on_gpu] = math.inf
-            self._runners[on_gpu].run(batch)
-            self._idle_since[on_gpu] = time.perf_counter()
+    def _run(self, is_slow: bool) -> None:
+        while (batch := self._batches[is_slow].get()) is not None:
+            self._idle_since[is_slow] = math.inf
+            self._runners[is_slow].run(batch)
+            self._idle_since[is_slow] = time.perf_counter()
             _mark_done(batch)
             del batch  # It would keep the tensors alive until the next one arrives.
             links.notify()
             if self._order is not None:
-                self._order.batch_done(on_gpu)
+                self._order.batch_done(is_slow)
 
     def _close(self) -> None:
         """Completes the operations that have a place in the order, and drops the others."""
@@ -118,6 +127,10 @@ class Scheduler:
         self._ranks.barrier()
         for runner in self._runners.values():
             runner.close()
+
+
+def _is_slow(operation: Operation) -> bool:
+    return operation.is_on_gpu or operation.compressed is not None
 
 
 def _mark_done(batch: list[Operation]) -> None:
@@ -136,7 +149,7 @@ class _Order:
         self._num_batches = {False: 0, True: 0}
         self._is_closed = False
 
-    def add(self, rank: int, name: str, form: str, num_elements: int, num_bytes: int, on_gpu: bool) -> None:
+    def add(self, rank: int, name: str, form: str, num_elements: int, num_bytes: int, is_slow: bool) -> None:
         """Records that `rank` has posted an operation."""
         with self._lock:
             by_rank = self._partly_posted.setdefault(name, {})
@@ -151,14 +164,14 @@ class _Order:
                 remedy = "use the same model, dtype and kind of device on all ranks"
                 self._tell_all(["refuse", name, f"the ranks differ in '{name}' ({found}): {remedy}"])
                 return
-            self._ready[on_gpu].append((name, form, num_bytes))
-            self._schedule(on_gpu)
+            self._ready[is_slow].append((name, form, num_bytes))
+            self._schedule(is_slow)
 
-    def batch_done(self, on_gpu: bool) -> None:
+    def batch_done(self, is_slow: bool) -> None:
         """Records that rank 0 has completed a batch."""
         with self._lock:
-            self._num_batches[on_gpu] -= 1
-            self._schedule(on_gpu)
+            self._num_batches[is_slow] -= 1
+            self._schedule(is_slow)
 
     def leave_nccl(self) -> None:
         """Makes all ranks change to gloo at the same place in the order."""
@@ -171,10 +184,10 @@ class _Order:
             self._is_closed = True
             self._tell_all(["close"])
 
-    def _schedule(self, on_gpu: bool) -> None:
-        while self._ready[on_gpu] and self._num_batches[on_gpu] < _BATCHES_AHEAD and not self._is_closed:
-            (name, form, num_bytes), *later = self._ready[on_gpu]
-            names, self._ready[on_gpu] = [name], []
+    def _schedule(self, is_slow: bool) -> None:
+        while self._ready[is_slow] and self._num_batches[is_slow] < _BATCHES_AHEAD and not self._is_closed:
+            (name, form, num_bytes), *later = self._ready[is_slow]
+            names, self._ready[is_slow] = [name], []
             for each in later:
                 if (
                     not form.startswith("broadcast")
@@ -184,9 +197,9 @@ class _Order:
                     names.append(each[0])
                     num_bytes += each[2]
                 else:
-                    self._ready[on_gpu].append(each)
-            self._num_batches[on_gpu] += 1
-            self._tell_all(["run", names, on_gpu])
+                    self._ready[is_slow].append(each)
+            self._num_batches[is_slow] += 1
+            self._tell_all(["run", names, is_slow])
 
     def _tell_all(self, message: list[Any]) -> None:
         for to in reversed(range(self._ranks.size)):

@@ -7,7 +7,7 @@ from collections import deque
 from statistics import median_high, median_low
 
 from pushreduce.algorithms.base.progress import Progress
-from pushreduce.communication.interface.communicator import Clock
+from pushreduce.communication.interface.clock import Clock
 from pushreduce.engine.membership.channel import Channel
 
 _NUM_TIMED_STEPS = 5

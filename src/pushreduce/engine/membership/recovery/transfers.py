@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from itertools import dropwhile
 from typing import NamedTuple
 
-from pushreduce.communication.interface.communicator import Clock
+from pushreduce.communication.interface.clock import Clock
 from pushreduce.communication.interface.host_network import Mesh, Transfer
 from pushreduce.communication.interface.peer_messages import (
     MAX_MESSAGE_BYTES,

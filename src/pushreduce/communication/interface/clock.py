@@ -1,0 +1,26 @@
+"""The clocks of a cluster. This module imports no torch, so that the agent of `pushreduce run` starts quickly."""
+
+from __future__ import annotations
+
+import time
+from typing import Protocol
+
+
+class Clock(Protocol):
+    """The cluster's time, which is real or virtual. Every recorded duration comes from this clock."""
+
+    def now(self) -> float:
+        """Returns monotonic time, in seconds since an arbitrary start."""
+
+    def sleep(self, seconds: float) -> None:
+        """Lets time pass without using the CPU. Emulated and simulated computation use this."""
+
+
+class WallClock:
+    """The machine's monotonic clock."""
+
+    def now(self) -> float:
+        return time.perf_counter()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)

@@ -1,0 +1,35 @@
+"""Under `pushreduce run`, a host with several processes sends as much as a host with one."""
+
+import re
+
+import pytest
+from slow_cases import slow
+from test_run import finish, hosts  # noqa: F401
+
+AVERAGES = """
+import sys, torch
+from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.communication.runtime.connection import connect
+from pushreduce.communication.runtime.devices import host_memory
+from pushreduce.compression.formats import format_named
+
+host_memory._DIRECTORY = sys.argv[1]
+ranks = connect()
+values = torch.randn(ranks.size, 3_000_001, generator=torch.Generator().manual_seed(0))
+own, mean = values[ranks.rank].clone(), torch.empty(values.shape[1])
+rounded = ranks.average_compressed_async(own, "rounded", format_named("bfloat16"), out=mean)
+torch.testing.assert_close(ranks.average(values[ranks.rank], "exact"), values.mean(0))
+torch.testing.assert_close(rounded.wait(), values.mean(0), atol=0.05, rtol=0)
+sys.stdout.write(f"sent {account_of(ranks).costs().total.bytes_sent / len(mean)} bytes per value\\n")
+torch.testing.assert_close(mean + ranks.average(own, "errors"), values.mean(0))
+"""
+
+
+@pytest.mark.parametrize(("shared_memory", "num_bytes"), [("/dev/shm", 6), slow("/missing", 8)])
+def test_a_host_sends_one_message_unless_it_cannot_share_memory(hosts, tmp_path, shared_memory, num_bytes):  # noqa: F811
+    (script := tmp_path / "averages.py").write_text(AVERAGES)
+    jobs = [hosts.start(host, "--processes", str(host + 1), str(script), shared_memory) for host in range(2)]
+    outputs = finish(jobs)
+    for output in outputs:
+        assert sum(map(float, re.findall(r"sent (\S+) bytes", output))) == pytest.approx(num_bytes, rel=0.01)
+    assert ("docker run --shm-size" in outputs[0]) == (shared_memory == "/missing")
