@@ -115,7 +115,9 @@ def test_auto_gives_ddps_weights_if_it_says_so(hosts, reference):  # noqa: F811
     output, _ = finish(hosts.start_both("--ddp", SCRIPT, *habits))
     results = results_of(hosts)
     assert_same_branches(results)
-    for name, line in zip(habits, re.findall("pushreduce: you get .*", output), strict=True):
+    for name, line in zip(
+        habits, re.findall("pushreduce: you get .*(?:\npushreduce: auto chose .*)?", output), strict=True
+    ):
         if "you get the same model as DDP's" in line:
             assert distance(results[0][name], reference[name]) < 1e-4, line
         else:  # A busy machine makes even loopback slow.

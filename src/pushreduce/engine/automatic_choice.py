@@ -9,6 +9,7 @@ A script whose ranks divide their batches chooses again whenever its `Reviewer` 
 
 from __future__ import annotations
 
+import textwrap
 import warnings
 from collections.abc import Callable, Collection
 from functools import partial
@@ -27,6 +28,7 @@ from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.algorithms.auto.facts import Job, Pace
 from pushreduce.algorithms.auto.joining_choice import first_choice
 from pushreduce.algorithms.auto.review import Reviews, Tally
+from pushreduce.algorithms.base.initial_model import keeping
 from pushreduce.algorithms.base.shares import Shares
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
@@ -38,12 +40,12 @@ from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.reviewer import Reviewer
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.step_clock import NUM_TIMED_STEPS, StepClock
-from pushreduce.engine.switching import expect_noisier_gradients, share_state
+from pushreduce.engine.switching import NUM_MOMENTS, expect_noisier_gradients, share_state
 from pushreduce.engine.trial_steps import LONG_PASS_SECONDS, TrialSteps
 
 _ASSUMED_STEP_SECONDS = 1.0
 _NUM_COSTLY_STEPS = 3
-_COSTLY_WAIT_SECONDS = 0.5
+_COSTLY_WAIT_SECONDS = 0.25
 
 
 class Chosen(NamedTuple):
@@ -92,6 +94,9 @@ class AutomaticChoice:
                 self._chooser = Chooser(
                     communicator, model, optimizer, pace=pace, outer=outer, is_sharded=is_sharded(model)
                 )
+                # A DDP script has taken a step already, so its peak of memory is known.
+                if job is not None and job.follows_ddp and self._chooser.offloads:
+                    self._chooser.measure(has_trained=True)
             self._chooser.job = Job() if divides_batches else job
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
@@ -131,6 +136,22 @@ class AutomaticChoice:
         self._chooser.job = Job()
         if not self.is_final and (chosen := _as_data(self._choose()))[:2] != self.chosen[:2]:
             worker.finish()
+            self._switch_to(worker, chosen)
+
+    def before_update(self, worker: GuardedWorker) -> None:
+        """Corrects the first choice once the first passes have shown the peak of memory. All ranks call it.
+
+        Until then, a large model is not known to have room for compressed gradients. If it began with local steps
+        instead, the ranks would later have to broadcast the optimizer's state.
+        """
+        if self._has_begun or self.is_final or worker.sharded or not self._chooser.offloads:
+            return
+        self._has_begun = True
+        have_states = worker.coordinator.meet("the first step", bool(self._optimizer.state))
+        with worker.coordinator.lock, account_of(self._communicator).during("measurement"):
+            self._chooser.measure(has_trained=True, reserved_copies=0 if all(have_states) else NUM_MOMENTS)
+        if (chosen := _as_data(self._choose()))[:2] != self.chosen[:2]:
+            worker.coordinator.meet(RESTART, drains=[worker.algorithm.number])
             self._switch_to(worker, chosen)
 
     def describe(self, **entries: Any) -> None:
@@ -300,7 +321,7 @@ class AutomaticChoice:
             worker.passes.stop_listening(self._count_pass)
             self._count_pass = None
         if self._communicator.rank == 0:
-            say(f"pushreduce: {when}{chosen.reason}")
+            say(textwrap.indent(f"{when}{chosen.reason}", "pushreduce: "))
         self._switch_to(worker, chosen, trained)
 
     def _switch_to(self, worker: GuardedWorker, chosen: Chosen, trained: Collection[str] = ()) -> None:
@@ -309,8 +330,9 @@ class AutomaticChoice:
         if chosen[:2] == before[:2]:
             return
         were_identical = worker.algorithm.replicas_are_identical
-        with worker.coordinator.lock, without_autograd():
-            worker.rebuild(worker.parameters_with(trained))
+        parameters = worker.parameters_with(trained)
+        with worker.coordinator.lock, without_autograd(), keeping(_unchanged_since_start(worker, parameters)):
+            worker.rebuild(parameters)
             if worker.algorithm.replicas_are_identical and not were_identical:
                 share_state(self._communicator, self._model, self._optimizer)
 
@@ -332,6 +354,17 @@ class AutomaticChoice:
         return self._for_joining or self._chooser.choose(
             max(seconds), self._parameters, self._num_passes, seconds_by_rank=seconds
         )
+
+
+def _unchanged_since_start(worker: GuardedWorker, trained: list[nn.Parameter]) -> set[torch.Tensor]:
+    """Returns the frozen weights if the ranks need not compare them again, which takes seconds for each gigabyte.
+
+    A script may have updated them from the trained ones, as a teacher's are, so those must have been equal too.
+    """
+    if not (worker.has_stepped and worker.algorithm.holds_shared_weights):
+        return set()
+    frozen: set[torch.Tensor] = {each for each in worker.model.parameters() if not each.requires_grad}
+    return frozen.difference(trained)
 
 
 def _as_data(choice: Choice) -> Chosen:

@@ -12,8 +12,8 @@ from pushreduce.algorithms.auto.review import Reviews
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.shares import Shares, StepTime
 from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.engine.switching import NUM_MOMENTS
 
-_NUM_MOMENTS = 2
 _NOISE = 1.15
 """A review keeps a choice that it would make for steps that are longer or shorter by this factor."""
 
@@ -73,7 +73,7 @@ class Reviewer:
         if is_lean(choice.candidate.settings):  # Beside an only worker, the others' states are outdated.
             return "only_worker" not in self._candidate.settings
         assert choice.link is not None
-        seconds = choice.link.average_seconds(_NUM_MOMENTS * algorithm.parameters.num_elements)
+        seconds = choice.link.average_seconds(NUM_MOMENTS * algorithm.parameters.num_elements)
         seconds_left = self._num_steps_left * sum(choice.step or ())
         return shares.recent_shares[0] > 0 and seconds <= MAX_BLOCKED_SHARE * seconds_left
 

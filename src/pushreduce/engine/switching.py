@@ -9,6 +9,8 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.engine.guards.rank_local import without_local
 from pushreduce.engine.guards.restart import broadcast_optimizer_state
 
+NUM_MOMENTS = 2
+"""The copies of the weights that an optimizer's state is assumed to have, as Adam's does."""
 _SECOND_MOMENTS = frozenset(
     {"exp_avg_sq", "max_exp_avg_sq", "square_avg", "sum", "variance", "row_var", "col_var"}
     | {"exp_avg_sq_row", "exp_avg_sq_col", "state2", "absmax2"}

@@ -132,7 +132,7 @@ def test_slower_links_get_lossier_candidates(family):
     assert slower.candidate.period in (9, 10)
     assert hopeless.candidate.period == 24
     assert re.fullmatch(
-        r"you get a different model .* auto chose `.*`, because an all-reduce takes 12\.\d s and a step 1\.00 s, .*",
+        r"you get a different model .*\nauto chose `.*`, because an all-reduce takes 12\.\d s and a step 1\.00 s, .*",
         slow.reason,
     )
     assert re.search(r"waits [67]\d % of the time", hopeless.reason)
@@ -293,9 +293,9 @@ def test_a_loop_switches_to_the_choice_for_its_own_step_time(family, bits, step_
     assert (settings or AllReduceSettings()) == settings_of(expected.algorithm, expected.settings)
     assert samples == 2 * (NUM_TIMED_STEPS + 12)
     torch.testing.assert_close(first, second, rtol=0, atol=1e-6)
-    line, *warnings = capsys.readouterr().err.splitlines()
+    line, options, *warnings = capsys.readouterr().err.splitlines()
     assert line.startswith("pushreduce: you get ")
-    assert f"auto chose `{expected.options}`, because" in line
+    assert options.startswith(f"pushreduce: auto chose `{expected.options}`, because")
     assert all("throughput of its fastest host alone" in each for each in warnings)
 
 

@@ -92,7 +92,7 @@ def test_a_forecast_hides_a_round_trip_of_about_one_step(latency, kind):
 def test_without_a_forecast_local_steps_must_still_be_clearly_faster(link_bits, kind):
     option = best_option(given := facts(link_bits, obstacle_to_forecast="of this"))
     assert option.kind is kind
-    assert reason_for(option, given).endswith("It cannot use a forecast, because of this")
+    assert "It cannot use a forecast, because of this. " in reason_for(option, given)
 
 
 @pytest.mark.parametrize("others", [{"is_timed": False}, {"unknown_optimizer": "Mine"}])
@@ -110,7 +110,7 @@ def test_only_a_named_outer_step_moves_farther():
 
 
 def test_the_promise_for_a_short_job_includes_its_start_and_its_last_drain():
-    given = facts(4.2, job=Job(16, 100), start_up_seconds=23.0)
+    given = facts(4.2, job=Job(16, 100), start_up_seconds=24.0)
     assert "the job trains 1.60 times as fast" in reason_for(best_option(given), given)
 
 
@@ -124,7 +124,7 @@ def test_a_known_difference_is_named_and_rules_out_the_same_model(link_bits):
     given = facts(link_bits, job=Job(16, differences=("this differs", "so does that")))
     line = reason_for(best_option(given), given)
     assert "the same" not in line
-    assert ". Unlike on one machine, this differs; so does that. " in line
+    assert line.endswith(". Unlike on one machine, this differs; so does that")
 
 
 def test_it_says_if_hosts_must_idle():
@@ -138,3 +138,16 @@ def test_work_that_all_ranks_repeat_promises_no_gain():
     assert "as fast as on the fastest host alone" in reason_for(option, given)
     assert option.seconds >= given.batch.alone
     assert warning_about(option, given)
+
+
+def test_uneven_steps_get_fewer_bits_on_a_link_that_only_just_hides_a_mean_step():
+    assert best_option(facts(4.3, job=Job(16, has_uneven_steps=True))).candidate.bits == 3
+
+
+@pytest.mark.parametrize("job", [None, Job(16), Job(1, 100, differences=("this differs",)), Job.of_ddp(2)])
+@pytest.mark.parametrize("link_bits", [2000, 9, 1.5, 0.01])
+def test_the_first_line_has_at_most_30_words_and_the_second_the_options(job, link_bits):
+    option = best_option(given := facts(link_bits, job=job))
+    first, second = reason_for(option, given).splitlines()
+    assert len(f"pushreduce: {first}".split()) <= 30
+    assert second.startswith(f"auto chose `{option.candidate.options}`, because")

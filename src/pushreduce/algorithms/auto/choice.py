@@ -62,7 +62,7 @@ among the ranks, as many called Muon do, or overwrite the weights from a hidden 
 class Choice:
     candidate: Candidate
     reason: str
-    """One line that says what the user gets, and names the candidate and the measurements that led to it."""
+    """A line that says what the user gets, and one that names the candidate and the measurements that led to it."""
     warning: str = ""
     """It is empty unless the fastest host alone would probably be sooner."""
     link: Link | None = field(default=None, compare=False)
@@ -130,6 +130,11 @@ class Chooser:
         return hosts if 0 < max(hosts.host_of_rank) < communicator.size - 1 else None
 
     @property
+    def offloads(self) -> bool:
+        """Whether some GPU has no room for an algorithm's state, or is not yet known to have it."""
+        return self._offloads
+
+    @property
     def _device(self) -> torch.device:
         """The device of the weights that the algorithm works on."""
         return self._parameters[0].device
@@ -160,18 +165,19 @@ class Chooser:
             self._lasting_obstacle, self._host_seconds_per_element = self._measure_within(self._split)
         self.measure(has_trained=False)
 
-    def measure(self, *, has_trained: bool) -> None:
+    def measure(self, *, has_trained: bool, reserved_copies: int = 0) -> None:
         """Finds out whether all GPUs have room for the outer state, and times what depends on that. It is collective.
 
         Args:
             has_trained: whether the peak memory so far includes a step. Otherwise only a small model is sure to fit.
+            reserved_copies: the copies of the weights that the optimizer has yet to allocate.
         """
         communicator = self._communicator
         is_one_sharded_host = self._split is not None and not any(self._split.host_of_rank)
         if communicator.size == 1 or is_one_sharded_host or not self._parameters:
             return
         num_elements = sum(each.numel() for each in self._parameters)
-        spare_copies = self._spare_copies(has_trained=has_trained)
+        spare_copies = self._spare_copies(has_trained=has_trained) - reserved_copies
         obstacles = communicator.allgather(self._own_obstacle_to_forecast(spare_copies, num_elements))
         self.obstacle_to_forecast = next(filter(None, obstacles), "")
         # Ranks at their own pace may be at different points of a schedule for the momentum.
@@ -197,11 +203,13 @@ class Chooser:
         num_elements = sum(each.numel() for each in self._parameters)
         candidates = all_streaming(offload=self._offloads, outer=self.outer)
         place = torch.device("cpu") if self._offloads else self._device
-        job = num_elements, self._device, [each.compression for each in candidates], place
-        if self._hosts:
+        timed = candidates[0].compression
+        job = num_elements, self._device, [timed], place
+        if self._hosts and not communicator.sums_within_hosts:
             link = measure_links_of_hosts(communicator, self._hosts, *job)
         else:
             link = measure_link(communicator, *job)
+        link = link.with_estimates({each.compression for each in candidates}, timed)
         if keeps_faster and self._link is not None:
             link = min(self._link, link, key=lambda each: each.average_seconds(num_elements))
         self._link = link

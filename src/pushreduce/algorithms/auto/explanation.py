@@ -37,7 +37,7 @@ _METHODS = {
 
 
 def reason_for(option: Option, facts: Facts) -> str:
-    """Returns the line that `auto` prints."""
+    """Returns the two lines that `auto` prints: what the user gets, and then the options, reasons and conditions."""
     because = _of_own_batches(option, facts) if facts.job is None else _of_divided_batches(option, facts)
     if option.kind is Kind.LOCAL_STEPS and facts.num_workers > _MAX_TRIED_WORKERS:
         because += (
@@ -45,12 +45,15 @@ def reason_for(option: Option, facts: Facts) -> str:
         )
     if option.kind is Kind.LOCAL_STEPS and facts.obstacle_to_hosts:
         because += (
-            f". Every rank sends its own messages instead of one per host, because {facts.obstacle_to_hosts}"
+            f". There is one worker per rank instead of one per host, because {facts.obstacle_to_hosts}"
         )
     if facts.outer == WHITENED and option.candidate.settings.get("outer") != WHITENED:
         because += ". The whitened outer step is not used, because it belongs to local steps"
-    result = f"you get {_model_of(option, facts)}{_promise(option, facts)}{_exceptions(option, facts)}"
-    return f"{result}. auto chose `{option.candidate.options}`, because {because}"
+    return (
+        f"you get {_model_of(option, facts)}{_promise(option, facts)}\n"
+        f"auto chose `{option.candidate.options}`, because {because}"
+        f"{_conditions_of_promise(facts)}{_exceptions(option, facts)}"
+    )
 
 
 def _model_of(option: Option, facts: Facts) -> str:
@@ -77,9 +80,7 @@ def _exceptions(option: Option, facts: Facts) -> str:
         return _pace_of_ddp(facts) + ("" if _is_exact(option, job) else f". {UNLIKE_DDP}")
     text = f". Unlike on one machine, {'; '.join(job.differences)}" if job.differences else ""
     if job.rests_on_trials:
-        text += (
-            ". That holds if the loss treats each row by itself in all steps, as it has in the trials so far"
-        )
+        text += ". The result holds if the loss treats each row by itself in all steps, as it has in the trials so far"
     num_ranks = len(facts.seconds_by_rank)
     if job.batch_size < num_ranks:
         text += f". A step has work for only {job.batch_size} of the {num_ranks} processes, so the others must idle"
@@ -109,19 +110,23 @@ def _promise(option: Option, facts: Facts) -> str:
     job = facts.job
     if job is None or job.follows_ddp:
         return f", at {_speed_up(option, facts):.2f} times the samples per second of the fastest host alone"
-    condition = "" if job.whole_seconds else " if a step's time is in proportion to its samples"
     if facts.is_review:
-        return f", at {_speed_up(option, facts):.2f} times the speed of the fastest host alone{condition}"
+        return f", at {_speed_up(option, facts):.2f} times the speed of the fastest host alone"
     if math.isinf(job.num_steps):
-        return (
-            f", with steps {_speed_up(option, facts):.2f} times as fast as on the fastest host alone{condition}, "
-            f"after {duration(facts.start_up_seconds)} of measuring and waiting"
-        )
+        return f", with steps {_speed_up(option, facts):.2f} times as fast as on the fastest host alone"
     speed_up = facts.batch.alone / (option.seconds + facts.start_up_seconds / job.num_steps)
-    return (
-        f", and the job trains {speed_up:.2f} times as fast as on the fastest host alone{condition}, counting "
-        "auto's own measurements but no evaluations or checkpoints"
-    )
+    return f", and the job trains {speed_up:.2f} times as fast as on the fastest host alone"
+
+
+def _conditions_of_promise(facts: Facts) -> str:
+    """Returns a sentence about what the speed-up over one machine's job leaves out and assumes."""
+    job = facts.job
+    if job is None or job.follows_ddp or not facts.can_compare_hosts:
+        return ""
+    text = ". The speed-up leaves out loading, evaluations and checkpoints"
+    if not job.whole_seconds:
+        text += ", and assumes that a step's time is in proportion to its samples"
+    return text
 
 
 def _speed_up(option: Option, facts: Facts) -> float:

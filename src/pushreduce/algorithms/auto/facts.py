@@ -48,6 +48,8 @@ class Job(NamedTuple):
     """Whether such a script has taken its first steps with another algorithm than exact all-reduce SGD."""
     compares_ranks: bool = False
     """Whether the loss compares features from several ranks, which must then have the same weights."""
+    has_uneven_steps: bool = False
+    """Whether the micro-batches differ clearly in size, as those of padded texts do."""
 
     @classmethod
     def of_ddp(cls, num_ranks: int) -> Job:

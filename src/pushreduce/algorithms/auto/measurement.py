@@ -42,6 +42,16 @@ class Link:
     def average_seconds(self, num_elements: float, compression: str = "none") -> float:
         return self.latency_seconds + num_elements * self.seconds_per_element[compression]
 
+    def with_estimates(self, compressions: Iterable[str], timed: str) -> Link:
+        """Adds smaller formats than a timed one. Encoding takes about as long in all, so only their bytes differ."""
+        known = self.seconds_per_element
+        transfer = min(known["none"] * _relative_size(timed), known[timed])
+        coding = known[timed] - transfer
+        estimates = {
+            each: coding + transfer * _relative_size(each) / _relative_size(timed) for each in compressions
+        }
+        return Link(self.latency_seconds, estimates | known)
+
     def restart_seconds(self, num_bytes: float) -> float:
         """Returns what TCP adds to a message after a pause, when its window has to double again in every round trip."""
         in_flight = 4 * self.latency_seconds / max(self.seconds_per_element["none"], 1e-15)
@@ -57,24 +67,24 @@ def measure_link(
     *,
     with_uncompressed: bool = True,
 ) -> Link:
-    """Times averages of growing size, up to `num_elements`, which takes a few seconds per format. It is collective.
+    """Times averages of growing size, up to `num_elements`, which takes about a second per format. It is collective.
 
     Args:
         compressed_on: where the values of the compressed averages are stored, if that is not `device`.
     """
     latency_seconds = _Averages(communicator, Staging(device), "none").sustained_seconds(1)
     largest = min(num_elements, _MAX_ELEMENTS)
-    first = min(_FIRST_ELEMENTS, largest)
-    seconds_per_element = {}
+    seconds_per_element: dict[str, float] = {}
     for compression in dict.fromkeys([*["none"] * with_uncompressed, *compressions]):
         place = Staging(
             device, None if compression == "none" or compressed_on in (None, device) else num_elements
         )
         averages = _Averages(communicator, place, compression)
-        size, seconds = _time_large_average(averages, first, largest, latency_seconds)
+        first = _FIRST_ELEMENTS
+        if "none" in seconds_per_element:
+            first = _large_enough(seconds_per_element["none"] * _relative_size(compression), latency_seconds)
+        size, seconds = _time_large_average(averages, min(first, largest), largest, latency_seconds)
         seconds_per_element[compression] = max(seconds - latency_seconds, 0.0) / size
-        if compression == "none":  # As many compressed values are no more than the link can carry.
-            first = min(size, _MAX_ELEMENTS_ON_CPU)
     return Link(latency_seconds, seconds_per_element)
 
 
@@ -96,11 +106,26 @@ def measure_links_of_hosts(
     return Link(link.latency_seconds, {"none": uncompressed, **link.seconds_per_element})
 
 
+def _relative_size(compression: str) -> float:
+    """Returns the bytes of a message in this format over those in float32."""
+    return format_named(compression).num_bytes(_MAX_ELEMENTS) / (4 * _MAX_ELEMENTS)
+
+
+def _enough_seconds(latency_seconds: float) -> float:
+    return max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
+
+
+def _large_enough(seconds_per_element: float, latency_seconds: float) -> int:
+    """Returns a size whose transfer alone shows the bandwidth, but no more than a CPU can encode quickly."""
+    size = _MARGIN * _enough_seconds(latency_seconds) / max(seconds_per_element, 1e-15)
+    return min(_FIRST_ELEMENTS * math.ceil(size / _FIRST_ELEMENTS), _MAX_ELEMENTS_ON_CPU)
+
+
 def _time_large_average(
     averages: _Averages, size: int, largest: int, latency_seconds: float
 ) -> tuple[int, float]:
     """Enlarges a message until it shows the bandwidth, and returns its size and its sustained time."""
-    enough = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
+    enough = _enough_seconds(latency_seconds)
     while (seconds := averages.sustained_seconds(size)) < enough and size < largest:
         # The last message should be only just large enough, because a short job may send little more.
         needed = _MARGIN * (enough - latency_seconds) / max(seconds - latency_seconds, 1e-9)

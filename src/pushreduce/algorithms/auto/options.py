@@ -49,6 +49,8 @@ _BITS_OF_FORECAST = (16, 8, 4, 3)
 """With 2 bits, Adam's steps shrink by up to a quarter, and the model is no nearer than after local steps."""
 _HEADROOM = 1.05
 """The factor on an average's measured time when a forecast's bits are chosen, because a saturated link is slower."""
+_HEADROOM_OF_UNEVEN_STEPS = 1.2
+"""The factor if the steps differ in length, because a short one must hide its average too."""
 _MIN_OWN_STEPS = 200
 """Whole batches give the weights fewer updates, which a shorter run cannot make up for."""
 _MIN_USEFUL_SHARE = 0.8
@@ -142,11 +144,10 @@ def _forecast(facts: Facts, job: Job) -> Option:
 
     def seconds_with(bits: int, factor: float = 1.0) -> float:
         average = factor * gradient_seconds(facts, bits)
-        return max(computing, average) + 2 * average / job.num_steps  # A drain takes two averages.
+        return max(computing, average) + average / job.num_steps  # No step hides the last average.
 
-    bits = _most_bits(
-        {each: seconds_with(each, _HEADROOM) for each in _BITS_OF_FORECAST}, facts.batch.divided
-    )
+    headroom = _HEADROOM_OF_UNEVEN_STEPS if job.has_uneven_steps else _HEADROOM
+    bits = _most_bits({each: seconds_with(each, headroom) for each in _BITS_OF_FORECAST}, facts.batch.divided)
     return Option(Kind.FORECAST, FORECAST.with_settings(compression=FORMATS[bits]), seconds_with(bits))
 
 

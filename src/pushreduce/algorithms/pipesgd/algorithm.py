@@ -22,7 +22,7 @@ from __future__ import annotations
 import warnings
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -136,6 +136,7 @@ class PipeSGD(GradientAveraging):
         while not all_finishing:
             if not self._in_flight:
                 self._send(0, finishing=True)
+                yield from self._send_withheld_gradients()
             with self._timed("blocked_seconds"):
                 yield Wait(self._in_flight[0].handle.done)
             all_finishing = self._update()
@@ -146,7 +147,7 @@ class PipeSGD(GradientAveraging):
     def _send(self, num_samples: int, *, finishing: bool = False) -> None:
         """Starts the all-reduce of round k, which holds b g(x_k), b, the learning rates and the control counters."""
         number = self._round + len(self._in_flight)
-        slot = number % len(self._payloads)
+        slot = self._slot_of(number)
         payload = self._payloads[slot]
         gradients = self._gradients[slot]
         contributions, counters, flags = self._split(payload.counters)
@@ -158,11 +159,9 @@ class PipeSGD(GradientAveraging):
             ControlCounters(num_samples, int(finishing), int(self._stop_wanted), learning_rate).write_to(
                 counters
             )
-            name = self._name(f"gradients.{slot}")
-            handle = payload.start(self.communicator, name)
-            if isinstance(gradients, ElementwisePayload | ForecastPayload):
-                handle = gradients.average_async(weight, f"{name}.compressed", handle)
-                self.stats.bytes_sent += gradients.num_bytes
+            handle = payload.start(self.communicator, self._name(f"gradients.{slot}"))
+            if not (finishing and self.forecasts):
+                handle = self._with_gradients(slot, weight, handle)
         self._in_flight.append(_InFlight(handle, num_samples, learning_rate))
         self.progress.own_samples += num_samples
         step = self._num_steps if num_samples > 0 else None
@@ -171,9 +170,39 @@ class PipeSGD(GradientAveraging):
         self.stats.messages += 1
         self.stats.bytes_sent += payload.values.nbytes + payload.counters.nbytes
 
+    def _with_gradients(self, slot: int, weight: float, counters: Handle) -> Handle:
+        """Starts the average of gradients that do not travel with the counters, and returns the handle of both."""
+        gradients = self._gradients[slot]
+        if not isinstance(gradients, ElementwisePayload | ForecastPayload):
+            return counters
+        self.stats.bytes_sent += gradients.num_bytes
+        return gradients.average_async(weight, self._name(f"gradients.{slot}") + ".compressed", counters)
+
+    def _send_withheld_gradients(self) -> Waits[None]:
+        """Completes a forecast's finishing round, but only if its counters show that some rank still takes steps.
+
+        Usually all ranks finish together, and the message would only delay an evaluation by a whole transfer.
+        """
+        if not self.forecasts:
+            return
+        (sent,) = self._in_flight
+        slot = self._slot_of(self._round)
+        with self._timed("blocked_seconds"):
+            yield Wait(sent.handle.done)
+        sent.handle.wait()
+        _, counters, _ = self._split(self._payloads[slot].mean_counters)
+        size = self.communicator.size
+        if ControlCounters.sum_from(counters, size).finishing < size:
+            with self._computing():
+                self._in_flight[0] = replace(sent, handle=self._with_gradients(slot, 0, sent.handle))
+
+    def _slot_of(self, number: int) -> int:
+        """Returns the index of the slot that a round uses."""
+        return number % len(self._payloads)
+
     def _update(self) -> bool:
         """Waits for the oldest mean gradient and applies it. Returns whether all ranks were finishing."""
-        oldest, slot = self._in_flight[0], self._round % len(self._payloads)
+        oldest, slot = self._in_flight[0], self._slot_of(self._round)
         payload, gradients = self._payloads[slot], self._gradients[slot]
         contributions, counters, flags = self._split(payload.mean_counters)
         with self._timed("blocked_seconds"):

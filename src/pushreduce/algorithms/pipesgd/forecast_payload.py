@@ -69,6 +69,7 @@ class ForecastPayload:
 
     @torch.no_grad()
     def write(self, weight: float, payload: torch.Tensor, contributions: torch.Tensor) -> None:
+        self.end_round()  # The slot's last update may have raised.
         own = self.contributions.own(weight)
         contributions.copy_(torch.tensor(own, dtype=payload.dtype, device="cpu"))
         gradients = own_gradients(self._parameters, weight)

@@ -69,7 +69,7 @@ class ForecastingPipeSGD(PipeSGD):
             self._forecast.retract()
         super()._step(num_samples)
         has_gradients = self._in_flight[-1].num_samples > 0
-        free_slot = self._slots[(self._round + len(self._in_flight)) % len(self._slots)]
+        free_slot = self._slots[self._slot_of(self._round + len(self._in_flight))]
         with self._timed("local_update_seconds"):
             if has_gradients:
                 self.updater.clip()
@@ -135,7 +135,7 @@ class ForecastingPipeSGD(PipeSGD):
         self._is_weighted = False
 
     def _update(self) -> bool:
-        slot = self._slots[self._round % len(self._slots)]
+        slot = self._slots[self._slot_of(self._round)]
         current = self._options()
         self._set_options(self._options_in_flight.popleft())
         try:

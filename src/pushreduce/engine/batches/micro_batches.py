@@ -25,6 +25,10 @@ from pushreduce.engine.collectives.coordinator import call_site
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.step_clock import StepClock
 
+_UNEVEN_RATIO = 1.5
+"""Micro-batches count as uneven if the largest of the first few is this many times the smallest."""
+_NUM_FIRST_SIZES = 16
+
 
 class WholeMicroBatches(DividedScript):
     """A source whose rows are whole micro-batches. All ranks call `accumulate` once before each step."""
@@ -51,6 +55,7 @@ class WholeMicroBatches(DividedScript):
         self._checksum_of_sizes = 0
         """A checksum of the sizes of all micro-batches since the ranks last compared them."""
         self._have_batches_differed = False
+        self._first_sizes: list[int] = []
 
     def accumulate(self, count: int, run: Callable[[int], object], factor: float = 1.0) -> None:
         """Runs this rank's part of `count` micro-batches, and leaves the gradients as DDP's last pass would.
@@ -91,6 +96,8 @@ class WholeMicroBatches(DividedScript):
     def note_sizes(self, sizes: Sequence[int]) -> None:
         """Adds the sizes of a step's micro-batches to the next comparison, or to that in `close`."""
         self._checksum_of_sizes = zlib.crc32(repr(sizes).encode(), self._checksum_of_sizes)
+        if len(self._first_sizes) < _NUM_FIRST_SIZES:
+            self._first_sizes += sizes
 
     def have_same_batches(self, description: str) -> bool:
         """Compares the noted sizes and a description of a micro-batch, and names a difference. It is collective."""
@@ -99,6 +106,10 @@ class WholeMicroBatches(DividedScript):
         are_same = len(set(self.worker.coordinator.meet("the comparison of batches", own))) == 1
         if not are_same:
             self._note_different_batches()
+        # All ranks must give `auto` the same facts, so only compared sizes count.
+        if self._automatic is not None and self._first_sizes and not self._have_batches_differed:
+            is_uneven = max(self._first_sizes) > _UNEVEN_RATIO * min(self._first_sizes)
+            self._automatic.describe(has_uneven_steps=is_uneven)
         return are_same
 
     def _note_different_batches(self) -> None:
@@ -161,6 +172,8 @@ class WholeMicroBatches(DividedScript):
         with worker.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), timed:
             for number, rows in own.items():
                 run(number, rows)
+        if self._automatic is not None:
+            self._automatic.before_update(worker)
         if num_own:
             self._used = [each for each in worker.parameters if each.grad is not None]
         elif worker.early_average is not None:

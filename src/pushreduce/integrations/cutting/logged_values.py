@@ -76,8 +76,19 @@ class LoggedValues:
 
     def merge(self) -> dict[Origin, dict[str, Any]]:
         """Returns each micro-batch's values by name, in the order of one machine. It is collective."""
-        told = self._source.worker.coordinator.meet("the values that the passes have logged", self._terms)
+        values, _ = self.merge_and_gather(None)
+        return values
+
+    def merge_and_gather(self, own: Any) -> tuple[dict[Origin, dict[str, Any]], list[Any]]:
+        """Returns the result of `merge` and each rank's `own`, which travels in the same message."""
+        call = "the values that the passes have logged"
+        terms_by_rank, gathered = zip(
+            *self._source.worker.coordinator.meet(call, (self._terms, own)), strict=True
+        )
         self._terms = []
+        return self._by_micro_batch(terms_by_rank), list(gathered)
+
+    def _by_micro_batch(self, told: Sequence[list[_Term]]) -> dict[Origin, dict[str, Any]]:
         terms: defaultdict[Origin, defaultdict[str, list[_Term]]] = defaultdict(lambda: defaultdict(list))
         for term in sorted((term for each in told for term in each), key=attrgetter("origin", "first_row")):
             terms[term.origin][term.name].append(term)

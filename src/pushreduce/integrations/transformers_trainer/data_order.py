@@ -50,7 +50,8 @@ def _get_states() -> dict[str, Any]:
 def _set_states(states: dict[str, Any]) -> None:
     random.setstate(states["python"])
     np.random.set_state(states["numpy"])
-    torch.set_rng_state(torch.as_tensor(states["cpu"], dtype=torch.uint8, device="cpu"))
+    # This runs twice per step, and NumPy converts the long list several times as fast as torch.
+    torch.set_rng_state(torch.from_numpy(np.asarray(states["cpu"], dtype=np.uint8)))
 
 
 def of_rank_0(value: Any) -> Any:

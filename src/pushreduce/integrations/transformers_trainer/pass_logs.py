@@ -136,17 +136,23 @@ class PassLogs:
 
     def merge(self) -> None:
         """Repeats on this rank what the passes of all ranks have logged. It is collective."""
-        if not self._epoch_by_step:
-            return
-        self._merges_every_step = False
+        if self._epoch_by_step:
+            self.merge_and_gather(None)
+
+    def merge_and_gather(self, own: Any) -> list[Any]:
+        """Works like `merge`, and returns each rank's `own`. A second message would queue behind the gradients."""
+        merged, gathered = self._values.merge_and_gather(own)
+        if self._epoch_by_step:
+            self._merges_every_step = False
         total_tokens = getattr(self._trainer, _TOTAL_TOKENS, 0)
-        for origin, values in self._values.merge().items():
+        for origin, values in merged.items():
             if NUM_TOKENS in values:
                 # A rank's share of what several have counted together need not be whole.
                 total_tokens += float(values.pop(NUM_TOKENS))
                 self._set_total_tokens(round(total_tokens))
             self._repeat(origin.step, values)
         self._epoch_by_step.clear()
+        return gathered
 
     def _set_total_tokens(self, total: int) -> None:
         setattr(self._trainer, _TOTAL_TOKENS, total)
