@@ -94,9 +94,9 @@ class AutomaticChoice:
                 self._chooser = Chooser(
                     communicator, model, optimizer, pace=pace, outer=outer, is_sharded=is_sharded(model)
                 )
-                # A DDP script has taken a step already, so its peak of memory is known.
-                if job is not None and job.follows_ddp and self._chooser.offloads:
-                    self._chooser.measure(has_trained=True)
+            # A DDP script has run its first passes already.
+            if job is not None and job.follows_ddp and self._chooser.offloads:
+                self._measure_after_first_passes()
             self._chooser.job = Job() if divides_batches else job
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
@@ -147,12 +147,23 @@ class AutomaticChoice:
         if self._has_begun or self.is_final or worker.sharded or not self._chooser.offloads:
             return
         self._has_begun = True
-        have_states = worker.coordinator.meet("the first step", bool(self._optimizer.state))
-        with worker.coordinator.lock, account_of(self._communicator).during("measurement"):
-            self._chooser.measure(has_trained=True, reserved_copies=0 if all(have_states) else NUM_MOMENTS)
+        worker.coordinator.meet("the first step")
+        with worker.coordinator.lock:
+            self._measure_after_first_passes()
         if (chosen := _as_data(self._choose()))[:2] != self.chosen[:2]:
             worker.coordinator.meet(RESTART, drains=[worker.algorithm.number])
-            self._switch_to(worker, chosen)
+            with keeping(self._frozen_weights()):
+                self._switch_to(worker, chosen)
+
+    def _measure_after_first_passes(self) -> None:
+        """Measures the spare memory, less that of the optimizer's state if no step has created it. It is collective."""
+        with account_of(self._communicator).during("measurement"):
+            have_states = all(self._communicator.allgather(bool(self._optimizer.state)))
+            self._chooser.measure(has_trained=True, reserved_copies=0 if have_states else NUM_MOMENTS)
+
+    def _frozen_weights(self) -> set[torch.Tensor]:
+        """Returns the weights that a switch need not compare between the ranks, which takes seconds per gigabyte."""
+        return {each for each in self._model.parameters() if not each.requires_grad}
 
     def describe(self, **entries: Any) -> None:
         """Sets entries of the `Job`, if it has the batches of one machine."""
@@ -231,7 +242,9 @@ class AutomaticChoice:
         return [each.of_batch or slowest or each.of_step for each in times]
 
     def _announce(self, worker: GuardedWorker, choice: Choice, when: str = "") -> None:
-        self._adopt(worker, _as_data(choice), when)
+        # A script may update frozen weights from the trained ones, so they are equal only if those have been.
+        with keeping(self._frozen_weights() if worker.algorithm.holds_shared_weights else set()):
+            self._adopt(worker, _as_data(choice), when)
         if choice.warning and self._communicator.rank == 0:
             say(f"pushreduce: {choice.warning}")
 
@@ -330,9 +343,8 @@ class AutomaticChoice:
         if chosen[:2] == before[:2]:
             return
         were_identical = worker.algorithm.replicas_are_identical
-        parameters = worker.parameters_with(trained)
-        with worker.coordinator.lock, without_autograd(), keeping(_unchanged_since_start(worker, parameters)):
-            worker.rebuild(parameters)
+        with worker.coordinator.lock, without_autograd():
+            worker.rebuild(worker.parameters_with(trained))
             if worker.algorithm.replicas_are_identical and not were_identical:
                 share_state(self._communicator, self._model, self._optimizer)
 
@@ -354,17 +366,6 @@ class AutomaticChoice:
         return self._for_joining or self._chooser.choose(
             max(seconds), self._parameters, self._num_passes, seconds_by_rank=seconds
         )
-
-
-def _unchanged_since_start(worker: GuardedWorker, trained: list[nn.Parameter]) -> set[torch.Tensor]:
-    """Returns the frozen weights if the ranks need not compare them again, which takes seconds for each gigabyte.
-
-    A script may have updated them from the trained ones, as a teacher's are, so those must have been equal too.
-    """
-    if not (worker.has_stepped and worker.algorithm.holds_shared_weights):
-        return set()
-    frozen: set[torch.Tensor] = {each for each in worker.model.parameters() if not each.requires_grad}
-    return frozen.difference(trained)
 
 
 def _as_data(choice: Choice) -> Chosen:

@@ -77,6 +77,7 @@ def test_the_mean_is_the_oracles_for_the_hosts_sums_and_no_error_is_lost(name, n
 def test_all_ranks_of_a_host_learn_of_a_damaged_message():
     *_, failures = compressed(normal(5, 1000), "4bit", "cpu", damages=True)
     assert all(isinstance(each, CorruptMessageError) for each in failures)
+    assert "from host 1 to host 0" in str(failures[0])
 
 
 @pytest.mark.parametrize(("device", "dtype"), [("cpu", torch.float32), (CUDA, torch.bfloat16)])

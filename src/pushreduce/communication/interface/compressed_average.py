@@ -77,6 +77,8 @@ class CompressedAverage:
         self.buffer, self.out = buffer.detach(), out
         self.name, self.wire_format, self.rank, self.size = name, wire_format, rank, size
         self.deferred = deferred
+        self._noun = "rank"
+        """What an error message calls those that take part."""
         self.is_staged = not wire_format.is_sparse and all(map(pinned_memory.serves_gpu, (buffer, out)))
         self.device = torch.device("cuda", torch.cuda.current_device()) if self.is_staged else buffer.device
         """Where the arithmetic runs. A GPU fetches the values from pinned memory."""
@@ -89,11 +91,13 @@ class CompressedAverage:
         )
         self._chunk_elements = max(1, num_blocks) * block * num_parts
 
-    def among(self, rank: int, size: int) -> CompressedAverage:
-        """Returns the same average for another group, such as that of the hosts' leaders."""
-        return CompressedAverage(
-            self.buffer, self.name, self.wire_format, self.out, rank, size, self.deferred
+    def among_hosts(self, host: int, num_hosts: int) -> CompressedAverage:
+        """Returns the same average with the hosts in the place of the ranks."""
+        average = CompressedAverage(
+            self.buffer, self.name, self.wire_format, self.out, host, num_hosts, self.deferred
         )
+        average._noun = "host"
+        return average
 
     def chunks(self) -> list[Chunk]:
         """Returns the chunks, which have no memory for their messages yet."""
@@ -124,8 +128,9 @@ class CompressedAverage:
     def report(self, sender: int, fault: str) -> None:
         """Records that a message of rank `sender` is bad."""
         self.error = self.error or CorruptMessageError(
-            f"the message '{self.name}' from rank {sender} to rank {self.rank} {fault}: if all ranks use the same "
-            "model and compression, check the hosts' network and memory, and resume from the last checkpoint"
+            f"the message '{self.name}' from {self._noun} {sender} to {self._noun} {self.rank} {fault}: if all ranks "
+            "use the same model and compression, check the hosts' network and memory, and resume from the last "
+            "checkpoint"
         )
 
 

@@ -200,7 +200,7 @@ class Runner:
         if self._host is None or averages[0].wire_format.is_sparse:
             self._run_lanes(group, averages, None)
         else:
-            averages = [each.among(self._host.index, self._host.num_hosts) for each in averages]
+            averages = [each.among_hosts(self._host.index, self._host.num_hosts) for each in averages]
             self._average_by_host(self._host, averages)
         for operation, average in zip(operations, averages, strict=True):
             operation.failure = operation.failure or average.error
