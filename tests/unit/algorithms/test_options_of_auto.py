@@ -151,3 +151,10 @@ def test_the_first_line_has_at_most_30_words_and_the_second_the_options(job, lin
     first, second = reason_for(option, given).splitlines()
     assert len(f"pushreduce: {first}".split()) <= 30
     assert second.startswith(f"auto chose `{option.candidate.options}`, because")
+    assert ("no warm-up" in second) == (option.kind is Kind.FORECAST)
+
+
+def test_the_promise_includes_uneven_parts_and_trials():
+    # 100 steps take 110 s instead of 100, the last average 1 s, and the trials 14 s. One machine needs 200 s.
+    given = facts(4.2, job=Job(16, 100, imbalance=1.1, trial_batches=7))
+    assert "the job trains 1.60 times as fast" in reason_for(best_option(given), given)

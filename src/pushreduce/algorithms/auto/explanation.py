@@ -47,6 +47,8 @@ def reason_for(option: Option, facts: Facts) -> str:
         because += (
             f". There is one worker per rank instead of one per host, because {facts.obstacle_to_hosts}"
         )
+    if option.kind is Kind.FORECAST:
+        because += ". That can raise the loss if a high learning rate has no warm-up"
     if facts.outer == WHITENED and option.candidate.settings.get("outer") != WHITENED:
         because += ". The whitened outer step is not used, because it belongs to local steps"
     return (
@@ -114,8 +116,17 @@ def _promise(option: Option, facts: Facts) -> str:
         return f", at {_speed_up(option, facts):.2f} times the speed of the fastest host alone"
     if math.isinf(job.num_steps):
         return f", with steps {_speed_up(option, facts):.2f} times as fast as on the fastest host alone"
-    speed_up = facts.batch.alone / (option.seconds + facts.start_up_seconds / job.num_steps)
+    speed_up = job.num_steps * facts.batch.alone / _seconds_of_job(option, facts, job)
     return f", and the job trains {speed_up:.2f} times as fast as on the fastest host alone"
+
+
+def _seconds_of_job(option: Option, facts: Facts, job: Job) -> float:
+    """Returns the predicted time of all steps, with the measurements and the trials."""
+    step_seconds = option.seconds
+    if option.kind in (Kind.WAITING, Kind.FORECAST):  # Each of their steps needs the busiest rank's gradient.
+        step_seconds += (job.imbalance - 1) * facts.batch.divided
+    trial_seconds = job.trial_batches * max(facts.batch.by_rank)
+    return facts.start_up_seconds + trial_seconds + job.num_steps * step_seconds
 
 
 def _conditions_of_promise(facts: Facts) -> str:

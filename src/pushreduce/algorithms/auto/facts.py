@@ -50,6 +50,10 @@ class Job(NamedTuple):
     """Whether the loss compares features from several ranks, which must then have the same weights."""
     has_uneven_steps: bool = False
     """Whether the micro-batches differ clearly in size, as those of padded texts do."""
+    imbalance: float = 1.0
+    """The time of the busiest rank over that of an even division. It enters only the printed speed-up."""
+    trial_batches: float = 0.0
+    """What every rank computes in all trials of the job together, in whole batches."""
 
     @classmethod
     def of_ddp(cls, num_ranks: int) -> Job:

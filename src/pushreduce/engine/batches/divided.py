@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 
 from torch import nn
@@ -97,6 +98,7 @@ class DividedScript(DividedBatches, BatchSource):
         self._automatic = automatic
         self._differences: list[str] = []
         self._notices: set[str] = set()
+        self.num_expected_steps = math.inf
         self.give_each(0)
         if automatic is not None:
             automatic.shares = self.shares
@@ -128,10 +130,10 @@ class DividedScript(DividedBatches, BatchSource):
         if not self._awaits_choice:
             self._say(f"unlike on one machine, {clause}")
 
-    def rely_on_trials(self) -> None:
-        """Makes `auto`'s line say that its promise rests on trials, which see only some steps."""
+    def rely_on_trials(self, trial_batches: float) -> None:
+        """Makes `auto` count the cost of trials (see `Job`), and say that its promise rests on them."""
         if self._automatic is not None:
-            self._automatic.describe(rests_on_trials=True)
+            self._automatic.describe(rests_on_trials=True, trial_batches=trial_batches)
 
     def note_loss_scaling(self) -> None:
         self.note_difference("an overflow in float16 may skip other samples, or shift the schedule by a step")
@@ -156,6 +158,7 @@ class DividedScript(DividedBatches, BatchSource):
     def expect_steps(self, num_steps: float) -> None:
         """Tells `auto` the length of the job. It must be the same on all ranks."""
         if self._automatic is not None and num_steps > 0:
+            self.num_expected_steps = num_steps
             self._automatic.describe(num_steps=num_steps)
 
     def announce_equal_parts(self) -> None:

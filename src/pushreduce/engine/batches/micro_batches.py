@@ -52,6 +52,8 @@ class WholeMicroBatches(DividedScript):
         self._seen_rows = 0
         self._seen_size = 0
         """The total size of the `_seen_rows`, which are those of all ranks in all steps so far."""
+        self._paid_size = 0.0
+        """Their size if all rows of a step were as long as those of its busiest rank."""
         self._checksum_of_sizes = 0
         """A checksum of the sizes of all micro-batches since the ranks last compared them."""
         self._have_batches_differed = False
@@ -131,6 +133,7 @@ class WholeMicroBatches(DividedScript):
         self.batch_size = batch_size
         self._seen_rows = 0
         self._seen_size = 0
+        self._paid_size = 0.0
 
     def repeat_everywhere(self) -> None:
         """Makes every rank compute all micro-batches from now on, so that each has one machine's buffers."""
@@ -168,6 +171,7 @@ class WholeMicroBatches(DividedScript):
             assignment.balance(row_sizes)
         own = assignment.rows_of(self.ranks.rank)
         work = self._count_work(own, num_rows, row_sizes)
+        self._count_imbalance(count * assignment.largest_mean_size(row_sizes))
         timed = self.clock.computing(lambda seconds: self.shares.add_times(work, seconds, 0.0))
         with worker.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), timed:
             for number, rows in own.items():
@@ -202,6 +206,11 @@ class WholeMicroBatches(DividedScript):
         self._seen_size += sum(map(mul, num_rows, row_sizes))
         own_size = sum(len(rows) * row_sizes[number] for number, rows in own.items())
         return own_size * self._seen_rows / self._seen_size
+
+    def _count_imbalance(self, paid_size: float) -> None:
+        self._paid_size += paid_size
+        if self._automatic is not None:
+            self._automatic.describe(imbalance=self._paid_size / self._seen_size)
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         count = self._num_samples if is_usable else 0

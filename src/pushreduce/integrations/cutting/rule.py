@@ -149,7 +149,9 @@ class CutRule:
             self._keep_whole(obstacle)
             return
         self._passed = passed
-        self._source.rely_on_trials()
+        # A trial computes one micro-batch twice: whole, and in pieces.
+        num_passes = 2 * _num_trials(self._source.num_expected_steps)
+        self._source.rely_on_trials(num_passes / self._num_micro_batches)
         self.cut = Cut(
             self._layout, passed.gradient[0], {name: fits[0] for name, fits in passed.values.items()}
         )
@@ -194,6 +196,12 @@ class CutRule:
             f"micro-batches cannot be cut by rows ({obstacle})",
             f"give a step at least {source.ranks.size} micro-batches with {self._accumulation_option}",
         )
+
+
+def _num_trials(num_steps: float) -> float:
+    """Returns about how many trials are scheduled in a job, including that of its last step."""
+    *early, period = _STEPS_OF_TRIALS
+    return sum(each < num_steps for each in early) + max(num_steps / period, 1)
 
 
 def _trial_after(step: int) -> int:

@@ -89,6 +89,7 @@ def _attribute_of(module_name: str, attribute: str) -> str:
     return value if isinstance(value, str) else ""
 
 
+@cache  # A start asks several times about thousands of modules.
 def _is_own(name: str, file: str) -> bool:
     package = name.partition(".")[0]
     if (
