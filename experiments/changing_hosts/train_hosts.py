@@ -52,10 +52,13 @@ class TrainHosts:
     def __init__(self, cluster: Emulated, options: Sequence[str]) -> None:
         self.cluster, self._options = cluster, options
         self.processes: dict[int, subprocess.Popen[str]] = {}
-        self._lines: list[tuple[float, str]] = []
+        self._lines: list[tuple[float, int, str]] = []
 
     def _words(self, options: list[str]) -> list[str]:
         return ["train", *options, "--backend", "torch", "--run-dir", "run"]
+
+    def _command(self, host: int) -> list[str]:
+        return [sys.executable, "-m", "pushreduce", *self._words(self._options[host].split())]
 
     def start(self, host: int) -> None:
         variables = {
@@ -63,9 +66,9 @@ class TrainHosts:
             "PUSHREDUCE_SECRET": SECRET,
             "OMP_NUM_THREADS": "1",
             "HF_HUB_OFFLINE": "1",
+            "PYTHONUNBUFFERED": "1",
         }
-        command = ["env", *map("=".join, variables.items()), sys.executable, "-m", "pushreduce"]
-        command += self._words(self._options[host].split())
+        command = ["env", *map("=".join, variables.items()), *self._command(host)]
         self.processes[host] = process = self.cluster.start(
             "run", "--host", str(host), "--", *command, cwd=self.cluster.disks
         )
@@ -74,8 +77,12 @@ class TrainHosts:
 
     def _read(self, host: int, stream: IO[str]) -> None:
         for line in stream:
-            self._lines.append((now := time.monotonic(), line))
+            self._lines.append((now := time.monotonic(), host, line))
             print(f"{now:.1f} node{host}: {line}", end="", flush=True)
+
+    def lines_of(self, host: int) -> list[tuple[float, str]]:
+        """Returns the lines that a host has printed so far, each after its time."""
+        return [(at, line) for at, its_host, line in list(self._lines) if its_host == host]
 
     def watch(self, until: float) -> None:
         while True:
@@ -90,7 +97,7 @@ class TrainHosts:
         """Returns when a host has printed a line that matches, by default the first."""
         deadline = time.monotonic() + seconds
         while not (
-            times := [at for at, line in list(self._lines) if at > after and re.search(pattern, line)]
+            times := [at for at, _, line in list(self._lines) if at > after and re.search(pattern, line)]
         ):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"no host has printed {pattern!r}")

@@ -38,10 +38,15 @@ def prepare_fashion_mnist() -> None:
     _run_commands(["fashion-mnist"])
 
 
+def all_manual_pages() -> list[Path]:
+    """Returns the pages of scikit-learn's documentation."""
+    _run_commands(["documentation"])
+    return sorted((ROOT / "data" / "documentation").glob("sklearn.*"))
+
+
 def manual_pages(min_bytes: int) -> Iterator[Path]:
     """Yields random short pages of scikit-learn's documentation, until they have this size together."""
-    _run_commands(["documentation"])
-    pages = sorted((ROOT / "data" / "documentation").glob("sklearn.*"))
+    pages = all_manual_pages()
     random.Random(0).shuffle(pages)
     num_bytes = 0
     for page in pages:

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import torch
 from huggingface_hub import snapshot_download
-from safetensors.torch import load_file
 
 from experiments.changing_hosts.train_hosts import SECRET, capturing, hide_behind_nat
 from experiments.harness import own_results
@@ -23,7 +22,7 @@ from experiments.harness.checkout import ROOT
 from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.table_files import markdown_table, write_table
 from experiments.task_suite import data
-from experiments.unchanged_script.hosts import RunHosts
+from experiments.unchanged_script.hosts import RunHosts, adapters_in
 
 HERE = Path(__file__).parent
 _NUM_STEPS, _BATCH_SIZE = 100, 3
@@ -47,12 +46,6 @@ def _command(folder: Path) -> str:
     )
 
 
-def _adapters_in(folder: Path) -> torch.Tensor:
-    """Returns the matrices that start at zero, so that their norm is the distance that they have moved."""
-    tensors = load_file(folder / "out" / "adapter_model.safetensors")
-    return torch.cat([each.flatten() for name, each in sorted(tensors.items()) if "lora_B" in name])
-
-
 def _alone(command: str, folder: Path) -> list[torch.Tensor]:
     """Returns the adapters of one machine, and of its reshuffled run."""
     processes = {}
@@ -64,7 +57,7 @@ def _alone(command: str, folder: Path) -> list[torch.Tensor]:
         )
     if {each.wait() for each in processes.values()} != {0}:
         raise RuntimeError("a run on one machine has failed")
-    return [_adapters_in(folder / name) for name in processes]
+    return [adapters_in(folder / name) for name in processes]
 
 
 def _together(command: str, folder: Path) -> list[torch.Tensor]:
@@ -83,7 +76,7 @@ def _together(command: str, folder: Path) -> list[torch.Tensor]:
             cluster.revive(2)
             hide_behind_nat(cluster, 2)
             hosts.start(2)
-            return [_adapters_in(cluster.disk(each)) for each in hosts.finish(_TIMEOUT_SECONDS)]
+            return [adapters_in(cluster.disk(each)) for each in hosts.finish(_TIMEOUT_SECONDS)]
     finally:
         cluster.remove()
 

@@ -1,4 +1,4 @@
-"""Times a job of ten minutes on two hosts, and what a lost host and an outage cost. It needs root and 16 minutes.
+"""Times what a lost host and an outage cost a job on two hosts. It needs root and 5 minutes.
 
 python -m experiments.unchanged_script.costs
 """
@@ -24,7 +24,7 @@ _TIMEOUT_SECONDS = 1500
 @contextmanager
 def _started() -> Iterator[tuple[RunHosts, float]]:
     cluster = Emulated("costs")
-    hosts = RunHosts(cluster, [f"{HERE / 'sleeping_job.py'} {_NUM_STEPS} {_STEP_SECONDS}"] * 2)
+    hosts = RunHosts(cluster, [f"{HERE / 'sleeping_job.py'} {_NUM_STEPS} {_STEP_SECONDS} --even"] * 2)
     with tempfile.TemporaryDirectory() as folder:
         try:
             cluster.up(
@@ -36,16 +36,6 @@ def _started() -> Iterator[tuple[RunHosts, float]]:
             yield hosts, start
         finally:
             cluster.remove()
-
-
-def _undisturbed() -> list[list[str]]:
-    with _started() as (hosts, start):
-        hosts.finish(_TIMEOUT_SECONDS)
-        seconds = time.monotonic() - start
-    return [
-        ["From the command to the exit, s", f"{seconds:.0f}"],
-        ["Share of the hosts' total speed", f"{_NUM_STEPS * _STEP_SECONDS / 2 / seconds:.2f}"],
-    ]
 
 
 def _disturbed() -> list[list[str]]:
@@ -70,9 +60,7 @@ def _disturbed() -> list[list[str]]:
 def main() -> None:
     arguments = own_results.argument_parser(__doc__).parse_args()
     with own_results.beside(HERE, ["costs.md"], publish=arguments.publish) as folder:
-        write_table(
-            folder / "costs.md", markdown_table(["Quantity", "Result"], _undisturbed() + _disturbed())
-        )
+        write_table(folder / "costs.md", markdown_table(["Quantity", "Result"], _disturbed()))
 
 
 if __name__ == "__main__":
