@@ -1,5 +1,7 @@
 """The README's command: an unchanged `Trainer` under `pushreduce run` with `auto`, on a slow link."""
 
+import sys
+
 import test_run
 import torch
 from launch import python, run_command
@@ -45,5 +47,5 @@ def test_auto_hides_a_slow_link_behind_a_forecast_and_gives_nearly_one_machines_
 
 def test_the_agent_does_not_delay_the_script_by_importing_torch(tmp_path):
     code = "import sys, pushreduce.cli.main, pushreduce.cluster.run.agent; assert 'torch' not in sys.modules"
-    done = run_command(python("-c", code), cwd=tmp_path, timeout_seconds=SECONDS)
+    done = run_command([sys.executable, "-c", code], cwd=tmp_path, timeout_seconds=SECONDS)
     assert done.exit_code == 0, done.output
