@@ -32,6 +32,8 @@ def sums_of_bits(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
 def checksums_of(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Returns a checksum of each plain tensor. They are computed on the device, since a frozen model may be huge."""
     factors_on = cache(lambda device: _factors().to(device))
+    # On a CPU, allocating each piece's products takes longer than computing them.
+    products_on = cache(lambda device: torch.empty(_PIECE_WORDS, dtype=torch.int64, device=device))
     sums = []
     for tensor in tensors:
         total = torch.zeros((), dtype=torch.int64, device=tensor.device)
@@ -39,7 +41,9 @@ def checksums_of(tensors: Iterable[torch.Tensor]) -> list[int]:
             dense = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,))
             words = dense.view({1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32))
             for piece in words.split(_PIECE_WORDS):
-                total = 31 * total + (piece * factors_on(tensor.device)[: len(piece)]).sum()
+                products = products_on(tensor.device)[: len(piece)].copy_(piece)
+                products *= factors_on(tensor.device)[: len(piece)]
+                total = 31 * total + products.sum()
         sums.append(total)
     return torch.stack([each.to(sums[0].device) for each in sums]).tolist() if sums else []
 

@@ -97,17 +97,14 @@ def open_host_sums(ranks: Ranks, machines: Sequence[str], count: int) -> list[Ho
         )
         try:
             sums.append(HostSums(memory, of_leaders, hosts.index(machines[ranks.rank]), len(hosts)))
-        except ValueError:
-            problem = (
-                f"the host of rank {ranks.rank} cannot share {count * _WINDOW_BYTES >> 20} MiB in /dev/shm"
-            )
+        except ValueError as error:
+            problem = f"on the host of rank {ranks.rank}, {error}"
     problem = next(filter(None, ranks.allgather(problem)), "")
     if not problem:
         return sums
     if ranks.rank == 0:
         say(
-            f"pushreduce: warning: every rank sends its own messages instead of one per host, because {problem}: "
-            "enlarge it (docker run --shm-size)"
+            f"pushreduce: warning: every rank sends its own messages instead of one per host, because {problem}"
         )
     return [None] * count
 

@@ -127,7 +127,7 @@ class UnawareTrainer(DividedTrainer):
         # A trainer that sees several processes averages the loss itself.
         if self._trainer.control.should_log:
             own = float(loss), None if grad_norm is None else float(grad_norm)
-            losses, norms = zip(*self._logs.merge_and_gather(own), strict=True)
+            losses, norms = zip(*self._logs.merge_for_log(own), strict=True)
             loss.fill_(fmean(losses))
             if grad_norm is not None and not self._has_mean_gradient:
                 grad_norm = max(norms)  # A rank without a part has the norm 0.

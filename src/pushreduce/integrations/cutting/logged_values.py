@@ -76,12 +76,15 @@ class LoggedValues:
 
     def merge(self) -> dict[Origin, dict[str, Any]]:
         """Returns each micro-batch's values by name, in the order of one machine. It is collective."""
-        values, _ = self.merge_and_gather(None)
+        values, _ = self.merge_and_gather("the values that the passes have logged", None)
         return values
 
-    def merge_and_gather(self, own: Any) -> tuple[dict[Origin, dict[str, Any]], list[Any]]:
-        """Returns the result of `merge` and each rank's `own`, which travels in the same message."""
-        call = "the values that the passes have logged"
+    def merge_and_gather(self, call: str, own: Any) -> tuple[dict[Origin, dict[str, Any]], list[Any]]:
+        """Returns the result of `merge` and each rank's `own`, which travels in the same message.
+
+        Args:
+            call: The name of the meeting, for the message if a rank is elsewhere.
+        """
         terms_by_rank, gathered = zip(
             *self._source.worker.coordinator.meet(call, (self._terms, own)), strict=True
         )

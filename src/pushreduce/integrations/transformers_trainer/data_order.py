@@ -50,7 +50,7 @@ def _get_states() -> dict[str, Any]:
 def _set_states(states: dict[str, Any]) -> None:
     random.setstate(states["python"])
     np.random.set_state(states["numpy"])
-    # This runs twice per step, and NumPy converts the long list several times as fast as torch.
+    # This runs twice per step, and NumPy converts the long list faster than torch.
     torch.set_rng_state(torch.from_numpy(np.asarray(states["cpu"], dtype=np.uint8)))
 
 

@@ -16,7 +16,7 @@ import torch
 
 from pushreduce.engine.batches.micro_batches import WholeMicroBatches
 from pushreduce.integrations.cutting.cut import Piece
-from pushreduce.integrations.cutting.logged_values import LoggedValues
+from pushreduce.integrations.cutting.logged_values import LoggedValues, Origin
 from pushreduce.integrations.cutting.trial import as_logged
 from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.transformers_trainer.stages import stages_of
@@ -137,11 +137,15 @@ class PassLogs:
     def merge(self) -> None:
         """Repeats on this rank what the passes of all ranks have logged. It is collective."""
         if self._epoch_by_step:
-            self.merge_and_gather(None)
+            self._repeat_all(self._values.merge())
 
-    def merge_and_gather(self, own: Any) -> list[Any]:
+    def merge_for_log(self, own: Any) -> list[Any]:
         """Works like `merge`, and returns each rank's `own`. A second message would queue behind the gradients."""
-        merged, gathered = self._values.merge_and_gather(own)
+        merged, gathered = self._values.merge_and_gather("the trainer's log", own)
+        self._repeat_all(merged)
+        return gathered
+
+    def _repeat_all(self, merged: Mapping[Origin, dict[str, Any]]) -> None:
         if self._epoch_by_step:
             self._merges_every_step = False
         total_tokens = getattr(self._trainer, _TOTAL_TOKENS, 0)
@@ -152,7 +156,6 @@ class PassLogs:
                 self._set_total_tokens(round(total_tokens))
             self._repeat(origin.step, values)
         self._epoch_by_step.clear()
-        return gathered
 
     def _set_total_tokens(self, total: int) -> None:
         setattr(self._trainer, _TOTAL_TOKENS, total)

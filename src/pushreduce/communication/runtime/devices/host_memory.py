@@ -108,7 +108,7 @@ def _new_file(num_bytes: int) -> tuple[str, str]:
         os.unlink(path)
         return "", (
             f"{_DIRECTORY} has no space for another {num_bytes / 2**20:.0f} MiB ({error.strerror}): enlarge it (docker "
-            "run --shm-size), or name an algorithm and use --worker process"
+            "run --shm-size). If hosts are workers, you can also name an algorithm and use --worker process"
         )
     finally:
         os.close(descriptor)
