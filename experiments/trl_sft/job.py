@@ -22,10 +22,10 @@ from experiments.harness.emulated_cluster import Emulated
 from experiments.task_suite import data
 from experiments.unchanged_script.hosts import adapters_in, printed_speed_up
 
-NUM_STEPS = 60
+NUM_STEPS = 40
 STEPS_PER_LOG = 5
 _ROWS = 2
-_NUM_MICRO_BATCHES = 4
+_NUM_MICRO_BATCHES = 8
 _MIN_WORDS = 20
 _LINK = "--rate 6mbit --delay 30"
 _TIMEOUT_SECONDS = 3600
