@@ -11,6 +11,7 @@ nav:
       - Glossary: docs/glossary.md
   - Guides:
       - An unchanged script: docs/run.md
+      - From one terminal: docs/ssh.md
       - A program for torchrun: docs/run_ddp.md
       - Your own loop: docs/your_own_loop.md
       - Your machines: docs/your_machines.md

@@ -63,6 +63,11 @@ class Job:
         return Finished(exit_code, self.output)
 
     @property
+    def pid(self) -> int:
+        """The ID of the command's process and of its process group."""
+        return self._process.pid
+
+    @property
     def is_running(self) -> bool:
         return self._process.poll() is None
 

@@ -23,9 +23,9 @@ class RunHosts(TrainHosts):
         process.wait(60)
 
 
-def adapters_in(folder: Path) -> torch.Tensor:
+def adapters_in(folder: Path, subfolder: str = "out") -> torch.Tensor:
     """Returns the matrices that start at zero, so that their norm is the distance that they have moved."""
-    tensors = load_file(folder / "out" / "adapter_model.safetensors")
+    tensors = load_file(folder / subfolder / "adapter_model.safetensors")
     return torch.cat([each.flatten() for name, each in sorted(tensors.items()) if "lora_B" in name])
 
 

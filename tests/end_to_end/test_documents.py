@@ -216,7 +216,7 @@ def test_named_files_commands_and_options_exist(document: Path):
             if re.fullmatch("[a-z][a-z-]*", name):
                 assert name in COMMANDS, line
                 # The later options are the script's.
-                if name == "run" and {"--hosts", "--ddp"} & set(arguments):
+                if name == "run" and {"--hosts", "--ssh", "--ddp"} & set(arguments):
                     parser_of(name).parse_or_raise(arguments)
                     continue
                 options = {each for each in arguments if each.startswith("--")}

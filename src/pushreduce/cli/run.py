@@ -1,5 +1,6 @@
-"""Runs an unchanged script on several machines. Start the same command on each, with the same PUSHREDUCE_SECRET.
+"""Runs an unchanged script on several machines.
 
+    pushreduce run --ssh localhost,root@rented:22022 finetune.py --its --own --options
     pushreduce run --hosts node0,node1 finetune.py --its --own --options
     pushreduce run --hosts node0 trl sft --config sft.yaml
     pushreduce run --hosts node0 -m package.module
@@ -8,17 +9,22 @@
 
 A script with the Trainer of Transformers or Lightning needs no change. A plain loop needs the lines of `prepare`.
 With --ddp, a script for torchrun and DistributedDataParallel needs none.
-One listed host must be reachable, on port 29600 unless its entry names another.
-With --hosts, all traffic is encrypted. Under horovodrun, mpirun or torchrun, none is.
+With --ssh, this terminal copies the working directory, starts all hosts, and fetches the results.
+With --hosts, start the same command on each machine, with the same PUSHREDUCE_SECRET.
+One listed host must then be reachable, on port 29600 unless its entry names another.
+In both cases, all traffic is encrypted. Under horovodrun, mpirun or torchrun, none is.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
 import re
 import shlex
 import sys
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, NoReturn
 
 from pushreduce import algorithms
@@ -26,6 +32,8 @@ from pushreduce.cli.entry import fail
 from pushreduce.cluster.run.options import Options, command_of, is_launcher, visible_gpus
 from pushreduce.cluster.run.rendezvous import MAX_RANKS
 from pushreduce.cluster.run.under_launcher import become_script
+from pushreduce.cluster.ssh.messages import Command
+from pushreduce.cluster.ssh.targets import DEFAULT_DIRECTORY, DEFAULT_PYTHON, named_variables, parse_targets
 from pushreduce.communication.encrypted.addresses import parse_hosts
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.peer_messages import MAX_HOSTS
@@ -35,6 +43,7 @@ from pushreduce.settings.command_line import Parser
 from pushreduce.settings.section import option
 
 _LIMITS = {"min_hosts": (1, MAX_HOSTS), "processes": (1, MAX_RANKS), "seed": (0, 2**32 - 1)}
+_MAX_COPY_GB = 2
 _PORTS_OF_SERVICES = (21, 22, 23, 25, 53)
 """A firewall may leave only one of these open. Any other number up to `MAX_RANKS` counts processes."""
 
@@ -46,9 +55,14 @@ def build_parser() -> Parser:
         f"--{name}": f"write --setting {name}=VALUE" for name in ("outer", "compression", "staleness")
     }
     parser.add_argument(
+        "--ssh",
+        metavar="LIST",
+        help="The machines to start from here, as in localhost,root@rented:22022. Only those train.",
+    )
+    parser.add_argument(
         "--hosts",
         metavar="LIST",
-        help="Names or addresses, as in node0,10.8.0.2:29601. Only --ddp under a launcher needs none.",
+        help="Names or addresses, as in node0,10.8.0.2:29601. You start the command on each.",
     )
     parser.add_argument(
         "--ddp",
@@ -59,13 +73,13 @@ def build_parser() -> Parser:
         "--min-hosts",
         type=int,
         metavar="N",
-        help="The number of hosts to wait for at the start. (default: as many as are listed, but at least 2)",
+        help="The number of hosts to wait for at the start. (default: all listed, and with --hosts at least 2)",
     )
     parser.add_argument(
         "--processes",
         type=int,
         metavar="N",
-        help="The processes on this host. (default: one for each GPU, or 1)",
+        help="The processes on this host, or with --ssh on each. (default: one for each GPU, or 1)",
     )
     parser.add_argument(
         "--script-resumes",
@@ -97,13 +111,50 @@ def build_parser() -> Parser:
         metavar="SCRIPT",
         help="A file or an installed command, and its options.",
     )
+    _add_options_of_ssh(parser)
     return parser
+
+
+def _add_options_of_ssh(parser: Parser) -> None:
+    group = parser.add_argument_group("with --ssh")
+    group.add_argument(
+        "--python",
+        action="append",
+        default=[],
+        metavar="[HOST=]PATH",
+        help=f"The Python that has the script's packages, on one host or on all others. (default: {DEFAULT_PYTHON})",
+    )
+    group.add_argument(
+        "--remote-dir",
+        action="append",
+        default=[],
+        metavar="[HOST=]PATH",
+        help=f"The directory in which the job gets its folder. (default: {DEFAULT_DIRECTORY})",
+    )
+    group.add_argument(
+        "--env",
+        action="append",
+        default=[],
+        metavar="NAME[=VALUE]",
+        help="A variable to pass on, such as HF_TOKEN. It may be given several times.",
+    )
+    group.add_argument(
+        "--max-copy-gb",
+        type=float,
+        metavar="GB",
+        help=f"The most that one start may copy to a host. (default: {_MAX_COPY_GB})",
+    )
 
 
 def main() -> int:
     """Runs this host's part of the job, and returns its exit code."""
     arguments = build_parser().parse_args()
     try:
+        if arguments.ssh is not None:
+            return _run_over_ssh(arguments)
+        for name in ("python", "remote_dir", "env", "max_copy_gb"):
+            if getattr(arguments, name):
+                raise UsageError(f"{option(name)} needs --ssh: add that, or remove it")
         if arguments.hosts is None:
             _run_under_launcher(arguments)
         options = _options_of(arguments)
@@ -116,10 +167,54 @@ def main() -> int:
         fail(f"the script cannot be started ({error}): check the command, and that TMPDIR is a short path")
 
 
+def _run_over_ssh(arguments: argparse.Namespace) -> int:
+    if arguments.hosts is not None:
+        raise UsageError("--ssh and --hosts are two ways to start a job: remove one of them")
+    max_gb = _MAX_COPY_GB if arguments.max_copy_gb is None else arguments.max_copy_gb
+    if not max_gb > 0:
+        raise UsageError(f"--max-copy-gb is {max_gb:g}: give a positive number")
+    _check_numbers(arguments)
+    targets = parse_targets(arguments.ssh, arguments.python, arguments.remote_dir)
+    if (arguments.min_hosts or 0) > len(targets):
+        raise UsageError(f"--min-hosts is {arguments.min_hosts}, but --ssh lists {len(targets)}: lower it")
+    script, *options = words = _words_of(arguments)
+    command = Command(
+        words=words if arguments.module else [_as_hosts_find_it(script), *options],
+        is_module=arguments.module,
+        typed=_typed_before(words, variables=arguments.env),
+        num_ranks=arguments.processes,
+        min_hosts=arguments.min_hosts or len(targets),
+        script_resumes=arguments.script_resumes,
+        seed=arguments.seed,
+        algorithm=arguments.algorithm,
+        settings=_settings_of(arguments),
+        is_ddp=arguments.ddp,
+    )
+    from pushreduce.cluster.ssh.job import run_job  # The other ways need none of its libraries.
+
+    return run_job(targets, command, named_variables(arguments.env), max_copy_bytes=max_gb * 1e9)
+
+
+def _as_hosts_find_it(script: str) -> str:
+    """Returns the name of a script in a copy of the working directory. An installed command keeps its name."""
+    if not (script.endswith((".py", ".sh")) or is_launcher(script)):
+        return script
+    command_of([script])  # This refuses a mistake before any host is called.
+    folder, name = os.path.split(script)
+    for each in (os.path.abspath(folder), os.path.realpath(folder)):
+        if Path(each).is_relative_to(Path.cwd()):
+            return os.path.relpath(Path(each, name))
+    raise UsageError(
+        f"--ssh copies only the working directory, and {script!r} is outside it: change to a directory that holds "
+        "the script and its data"
+    )
+
+
 def _run_under_launcher(arguments: argparse.Namespace) -> NoReturn:
     if this_launch().variable is None:
         raise UsageError(
-            "--hosts is missing: name the machines, as in `pushreduce run --hosts node0,node1 train.py`"
+            "--hosts is missing: name the machines, as in `pushreduce run --hosts node0,node1 train.py`, "
+            "or start them all from here with --ssh"
         )
     if not arguments.ddp:
         raise UsageError(
@@ -148,8 +243,7 @@ def _words_of(arguments: argparse.Namespace) -> list[str]:
     return words
 
 
-def _options_of(arguments: argparse.Namespace) -> Options:
-    words = _words_of(arguments)
+def _check_numbers(arguments: argparse.Namespace) -> None:
     for name, (lowest, highest) in _LIMITS.items():
         if (value := getattr(arguments, name)) is not None and not lowest <= value <= highest:
             raise UsageError(
@@ -157,14 +251,26 @@ def _options_of(arguments: argparse.Namespace) -> Options:
             )
     if problem := outage.find_problem():
         raise UsageError(problem)
+
+
+def _typed_before(words: list[str], variables: Sequence[str] = ()) -> str:
+    """Returns what the user has typed before the script's words. Of each NAME=VALUE in `variables`, the name stays."""
+    own_words = [each for each in sys.argv[1 : -len(words)] if each not in ("-m", "--module")]
+    for assignment in variables:
+        own_words = [each.replace(assignment, assignment.partition("=")[0]) for each in own_words]
+    return f"{sys.argv[0]} {shlex.join(own_words)}"
+
+
+def _options_of(arguments: argparse.Namespace) -> Options:
+    words = _words_of(arguments)
+    _check_numbers(arguments)
     _refuse_slots(arguments.hosts)
     gpus = visible_gpus()
-    own_words = [each for each in sys.argv[1 : -len(words)] if each not in ("-m", "--module")]
     return Options(
         hosts=arguments.hosts,
         words=[sys.executable, "-m", *words] if arguments.module else _command_after(arguments.hosts, words),
         arguments=words[1:],
-        typed=f"{sys.argv[0]} {shlex.join(own_words)}",
+        typed=_typed_before(words),
         gpus=gpus,
         num_ranks=arguments.processes or len(gpus) or 1,
         min_hosts=arguments.min_hosts or max(len(parse_hosts(arguments.hosts)), 2),

@@ -26,6 +26,7 @@ from pushreduce.engine.membership.algorithm import ChangingRounds
 from pushreduce.engine.membership.host import LiveHost
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.sharding.lockstep import Activity
+from pushreduce.engine.utilisation import UtilisationMeter
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -50,6 +51,7 @@ class Worker:
         self.is_closed = self._is_accumulating = False
         self._start(parameters)
         ranks = self.algorithm.communicator
+        self.utilisation = UtilisationMeter(ranks.size)
         self.batch_queue = self.live.queue if self.live else BatchQueue(ranks.rank, ranks.size)
         """This rank's part of the batches, for a caller that shares out the data. See `await_batch`."""
         self.algorithm.deal_batches_to(self.batch_queue)
@@ -93,6 +95,7 @@ class Worker:
         Args:
             weight: The gradients are first multiplied by this.
         """
+        self.utilisation.count_step(self.algorithm.stats.blocked_seconds)
         if num_samples is None:
             self.algorithm.skip_step()
             return

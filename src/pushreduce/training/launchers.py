@@ -42,7 +42,8 @@ def torchrun_job() -> str | None:
     users pass the same one to every job, and its count of restarts omits those for a joining host.
     """
     if has_agent():  # `pushreduce run` restarts its ranks too.
-        return hashlib.sha256(os.fsencode(client().assignment.socket)).hexdigest()[:16]
+        assignment = client().assignment
+        return assignment.job_id or hashlib.sha256(os.fsencode(assignment.socket)).hexdigest()[:16]
     if _TORCHRUN_VARIABLE not in os.environ:
         return None
     agent, _ = torchrun_process()

@@ -8,6 +8,7 @@
 | `rendezvous` | The hosts' statuses, and the rules by which they form a worker group |
 | `quorum` | Which worker group may upload after a partition |
 | `job_folder` | What a command leaves in `.pushreduce/` |
+| `terminal` | Where an agent's messages go |
 | `agent` | What a host does, from its start to its exit |
 | `under_launcher` | `--ddp` as one rank of another launcher, without an agent |
 

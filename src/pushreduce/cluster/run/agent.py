@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import sys
 import tempfile
 import time
 import uuid
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,6 +22,7 @@ from pushreduce.cluster.run.job_folder import JobFolder
 from pushreduce.cluster.run.options import Options
 from pushreduce.cluster.run.rendezvous import MAX_FAILURES, Member, Status, WorkerGroup
 from pushreduce.cluster.run.script import Script
+from pushreduce.cluster.run.terminal import Terminal
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 from pushreduce.communication.encrypted.switchboard import Worker
 from pushreduce.communication.interface.agent_messages import Failed, Interruption, RendezvousInfo
@@ -57,11 +57,17 @@ class _ExitError(Exception):
 
     Args:
         ends_job: Whether the hosts that depend on this one end too.
+        is_own: Whether the cause is on this host. Otherwise another host has reported it.
     """
 
-    def __init__(self, failed: Failed, *, ends_job: bool) -> None:
+    def __init__(self, failed: Failed, *, ends_job: bool, is_own: bool = True) -> None:
         self.failed = failed
         self.ends_job = ends_job
+        self.is_own = is_own
+
+
+class _SignalledError(_ExitError):
+    """This host leaves because of a signal."""
 
 
 @dataclass
@@ -87,8 +93,9 @@ def _refusal(cause: str, *, ends_job: bool = False) -> _ExitError:
 class Agent:
     """Runs one host's part of the job. The constructor listens on this host's port, or raises UsageError."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, terminal: Terminal | None = None) -> None:
         self._options = options
+        self._terminal = terminal or Terminal()
         self._network = network = EncryptedNetwork(options.hosts)
         identity = host_facts.digest(
             ascii([socket.gethostname(), uuid.getnode(), network.entry, os.getcwd()]).encode()
@@ -132,6 +139,7 @@ class Agent:
     def _publish(self, **changes: Any) -> None:
         if (status := replace(self._own, **changes)) != self._own or status.phase == "waiting":
             self._own = status
+            self._terminal.show_status(status)
             self._network.publish(status, is_running=status.num_rounds > 0)
 
     def _ticks(self, script: Script | None = None) -> Iterator[Statuses]:
@@ -141,6 +149,7 @@ class Agent:
             network.news.clear()
             if script is not None:
                 script.update()
+            self._terminal.update(network, script.utilisation if script else None)
             others = network.statuses()
             self._seen.update({name: (each, time.monotonic()) for name, each in others.items()})
             yield others
@@ -151,28 +160,34 @@ class Agent:
     def _say(self, line: str) -> None:
         if line != self._last_line:
             self._last_line = line
-            _print(f"pushreduce: {line}")
+            self._terminal.say(line)
 
     # -- before training -------------------------------------------------------------------------------------------
 
     def _await_hosts(self) -> None:
         """Waits for enough hosts. The script starts afterwards, because it must know whether it reports."""
         network, began_at = self._network, time.monotonic()
-        self._publish()
+        self._publish(position=self._position())
         for others in self._ticks():
             self._leave_if_signalled()
             self._end_with_failed_host(others)
-            if (position := [*network.listed, ""].index(network.entry)) != self._own.position:
+            if (position := self._position()) != self._own.position:
                 self._publish(position=position)
             seconds = time.monotonic() - began_at
-            if seconds < _SECONDS_TO_LOOK_AROUND:
+            are_all_here = self._terminal.starts_all_hosts and len(others) + 1 == len(network.listed)
+            if seconds < _SECONDS_TO_LOOK_AROUND and not are_all_here:
                 continue
             self._refuse_finished_job(others)
             is_alone = not (others or network.difference)
-            if is_alone and self._options.min_hosts > 1 and self._folder.left_note.exists():
+            has_left = self._folder.left_note.exists() and not self._terminal.starts_all_hosts
+            if is_alone and self._options.min_hosts > 1 and has_left:
                 self._look_for_job_that_was_left(seconds)
             elif not self._lacks_hosts(others):
                 return
+
+    def _position(self) -> int:
+        """Returns this host's index in the list. Behind a mapped port, it learns that only from a caller."""
+        return [*self._network.listed, ""].index(self._network.entry)
 
     def _refuse_finished_job(self, others: Statuses) -> None:
         if reason := rendezvous.finished_before([self._own, *others.values()]):
@@ -192,10 +207,11 @@ class Agent:
         hosts = rendezvous.active([self._own, *others.values()])
         if len(hosts) >= self._options.min_hosts or rendezvous.has_begun(hosts):
             return False
-        self._say(
-            f"waiting for {self._options.min_hosts} hosts (--min-hosts), of which {len(hosts)} can be reached. "
-            + (self._network.difference or self._advice_for_waiting())
-        )
+        if not self._terminal.starts_all_hosts:
+            self._say(
+                f"waiting for {self._options.min_hosts} hosts (--min-hosts), of which {len(hosts)} can be reached. "
+                + (self._network.difference or self._advice_for_waiting())
+            )
         return True
 
     def _advice_for_waiting(self) -> str:
@@ -478,12 +494,12 @@ class Agent:
         if not self._signals:
             return
         self._await_stop_of_others()
-        line = "pushreduce: stopped"
+        line = "stopped"
         if others := self._hosts_that_go_on():
             line += f". The job goes on with {listed(others, 'and')}. Until it has finished, the same command resumes"
         elif self._folder.has_states:
             line += ". The same command resumes"
-        raise _ExitError(Failed(line, 128 + self._signals[0], is_printed=False), ends_job=False)
+        raise _SignalledError(Failed(line, 128 + self._signals[0], is_printed=False), ends_job=False)
 
     def _await_stop_of_others(self) -> None:
         """Waits briefly, so that a host can tell a stop of the whole job from its own. A second signal ends that."""
@@ -538,8 +554,10 @@ class Agent:
         self._publish(phase="failed", error=text, exit_code=failed.exit_code)
 
     def _report(self, error: _ExitError) -> None:
-        if not error.failed.is_printed:
-            _print(error.failed.message)
+        if isinstance(error, _SignalledError):
+            self._terminal.show_stop(error.failed.message)
+        else:
+            self._terminal.show_error(error.failed, is_own=error.is_own)
         if not error.ends_job:
             self._publish(is_leaving=True)
             if self._hosts_that_go_on():
@@ -555,15 +573,4 @@ class Agent:
 def _failure_of(other: Status) -> _ExitError:
     is_named = " (reported by " in other.error
     text = other.error if is_named else f"{other.error} (reported by {other.member.label})"
-    return _ExitError(Failed(text, other.exit_code or 1, is_printed=False), ends_job=True)
-
-
-def _print(text: str) -> None:
-    """Prints a line if the terminal is still open. Another host's words must not control that terminal."""
-    line = "".join(each if each.isprintable() or each == "\n" else "?" for each in text) + "\n"
-    # Python's own stream would keep what it cannot write, and change the exit code because of that.
-    with (
-        suppress(OSError),
-        open(sys.stderr.fileno(), "w", errors="backslashreplace", closefd=False) as stream,
-    ):
-        stream.write(line)
+    return _ExitError(Failed(text, other.exit_code or 1, is_printed=False), ends_job=True, is_own=False)

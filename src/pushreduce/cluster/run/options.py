@@ -14,6 +14,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from pushreduce.communication.encrypted.addresses import Place
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.communication.runtime.job import job_facts
@@ -33,7 +34,7 @@ _LAUNCHERS = ("torchrun", "mpirun", "mpiexec", "horovodrun", "deepspeed", "srun"
 
 @dataclass(frozen=True)
 class Options:
-    hosts: str
+    hosts: str | Place
     words: Sequence[str]
     """The command of one rank."""
     arguments: Sequence[str]
@@ -48,6 +49,8 @@ class Options:
     algorithm: str | None
     settings: dict[str, Any]
     is_ddp: bool = False
+    job_id: str = ""
+    """See `Assignment`."""
 
     @cached_property
     def folder(self) -> Path:

@@ -9,6 +9,7 @@ import subprocess
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from statistics import fmean
 
 import msgspec
 import psutil
@@ -29,6 +30,7 @@ from pushreduce.communication.interface.agent_messages import (
     Ready,
     RendezvousInfo,
     Stopped,
+    Utilisation,
 )
 from pushreduce.communication.runtime.agent import UploadBan
 from pushreduce.communication.runtime.launch import AGENT_VARIABLE
@@ -54,6 +56,7 @@ _WITHOUT_GROUP = (
 class _Rank:
     process: subprocess.Popen[bytes]
     ready: Ready | None = None
+    utilisation: Utilisation | None = None
     is_ending: bool = False
     has_stopped: bool = False
     exited_at: float = math.inf
@@ -133,6 +136,8 @@ class Script:
                 self.start_up_seconds = time.monotonic() - self._started_at
             case Progress():
                 self.seconds_left = message.seconds_left
+            case Utilisation():
+                rank.utilisation = message
             case Ending():
                 rank.is_ending = True
             case Stopped():
@@ -148,6 +153,14 @@ class Script:
         if self._options.is_ddp:
             return Ready({}, "none")
         return self._ranks[0].ready if all(each.ready for each in self._ranks) else None
+
+    @property
+    def utilisation(self) -> Utilisation | None:
+        """The host's share of the batch and its ranks' mean waiting, once all have reported theirs."""
+        told = [each.utilisation for each in self._ranks if each.utilisation is not None]
+        if not told or len(told) < len(self._ranks):
+            return None
+        return Utilisation(sum(each.batch_share for each in told), fmean(each.waiting_share for each in told))
 
     @property
     def seconds_ready(self) -> float:
@@ -243,6 +256,7 @@ def _common_variables(
         options.command_id,
         options.command_facts,
         gpu,
+        options.job_id,
     )
     variables = {
         name: value for name, value in os.environ.items() if name not in (SECRET_VARIABLE, *_OF_LAUNCHERS)

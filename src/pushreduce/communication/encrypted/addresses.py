@@ -16,7 +16,7 @@ from pushreduce.communication.runtime.launch import has_agent
 
 SECRET_VARIABLE, PORT_VARIABLE = "PUSHREDUCE_SECRET", "PUSHREDUCE_PORT"
 DEFAULT_PORT = 29600
-_ALL_INTERFACES = "::"
+ALL_INTERFACES = "::"
 _MIN_SECRET_LENGTH, _MAX_LISTED = 16, 128
 _ENTRY = re.compile(
     r"(?:\[(?P<v6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9_][a-z0-9_.-]{0,252}))(?::(?P<port>[0-9]{1,5}))?"
@@ -34,6 +34,16 @@ class Address(NamedTuple):
     @property
     def label(self) -> str:
         return self.text.removesuffix(f":{DEFAULT_PORT}")
+
+
+class Place(NamedTuple):
+    """A host's place in a job whose launcher knows the network, so that the host need not look for it."""
+
+    label: str
+    address: Address
+    """Where the host listens."""
+    labels: list[str]
+    """The labels of all hosts, in their order."""
 
 
 def parse_hosts(text: str) -> list[Address]:
@@ -120,7 +130,7 @@ def take_place(
             continue  # It may be another host's. A call to it will tell.
         # Many systems give their own name a loopback address.
         is_hidden = ipaddress.ip_address(ip).is_loopback and entry.host not in ("localhost", ip)
-        if port := listen(Address(_ALL_INTERFACES if is_hidden else ip, given or entry.port)):
+        if port := listen(Address(ALL_INTERFACES if is_hidden else ip, given or entry.port)):
             return Address(outward if is_hidden and outward else ip, port), entry
     if own and len(own) < len(listed) and not given:
         raise UsageError(
@@ -133,7 +143,7 @@ def take_place(
             "or bring up the network"
         )
     for wanted in [given] if given else [0] if own else [DEFAULT_PORT, 0]:
-        if port := listen(Address(inside if len(own) == len(listed) else _ALL_INTERFACES, wanted)):
+        if port := listen(Address(inside if len(own) == len(listed) else ALL_INTERFACES, wanted)):
             return Address(inside, port), None
     raise UsageError(f"port {given} is taken: end the earlier job on this host, or change {PORT_VARIABLE}")
 

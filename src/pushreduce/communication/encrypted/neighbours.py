@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, get_args
 from msgspec.structs import replace
 
 from pushreduce.communication.encrypted import addresses
-from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE, Address
+from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE, Address, Place
 from pushreduce.communication.encrypted.messages import (
     GOODBYE,
     HEARTBEAT,
@@ -31,6 +31,7 @@ from pushreduce.communication.encrypted.messages import (
     Neighbour,
 )
 from pushreduce.communication.encrypted.streams import Endpoint, OtherProtocolError, OtherSecretError, Stream
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.peer_messages import BadMessageError, decode, encode
 
 MAX_WAITING_BYTES = 8 << 30
@@ -105,6 +106,7 @@ class Neighbours:
         receive: gets every frame, with its lane and its bytes. It may raise BadMessageError.
         on_change: is called when `heard` may have changed.
         spawn: runs a coroutine in the background.
+        place: this host's place, if a launcher has chosen it. Nothing is listed then. See `call_given`.
 
     Raises:
         UsageError: if this host cannot listen.
@@ -117,11 +119,12 @@ class Neighbours:
         receive: Callable[[Link, Lane, Frame, bytes], None],
         on_change: Callable[[], None],
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+        place: Place | None = None,
     ) -> None:
         self._listed, self._receive, self._on_change, self._spawn = listed, receive, on_change, spawn
         self._endpoint = Endpoint(secret, self._serve)
-        address, entry = addresses.take_place(listed, self._endpoint.listen)
-        self.entry = entry.label if entry else ""
+        address, entry = self._listen(place)
+        self.entry = entry
         """This host's entry in the list. Behind a mapped port, it learns that from its first caller."""
         label = self.entry or ascii(socket.gethostname())[1:-1]
         self.own = Hello("0", "control", secrets.token_hex(6), label, address, "", {}, False)
@@ -132,8 +135,18 @@ class Neighbours:
         self._hosts: dict[str, _Host] = {}
         self._incomplete: dict[str, Link] = {}
         self._calling: dict[Address, asyncio.Task[None]] = {}
+        self._given: dict[Address, asyncio.Task[None]] = {}
         self._ips: dict[Address, list[str]] = {}
         self._is_closed = threading.Event()
+
+    def _listen(self, place: Place | None) -> tuple[Address, str]:
+        """Starts listening, and returns this host's address and its entry, which is "" if it is not known."""
+        if place is None:
+            address, entry = addresses.take_place(self._listed, self._endpoint.listen)
+            return address, entry.label if entry else ""
+        if self._endpoint.listen(place.address) is None:
+            raise UsageError(f"another program has taken port {place.address.port}: start the job again")
+        return place.address, place.label
 
     def heard(self) -> dict[str, Neighbour]:
         links = {name: host.links[0] for name, host in self._hosts.items()}
@@ -161,6 +174,14 @@ class Neighbours:
             if ips := addresses.resolve_all(entry.host):
                 self._ips[entry] = ips
             self._is_closed.wait(_RESOLVE_SECONDS[bool(ips)])
+
+    def call_given(self, wanted: Collection[Address]) -> None:
+        """Replaces the IP addresses at which a launcher has found other hosts."""
+        for each in set(wanted) - self._given.keys():
+            self._ips[each] = [each.host]
+            self._given[each] = self._spawn(self._keep_calling(each, each.label))
+        for each in self._given.keys() - set(wanted):
+            self._given.pop(each).cancel()
 
     def try_calling(self, wanted: Collection[Address]) -> None:
         """Replaces the further addresses to call. Hosts that are not listed may be reachable too."""

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from pushreduce.communication.encrypted import addresses, streams
-from pushreduce.communication.encrypted.addresses import Address
+from pushreduce.communication.encrypted.addresses import Address, Place
 from pushreduce.communication.encrypted.messages import (
     Card,
     Content,
@@ -56,21 +56,24 @@ class EncryptedNetwork(HostNetwork):
     """Only the event loop changes its state.
 
     Args:
-        hosts: the user's list.
+        hosts: the user's list, or the place that a launcher has given this host. See also `call`.
 
     Raises:
         UsageError: if the list or the secret is not valid, or this host cannot listen.
     """
 
-    def __init__(self, hosts: str) -> None:
-        listed, secret = addresses.parse_hosts(hosts), addresses.read_secret()
+    def __init__(self, hosts: str | Place) -> None:
+        self._place = hosts if isinstance(hosts, Place) else None
+        listed = addresses.parse_hosts(hosts) if isinstance(hosts, str) else []
+        secret = addresses.read_secret()
 
         async def listen() -> Neighbours:
-            return Neighbours(listed, secret, self._receive, self._update_soon, self.spawn)
+            return Neighbours(listed, secret, self._receive, self._update_soon, self.spawn, self._place)
 
         self._neighbours = streams.run(listen())
         self.name, self.label = self._neighbours.own.name, self._neighbours.own.label
-        self.entry, self.listed = self._neighbours.entry, [each.label for each in listed]
+        self.entry = self._neighbours.entry
+        self.listed = self._place.labels if self._place else [each.label for each in listed]
         self.port = self._neighbours.own.address[1]
         self.clock, self.news = WallClock(), threading.Event()
         self._loop = streams.event_loop()
@@ -98,6 +101,10 @@ class EncryptedNetwork(HostNetwork):
         streams.run(begin())
         self._background = threading.Thread(target=background, name="rounds", daemon=True)
         self._background.start()
+
+    def call(self, wanted: Sequence[Address]) -> None:
+        """Makes a host with a given `Place` keep links to these addresses, and call no others."""
+        self._loop.call_soon_threadsafe(self._neighbours.call_given, wanted)
 
     def publish(self, status: Any, *, is_running: bool) -> None:
         def change(data: bytes) -> None:
@@ -261,7 +268,8 @@ class EncryptedNetwork(HostNetwork):
                 ):
                     routes[name] = _Route(relay, (heard[relay].link, each.link))
                     wanted += _addresses_to_try(each, its[self.name])
-        self._neighbours.try_calling(wanted)
+        if self._place is None:
+            self._neighbours.try_calling(wanted)
         return routes
 
     def send(

@@ -48,6 +48,8 @@ class Assignment(Struct, frozen=True):
     """The rest of what chooses `folder`, by the words that name it in a message."""
     gpu: str = ""
     """The value of CUDA_VISIBLE_DEVICES that the agent has set, if any."""
+    job_id: str = ""
+    """A name that a launcher keeps until the job has finished, however often it starts the agents."""
 
 
 class Ready(Struct, frozen=True, tag=True):
@@ -60,6 +62,14 @@ class Ready(Struct, frozen=True, tag=True):
 
 class Progress(Struct, frozen=True, tag=True):
     seconds_left: float
+
+
+class Utilisation(Struct, frozen=True, tag=True):
+    """How busy a rank has been in its recent steps."""
+
+    batch_share: float
+    waiting_share: float
+    """The share of the time in which it has waited for other ranks."""
 
 
 class Ending(Struct, frozen=True, tag=True):
@@ -93,5 +103,5 @@ class Interruption(Struct, frozen=True, tag=True):
     """Whether this host leaves the job, so that even a script that needs no other rank must stop."""
 
 
-FromRank = Ready | Progress | Ending | Stopped | Failed
+FromRank = Ready | Progress | Utilisation | Ending | Stopped | Failed
 ToRank = RendezvousInfo | Interruption

@@ -82,6 +82,7 @@ class DividedBatches:
         self.shares.continue_with(algorithm)
         if algorithm.follows_shares:
             algorithm.weigh_by(shares or self.shares.recent_shares)
+        self.worker.utilisation.batch_share = self.shares.recent_shares[self.ranks.rank]
         self.worker.step(num_samples or None, loss_divisor=loss_divisor, weight=weight)
 
 

@@ -1,0 +1,54 @@
+"""Where an agent's messages go."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from pushreduce.cluster.run.rendezvous import Status
+from pushreduce.communication.interface.agent_messages import Failed, Utilisation
+
+if TYPE_CHECKING:  # gRPC is slow to import.
+    from pushreduce.communication.encrypted.network import EncryptedNetwork
+
+
+class Terminal:
+    """The terminal in which the user has started one agent. `--ssh` has a subclass, which shows all hosts."""
+
+    starts_all_hosts = False
+    """Whether the terminal starts every host of the job, so that the user needs no advice on that."""
+
+    def say(self, line: str) -> None:
+        """Shows an event of the job."""
+        _print(f"pushreduce: {line}")
+
+    def show_stop(self, line: str) -> None:
+        """Shows that the agent ends because of a signal."""
+        self.say(line)
+
+    def show_error(self, failed: Failed, *, is_own: bool) -> None:
+        """Shows the error that ends the agent. Unless `is_own`, the cause is on another host."""
+        if not failed.is_printed:
+            _print(failed.message)
+
+    def show_status(self, status: Status) -> None:
+        """Takes the host's status whenever it has changed."""
+
+    def update(self, network: EncryptedNetwork, utilisation: Utilisation | None) -> None:
+        """Does the terminal's periodic work. The agent calls it several times a second."""
+
+
+def printable(text: str) -> str:
+    """Returns the text without control characters. Another host's words must not control a terminal."""
+    return "".join(each if each.isprintable() or each == "\n" else "?" for each in text)
+
+
+def _print(text: str) -> None:
+    """Prints a line if the terminal is still open."""
+    # Python's own stream would keep what it cannot write, and change the exit code because of that.
+    with (
+        suppress(OSError),
+        open(sys.stderr.fileno(), "w", errors="backslashreplace", closefd=False) as stream,
+    ):
+        stream.write(printable(text) + "\n")

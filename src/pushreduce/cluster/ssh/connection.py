@@ -1,0 +1,229 @@
+"""The ssh process of one host, which carries the requests to its helper and its tunnels."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from pushreduce.cluster.ssh import helper
+from pushreduce.cluster.ssh.helper.wire import GREETING, Wire
+from pushreduce.cluster.ssh.targets import Target
+from pushreduce.communication.interface.errors import UsageError
+
+_OPTIONS = (
+    # Tunnels are added to this very connection, so it must not go through a master of the user's.
+    "ControlMaster=yes",
+    "ControlPersist=no",
+    # The user's entry for the host may be meant for an interactive login.
+    "ClearAllForwardings=yes",
+    "RemoteCommand=none",
+    "RequestTTY=no",
+    "LogLevel=ERROR",
+    "ConnectTimeout=15",
+    "ServerAliveInterval=5",
+    "ServerAliveCountMax=4",
+)
+# ssh stays in the terminal's process group, so that it can ask for a password. It must outlast Ctrl-C, however.
+_IGNORING_SIGNALS = ("sh", "-c", 'trap "" INT HUP; exec "$@"', "sh")
+_SSH_FAILED = 255
+_NO_SUCH_PROGRAM = (126, 127)
+_OLD_PYTHON = 3
+_SECONDS_TO_ANSWER = 30
+_SECONDS_TO_END = 5
+_LOADER = """
+sys.path[:] = filter(None, sys.path)
+import types
+for name, source in {sources!a}:
+    module = sys.modules[name] = types.ModuleType(name)
+    exec(compile(source, name, "exec"), vars(module))
+module.serve({folder!a})
+"""
+
+
+class HostError(UsageError):
+    """A host cannot do what it was asked to. The message names it, the cause and the remedy."""
+
+
+class UnreachableError(HostError):
+    """The host or its link is down, which may pass."""
+
+
+class LoginError(HostError):
+    """ssh might get further if it could ask the user."""
+
+
+class Connection:
+    """A connection that can be opened again after it has ended. Its methods raise HostError.
+
+    One thread at a time may use it, and any may call `close`.
+
+    Args:
+        folder: The job's folder on the host.
+        private: A new directory on this machine, for ssh's sockets and its errors.
+    """
+
+    def __init__(self, target: Target, folder: str, private: Path) -> None:
+        self._target = target
+        self._folder = folder
+        private.mkdir()
+        self._control = private / "ssh"
+        self._errors = private / "errors"
+        self.tunnel_entry = private / "agent"
+        """The socket on this machine that leads to the host's agent after `forward_to_host`."""
+        self._process: subprocess.Popen[bytes] | None = None
+        self._is_closed = False
+
+    def open(self, *, may_ask: bool = False) -> None:
+        """Starts the helper. With `may_ask`, ssh may ask for a password or about a new host key."""
+        self._end_process()
+        self._control.unlink(missing_ok=True)
+        self.tunnel_entry.unlink(missing_ok=True)
+        program = _helper_program(self._folder)
+        with self._errors.open("wb") as errors:
+            self._process = process = subprocess.Popen(
+                self._command(len(program), may_ask=may_ask),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                start_new_session=not may_ask,
+            )
+        if self._is_closed:
+            self._end_process()
+        assert process.stdin is not None
+        assert process.stdout is not None
+        self._wire = Wire(process.stdout, process.stdin)
+        with self._explaining_end():
+            process.stdin.write(program)
+            process.stdin.flush()
+            if not any(line.endswith(GREETING) for line in process.stdout):
+                raise ConnectionError
+
+    def _command(self, program_bytes: int, *, may_ask: bool) -> list[str]:
+        starter = (
+            f"import sys; sys.version_info < (3, 10) and sys.exit({_OLD_PYTHON}); "
+            f"exec(sys.stdin.buffer.read({program_bytes}))"
+        )
+        if self._target.is_local:
+            return [sys.executable, "-c", starter]
+        python = re.sub("^~/", "./", self._target.python)  # A login starts at home, and a quoted ~ is text.
+        options = [*_OPTIONS] if may_ask else [*_OPTIONS, "BatchMode=yes"]
+        ssh = ["ssh", "-S", str(self._control), *(f"-o{each}" for each in options), *self._target.ssh_words]
+        return [*_IGNORING_SIGNALS, *ssh, shlex.join([python, "-c", starter])]
+
+    def ask(self, request: str, *arguments: object, transfer: Callable[[Wire], None] | None = None) -> Any:
+        """Returns the result of a method of `Helper`.
+
+        Args:
+            transfer: Sends or receives the files that travel between the request and its answer.
+        """
+        with self._explaining_end():
+            self._wire.write_json([request, arguments])
+            if transfer is not None:
+                transfer(self._wire)
+            return self._wire.read_json()
+
+    def host_name(self) -> str:
+        """Returns the name or address that the user's configuration of ssh gives the host."""
+        settings = self._run_ssh("-G", *self._target.ssh_words).stdout
+        found = re.search(r"^hostname (\S+)", settings, re.MULTILINE)
+        return found[1] if found else self._target.name
+
+    def forward_to_host(self, port: int) -> None:
+        """Leads `tunnel_entry` to a port of the host."""
+        self._forward("-L", f"{self.tunnel_entry}:127.0.0.1:{port}")
+
+    def forward_from_host(self, destination: str) -> int:
+        """Returns a new port on the host's loopback, which leads to an address or a socket on this machine."""
+        return int(self._forward("-R", f"127.0.0.1:0:{destination}"))
+
+    def _forward(self, *words: str) -> str:
+        done = self._run_ssh("-F", os.devnull, "-S", str(self._control), "-O", "forward", *words, "host")
+        if done.returncode:
+            raise refusal_of_tunnels(self._target)
+        return done.stdout
+
+    def _run_ssh(self, *words: str) -> subprocess.CompletedProcess[str]:
+        try:
+            return subprocess.run(
+                ["ssh", *words],
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                errors="replace",
+                timeout=_SECONDS_TO_ANSWER,
+                start_new_session=True,
+            )
+        except subprocess.TimeoutExpired:
+            raise UnreachableError(f"{self._target.label} does not answer: check its link") from None
+
+    def close(self) -> None:
+        """Ends the connection for good. A request in another thread then raises HostError."""
+        self._is_closed = True
+        self._end_process()
+
+    def _end_process(self) -> None:
+        if self._process is None:
+            return
+        self._process.terminate()
+        try:
+            self._process.wait(_SECONDS_TO_END)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+
+    @contextmanager
+    def _explaining_end(self) -> Iterator[None]:
+        try:
+            yield
+        except ConnectionError:
+            assert self._process is not None
+            # ssh outlasts the helper for as long as a tunnel is in use.
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(_SECONDS_TO_END)
+            errors = self._errors.read_text(errors="replace")
+            raise _explained(self._target, self._process.returncode, errors) from None
+
+
+def refusal_of_tunnels(target: Target) -> HostError:
+    return HostError(
+        f"the hosts cannot reach each other, and the ssh server of {target.label} allows no tunnel: set "
+        "AllowTcpForwarding there, or use --hosts with an open port"
+    )
+
+
+def _helper_program(folder: str) -> bytes:
+    package = Path(helper.__file__).parent
+    sources = [(f"{helper.__name__}.{each}", (package / f"{each}.py").read_text()) for each in helper.MODULES]
+    return _LOADER.format(sources=sources, folder=folder).encode()
+
+
+def _explained(target: Target, exit_code: int | None, errors: str) -> HostError:
+    """Returns the error of a connection that has ended, given what ssh and the helper have printed."""
+    label = target.label
+    # ssh also prints a line for each call through a tunnel that has found no agent.
+    lines = [
+        each for each in errors.splitlines() if each and not each.startswith(("connect_to ", "channel "))
+    ]
+    last_line = lines[-1].removeprefix("ssh: ").rstrip(". ") if lines else "the connection has ended"
+    login = shlex.join(["ssh", *target.ssh_words])
+    if exit_code in _NO_SUCH_PROGRAM:
+        return HostError(f"{label} has no Python {target.python!r}: name one with --python {label}=PATH")
+    if exit_code == _OLD_PYTHON:
+        return HostError(f"{label} has a Python before 3.10: name a newer one with --python {label}=PATH")
+    was_killed = exit_code is not None and exit_code < 0
+    if exit_code != _SSH_FAILED and not was_killed:
+        return HostError(f"on {label}, {last_line}")
+    if "IDENTIFICATION HAS CHANGED" in errors:
+        return HostError(f"the host key of {label} has changed: run `{login}`, which says what to do")
+    if "Host key verification failed" in errors:
+        return LoginError(f"the host key of {label} is not known: run `{login}` once, and accept it")
+    if "Permission denied (" in errors or "authentication failures" in errors:
+        copy = shlex.join(["ssh-copy-id", *target.ssh_words])
+        return LoginError(f"{label} refuses your key: load it with `ssh-add`, or install it with `{copy}`")
+    return UnreachableError(f"{label} cannot be reached ({last_line}): check that `{login}` works")

@@ -1,0 +1,110 @@
+"""Lists, sends and receives files. The terminal and the helper use the same functions."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import shutil
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from pushreduce.cluster.ssh.helper.wire import Wire
+
+OWN_FOLDER = ".pushreduce"
+PARTIAL_PREFIX = ".pushreduce-partial-"
+"""The start of the name of a file that is still being written."""
+_CHUNK_BYTES = 1 << 18
+_PERMISSIONS = 0o777
+_MARKS_OF_CACHES = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
+
+
+class Stamp(NamedTuple):
+    """What tells, without reading a file, whether it has changed on one machine."""
+
+    size: int
+    changed_ns: int
+    """The time of the inode's last change. Unlike that of modification, no program can set it back."""
+
+
+def stamp_of(path: Path) -> Stamp | None:
+    """Returns the stamp of a regular file or a link to one, and None for anything else."""
+    try:
+        facts = path.stat()
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            return None
+        raise
+    return Stamp(facts.st_size, facts.st_ctime_ns) if stat.S_ISREG(facts.st_mode) else None
+
+
+def is_environment_or_cache(folder: Path) -> bool:
+    return any(os.path.exists(folder / each) for each in _MARKS_OF_CACHES)
+
+
+def stamps_below(root: Path) -> dict[str, Stamp]:
+    """Returns the files below `root` by their relative paths, without pushreduce's states, environments and caches."""
+    found = {}
+    for folder, folders, names in os.walk(root):
+        folders[:] = [
+            each for each in folders if each != OWN_FOLDER and not is_environment_or_cache(Path(folder, each))
+        ]
+        for path in (Path(folder, each) for each in names):
+            if stamp := stamp_of(path):
+                found[str(path.relative_to(root))] = stamp
+    return found
+
+
+def digest_of(path: Path) -> str:
+    """Returns a hash of a file's content, and of whether it can be executed."""
+    digest = hashlib.sha256(bytes([path.stat().st_mode & stat.S_IXUSR]))
+    with path.open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            digest.update(chunk)
+    return digest.hexdigest()
+
+
+def remove(path: Path) -> None:
+    """Removes a file or a whole folder, if it exists. It never follows a link."""
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    elif os.path.lexists(path):
+        path.unlink()
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[IO[bytes]]:
+    """Yields a new file that replaces `path` when the block ends, so that a reader never sees a part of it."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_name(f"{PARTIAL_PREFIX}{os.getpid()}")
+    try:
+        with partial.open("wb") as file:
+            yield file
+        partial.replace(path)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def send(wire: Wire, path: Path, count_bytes: Callable[[int], object] = lambda _: None) -> None:
+    """Sends a file's permissions, time and content. Its name is not sent, so only the receiver decides on its place."""
+    with path.open("rb") as file:
+        facts = os.fstat(file.fileno())
+        wire.write_json([facts.st_mode, facts.st_mtime_ns])
+        while chunk := file.read(_CHUNK_BYTES):
+            wire.write(chunk)
+            count_bytes(len(chunk))
+    wire.write(b"")
+
+
+def receive(wire: Wire, path: Path, count_bytes: Callable[[int], object] = lambda _: None) -> None:
+    """Stores what `send` has sent. The file keeps its time, by which scripts find their newest checkpoint."""
+    mode, modified_ns = wire.read_json()
+    with replacing(path) as file:
+        os.fchmod(file.fileno(), mode & _PERMISSIONS)
+        while chunk := wire.read():
+            file.write(chunk)
+            count_bytes(len(chunk))
+    os.utime(path, ns=(modified_ns, modified_ns))

@@ -1,0 +1,147 @@
+"""The requests that a helper answers. After an error it exits, and its last line on stderr gives the cause."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+from pushreduce.cluster.ssh.helper.agent_process import AgentProcess
+from pushreduce.cluster.ssh.helper.files import (
+    Stamp,
+    digest_of,
+    receive,
+    remove,
+    send,
+    stamp_of,
+    stamps_below,
+)
+from pushreduce.cluster.ssh.helper.packages import Packages, installed_versions
+from pushreduce.cluster.ssh.helper.ports import Reservation, probe
+from pushreduce.cluster.ssh.helper.wire import GREETING, Wire
+
+WORK = "work"
+"""The copy of the working directory."""
+AGENT = "agent"
+"""The agent's logs and messages."""
+_MARK = ".complete"
+
+
+class Helper:
+    """Each public method is a request. A `part` is a subfolder of the job's folder, and paths are relative to it."""
+
+    def __init__(self, wire: Wire, folder: str) -> None:
+        self._wire = wire
+        self._folder = Path(folder).expanduser().absolute()
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._packages = Packages(self._folder)
+        self._agent = AgentProcess(self._folder / AGENT)
+        self._reservation: Reservation | None = None
+
+    def describe(self) -> dict[str, Any]:
+        """Returns the host's `Facts`."""
+        terminal_ip, _, own_ip, _ = os.environ.get("SSH_CONNECTION", "   ").split(" ")
+        return {
+            "folder": str(self._folder),
+            "python": sys.executable,
+            "python_version": sys.version,
+            "versions": installed_versions(),
+            "own_ip": own_ip,
+            "terminal_ip": terminal_ip,
+        }
+
+    def free_bytes(self) -> int:
+        return shutil.disk_usage(self._folder).free
+
+    # -- files -----------------------------------------------------------------------------------------------------
+
+    def stamps(self, part: str) -> dict[str, Stamp]:
+        return stamps_below(self._folder / part)
+
+    def digests(self, part: str, paths: list[str]) -> list[str]:
+        return [digest_of(self._folder / part / each) for each in paths]
+
+    def remove(self, part: str, paths: list[str]) -> None:
+        for each in paths:
+            remove(self._folder / part / each)
+
+    def store(self, part: str, folders: list[str], paths: list[str]) -> list[Stamp | None]:
+        """Creates the folders and the files that follow the request, and returns the files' stamps."""
+        root = self._folder / part
+        for folder in (root / each for each in ["", *folders]):
+            if not folder.is_dir():
+                remove(folder)
+                folder.mkdir(parents=True)
+        for path in (root / each for each in paths):
+            if path.is_dir():
+                remove(path)
+            receive(self._wire, path)
+            if path.suffix == ".py":
+                # Python would not notice an edit within a second that keeps the size.
+                remove(path.with_name("__pycache__"))
+        return [stamp_of(root / each) for each in paths]
+
+    def load(self, part: str, paths: list[str]) -> None:
+        """Sends the files before the answer."""
+        for each in paths:
+            send(self._wire, self._folder / part / each)
+
+    # -- packages --------------------------------------------------------------------------------------------------
+
+    def marks(self, parts: list[str]) -> list[str]:
+        """Returns what `mark` has written into each part, or ""."""
+        paths = (self._folder / each / _MARK for each in parts)
+        return [each.read_text() if each.exists() else "" for each in paths]
+
+    def mark(self, part: str, digest: str) -> None:
+        """Notes that a part is complete, and what it holds."""
+        (self._folder / part / _MARK).write_text(digest)
+
+    def add_command(self, version: str) -> None:
+        self._packages.add_command(version)
+
+    def install(self, missing: list[str], only_for_agent: list[str], pins: list[str]) -> None:
+        self._packages.install(missing, only_for_agent, pins)
+
+    # -- the agent -------------------------------------------------------------------------------------------------
+
+    def reserve_port(self, preferred: int, token: str) -> int:
+        self._reservation = Reservation(preferred, token)
+        return self._reservation.port
+
+    def probe(self, candidates: list[tuple[str, int, str]], seconds: float) -> dict[str, str]:
+        return probe(candidates, seconds)
+
+    def start(self, order: object, lease: object, named: dict[str, str], is_local: bool) -> None:
+        """Starts the agent with the variables that the user has named. The terminal's own host works in place."""
+        if self._reservation is not None:
+            self._reservation.release()
+        variables = {**os.environ, "PYTHONUNBUFFERED": "1", **named}
+        if not is_local:
+            variables.update(self._packages.search_paths(variables))
+        work = Path.cwd() if is_local else self._folder / WORK
+        self._agent.start(order, lease, work, variables, self._packages.only_for_agent)
+
+    def poll(self, lease: object, offsets: dict[str, int]) -> dict[str, Any]:
+        return self._agent.poll(lease, offsets)
+
+
+def serve(folder: str) -> None:
+    """Answers requests on stdin and stdout until the terminal closes them."""
+    wire = Wire(sys.stdin.buffer, sys.stdout.buffer)
+    try:
+        helper = Helper(wire, folder)
+        sys.stdout.buffer.write(GREETING)
+        sys.stdout.buffer.flush()
+        while True:
+            name, arguments = wire.read_json()
+            wire.write_json(getattr(helper, name)(*arguments))
+    except ConnectionError:
+        return
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            sys.exit(f"the disk of {folder} is full: free some space, or name another with --remote-dir")
+        sys.exit(f"{folder} cannot be used ({error}): repair that, or name another place with --remote-dir")

@@ -1,0 +1,137 @@
+"""Chooses what the user sees of the hosts' logs: one host's output, and every host's errors with its name."""
+
+from __future__ import annotations
+
+import re
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+
+from pushreduce.cluster.ssh.display import Display, last_form
+from pushreduce.cluster.ssh.helper.agent_process import EVENTS, STDERR, STDOUT
+from pushreduce.cluster.ssh.host import Host
+from pushreduce.cluster.ssh.installation import missing_package
+from pushreduce.cluster.ssh.messages import Report
+from pushreduce.settings.section import BAD_INPUT
+
+_KEPT_CHARACTERS = 1 << 14
+_NUM_LAST_LINES = 40
+_WARNING = re.compile(r"pushreduce: (warning: .*)\n")
+_TRACEBACK = "Traceback (most recent call last):"
+_STATES = {
+    "waiting": "waiting for the others",
+    "loading": "starting the script",
+    "ready": "waiting for the others",
+}
+
+
+class Output:
+    """Follows the host that reports. Each host's thread may call these methods."""
+
+    def __init__(self, hosts: Sequence[Host], display: Display) -> None:
+        self._display = display
+        self._followed = hosts[0]
+        self._errors = dict.fromkeys(hosts, "")
+        """The end of each host's stderr."""
+        self._drops: dict[Host, set[str]] = {each: set() for each in hosts}
+        """The causes that have been shown since each host last answered."""
+        self._shown: set[str] = set()
+        """The warnings and errors so far, which other hosts may repeat."""
+        self._lock = threading.Lock()
+
+    def show(self, host: Host, texts: Mapping[str, str]) -> None:
+        """Takes the new text of each of a host's logs, after its report has been updated."""
+        with self._lock:
+            if self._drops[host]:
+                self._drops[host].clear()
+                self._display.say(f"{host.label} answers again")
+            self._follow_if_reporting(host)
+            self._errors[host] = (self._errors[host] + texts[STDERR])[-_KEPT_CHARACTERS:]
+            warnings = [each for each in _WARNING.findall(texts[STDERR]) if self._is_new(each)]
+            if host is self._followed:
+                for line in texts[EVENTS].splitlines():
+                    self._display.say(line)
+                self._display.show_output(sys.stdout, texts[STDOUT])
+                self._display.show_output(sys.stderr, texts[STDERR])
+            else:
+                for line in warnings:
+                    self._display.say(f"{host.label}: {line}")
+            self._display.show_state(host.label, *_state_of(host.report))
+
+    def _follow_if_reporting(self, host: Host) -> None:
+        if host is self._followed or not _is_reporting(host):
+            return
+        followed = self._followed.report
+        is_in_job = (
+            self._followed.is_connected and followed.phase == "waiting" and host.report.phase == "loading"
+        )
+        if not (_is_reporting(self._followed) or is_in_job):
+            self._display.end_output()
+            self._display.say(f"the output comes from {host.label} now")
+            self._followed = host
+
+    def show_drop(self, host: Host, error: Exception) -> None:
+        """Shows that a connection has ended, or why it cannot be made again."""
+        with self._lock:
+            if len(self._drops[host]) < 2 and str(error) not in self._drops[host]:
+                self._drops[host].add(str(error))
+                self._display.say(f"warning: {error}")
+            self._display.show_state(host.label, "reconnecting")
+
+    def show_restart(self, host: Host) -> None:
+        self._errors[host] = ""
+        self._display.say(f"starting {host.label} again")
+
+    def show_end(self, host: Host) -> None:
+        """Shows the error with which a host's agent has ended, unless another host has had the same."""
+        if host.report.has_lease_expired:
+            self._display.say(f"{host.label} has stopped, because it had not heard from this terminal")
+        if (error := host.report.error) is None:
+            return
+        with self._lock:
+            self._display.end_output()
+            # pushreduce's own refusals say all in their message.
+            is_refusal = error.exit_code == BAD_INPUT and "see its output" not in error.message
+            lines = [] if is_refusal else _last_lines(self._errors[host])
+            message = _last_lines(error.message)[-1] if _TRACEBACK in error.message else error.message
+            if advice := missing_package(host, "\n".join([*_exceptions_in(lines), message])):
+                self._display.print(f"error: {advice}")
+            elif self._is_new("\n".join([*_exceptions_in(lines)[:1], message])):
+                if host is not self._followed and lines:
+                    self._display.print("\n".join(f"{host.label} | {each}" for each in lines))
+                self._display.print(f"error: on {host.label}, {message.removeprefix('error: ')}")
+
+    def _is_new(self, text: str) -> bool:
+        is_new = text not in self._shown
+        self._shown.add(text)
+        return is_new
+
+
+def _is_reporting(host: Host) -> bool:
+    report = host.report
+    has_left = report.exit_code is not None and report.phase not in ("finished", "failed")
+    return host.is_connected and report.is_first and not has_left
+
+
+def _state_of(report: Report) -> tuple[str, str]:
+    """Returns the state and the details for a host's line."""
+    if report.error:
+        return "failed", ""
+    if report.exit_code or report.phase == "failed":
+        return "stopped", ""
+    if report.phase == "training" and (used := report.utilisation):
+        return (
+            "training",
+            f"{used.batch_share:.0%} of each batch, waiting {used.waiting_share:.0%} of the time",
+        )
+    return _STATES.get(report.phase, report.phase), ""
+
+
+def _last_lines(errors: str) -> list[str]:
+    lines = [last_form(each) for each in errors.split("\n") if each.strip()]
+    return lines[-_NUM_LAST_LINES:]
+
+
+def _exceptions_in(lines: Sequence[str]) -> list[str]:
+    """Returns the lines that end a traceback, or else the last line. A wrapper adds its own after the script's."""
+    return [each for each in lines if re.match(r"[\w.]*(Error|Exception)\b", each)] or list(lines[-1:])

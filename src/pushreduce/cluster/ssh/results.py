@@ -1,0 +1,145 @@
+"""Brings the results of a start into the working directory, at its end or else at the beginning of the next."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Sequence
+
+from pushreduce.cluster.ssh import outcome
+from pushreduce.cluster.ssh.connection import HostError, UnreachableError
+from pushreduce.cluster.ssh.copying import Download, largest_entries
+from pushreduce.cluster.ssh.display import Display
+from pushreduce.cluster.ssh.helper.server import WORK
+from pushreduce.cluster.ssh.host import Host
+from pushreduce.cluster.ssh.ledger import Ledger, Start
+from pushreduce.cluster.ssh.selection import Selection
+from pushreduce.communication.interface.errors import UsageError
+
+
+class Results:
+    """The results on the listed hosts, whose agents have ended.
+
+    Args:
+        has_files_by_rank: Whether the script knows its rank, so that other hosts may have files that the first lacks.
+    """
+
+    def __init__(
+        self,
+        hosts: Sequence[Host],
+        ledger: Ledger,
+        selection: Selection,
+        display: Display,
+        *,
+        has_files_by_rank: bool,
+    ) -> None:
+        self._hosts = hosts
+        self._ledger = ledger
+        self._selection = selection
+        self._display = display
+        self._has_files_by_rank = has_files_by_rank
+
+    def fetch_of_earlier_starts(self) -> None:
+        """Fetches what has been left on the hosts, before a new copy could replace it.
+
+        Raises:
+            UsageError: if that is a finished job. Only the user knows whether they have come for it or for a new one.
+        """
+        was_finished = False
+        for start in dict.fromkeys(each.record.unfetched for each in self._hosts if each.record.unfetched):
+            hosts = [each for each in self._hosts if each.report.start_id == start.start_id]
+            if hosts:
+                self._fetch_from(hosts, start)
+                was_finished |= outcome.has_finished(outcome.host_with_results(hosts).report)
+        listed_folders = [self._ledger.folder_on(each.target) for each in self._hosts]
+        for folder, record in self._ledger.records.items():
+            if (
+                record.unfetched
+                and record.unfetched == self._ledger.last_start
+                and folder not in listed_folders
+            ):
+                self._display.say(
+                    f"warning: the last start may have results in {folder}, on a host that is not listed"
+                )
+        if was_finished:
+            raise UsageError(
+                "nothing was started, because the last job had finished unseen, and its results are here now: to "
+                "train again, repeat the command"
+            )
+
+    def fetch(self, start: Start) -> bool:
+        """Fetches the results of the present start, and returns whether they are those of the finished job.
+
+        Raises:
+            HostError: if the job has finished, but its results cannot be had.
+        """
+        source = outcome.host_with_results(self._hosts)
+        is_finished = any(outcome.has_finished(each.report) for each in self._hosts)
+        try:
+            self._fetch_with_retry(start)
+        except HostError as error:
+            if is_finished:
+                raise HostError(
+                    f"{error}. The results are in {source.facts.folder}/{WORK} on {source.label}, and the same command "
+                    "fetches them. If that host is gone, leave it out to get the files of another"
+                ) from error
+            self._display.say(f"the job's files are still on {source.label}, and the next start fetches them")
+        return outcome.has_finished(source.report) and source.report.is_first
+
+    def _fetch_with_retry(self, start: Start) -> None:
+        try:
+            self._fetch_from(self._hosts, start)
+        except UnreachableError:
+            for host in self._hosts:
+                if host.is_connected:
+                    host.connect()
+            self._fetch_from(self._hosts, start)
+
+    def _fetch_from(self, hosts: Sequence[Host], start: Start) -> None:
+        source = outcome.host_with_results(hosts)
+        if not source.is_connected:
+            raise HostError(f"{source.label} does not answer")
+        remote = [each for each in hosts if not each.target.is_local]
+        downloads = {each: Download(each) for each in remote if each.is_connected}
+        is_finished = outcome.has_finished(source.report)
+        if of_source := downloads.get(source):
+            self._copy(source, of_source, list(of_source.stamps))
+            if is_finished and not of_source.stamps:
+                self._display.say(
+                    f"warning: the script has written no file in its working directory on {source.label}, so nothing "
+                    "was fetched. Files at other paths stay there"
+                )
+        for host, download in downloads.items():
+            if self._has_files_by_rank and host is not source:
+                # A file that only this rank has rewritten is still here in the form in which it was copied.
+                self._copy(host, download, [each for each in download.stamps if download.may_replace(each)])
+        self._mirror_results(remote, list(downloads.values()))
+        if is_finished:
+            self._ledger.job_ids.pop(start.command_id, None)
+        # An absent host is done with too, unless it may have had rank 0.
+        records = self._ledger.records.values() if source.report.is_first else [each.record for each in hosts]
+        for record in records:
+            if record.unfetched == start:
+                record.unfetched = None
+        self._ledger.save()
+
+    def _copy(self, host: Host, download: Download, names: Sequence[str]) -> None:
+        if not names:
+            return
+        try:
+            set_aside = download.fetch(names, self._display)
+        finally:
+            self._ledger.save()  # Otherwise the files that have arrived would pass for the user's own.
+        sizes = {each: download.stamps[each].size for each in names}
+        self._display.say(f"fetched {largest_entries(sizes)} from {host.label}")
+        for name, place in set_aside.items():
+            self._display.say(f"warning: {name} is kept as it is here, and the job's result is {place}")
+
+    def _mirror_results(self, hosts: Sequence[Host], downloads: Sequence[Download]) -> None:
+        """Notes the results, so that the hosts do not resume from their own copies once the user has deleted them."""
+        if not hosts:
+            return
+        listing = self._selection.listing(max_files=math.inf)
+        written = {path for each in downloads for path in each.written_paths() if os.path.lexists(path)}
+        for host in hosts:
+            host.record.mirrored_paths.update(listing.files, listing.folders, written)

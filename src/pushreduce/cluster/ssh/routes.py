@@ -1,0 +1,136 @@
+"""Finds out which hosts can call each other, and joins the others through the terminal's ssh connections.
+
+Two hosts without a direct link use a third that has one to both, as they do with `--hosts`. Only if there is none does
+the later host get a port on its loopback, which leads through the terminal to the earlier host's agent.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Collection, Sequence
+from itertools import combinations
+from typing import NamedTuple
+
+from pushreduce.cluster.ssh.connection import refusal_of_tunnels
+from pushreduce.cluster.ssh.host import Host, on_all
+from pushreduce.communication.encrypted.addresses import ALL_INTERFACES, DEFAULT_PORT, Address, Place
+from pushreduce.settings.error_text import listed
+
+_LOOPBACK = "127.0.0.1"
+_MIN_PROBE_SECONDS = 0.5
+_PROBE_ROUND_TRIPS = 6
+"""A probe takes two round trips and a look-up, and two hosts may be twice as far apart as each is from the terminal."""
+_TUNNEL_PROBE_SECONDS = 20.0
+
+
+class Call(NamedTuple):
+    """A link between two agents, with the direction in which it is made."""
+
+    caller: Host
+    callee: Host
+
+
+def needed_tunnels(hosts: Sequence[Host], direct: Collection[Call]) -> list[Call]:
+    """Returns a call for each pair of these hosts that has neither a direct link nor a common neighbour among them."""
+    neighbours: dict[Host, set[Host]] = {each: {each} for each in hosts}
+    for caller, callee in direct:
+        if caller in hosts and callee in hosts:
+            neighbours[caller].add(callee)
+            neighbours[callee].add(caller)
+    pairs = combinations(hosts, 2)
+    return [Call(later, earlier) for earlier, later in pairs if not neighbours[earlier] & neighbours[later]]
+
+
+class Routes:
+    """The ways between all hosts. The constructor finds and tests them, or raises HostError."""
+
+    def __init__(self, hosts: Sequence[Host]) -> None:
+        self._hosts = hosts
+        self._tokens = {each: secrets.token_hex(8) for each in hosts}
+        self._ports: dict[Host, int] = {}
+        self._names: dict[Host, str] = {}
+        self._probe_seconds = max(
+            _MIN_PROBE_SECONDS, _PROBE_ROUND_TRIPS * max(on_all(hosts, self._reserve_port))
+        )
+        self._direct: dict[Call, Address] = {}
+        for found in on_all(hosts, self._probe_from):
+            for call, address in found.items():
+                if Call(call.callee, call.caller) not in self._direct:
+                    self._direct[call] = address
+        self._tunnels = needed_tunnels(hosts, self._direct)
+        self._entries: dict[Call, Address] = {}
+        """The address of each tunnel on its caller."""
+        on_all(hosts, self.open_tunnels)
+        on_all(hosts, self._test_tunnels)
+
+    def _reserve_port(self, host: Host) -> float:
+        """Reserves the port of a host's agent, and returns the request's round-trip time."""
+        if not host.target.is_local:
+            self._names[host] = host.connection.host_name()
+        began_at = time.monotonic()
+        self._ports[host] = host.connection.ask("reserve_port", DEFAULT_PORT, self._tokens[host])
+        return time.monotonic() - began_at
+
+    def _probe_from(self, caller: Host) -> dict[Call, Address]:
+        others = [each for each in self._hosts if each is not caller]
+        candidates = [
+            (name, self._ports[each], self._tokens[each])
+            for each in others
+            for name in self._names_to_try(Call(caller, each))
+        ]
+        ips = caller.connection.ask("probe", candidates, self._probe_seconds)
+        return {
+            Call(caller, each): Address(ips[self._tokens[each]], self._ports[each])
+            for each in others
+            if self._tokens[each] in ips
+        }
+
+    def _names_to_try(self, call: Call) -> set[str]:
+        if call.callee.target.is_local:
+            return {call.caller.facts.terminal_ip} - {""}
+        return {self._names[call.callee], call.callee.facts.own_ip} - {""}
+
+    def open_tunnels(self, host: Host) -> None:
+        """Adds a host's halves of its tunnels to its connection. A new connection needs that again."""
+        if not host.target.is_local and any(each.callee is host for each in self._tunnels):
+            host.connection.forward_to_host(self._ports[host])
+        for call in self._tunnels_from(host):
+            if call.callee.target.is_local:
+                destination = f"{_LOOPBACK}:{self._ports[call.callee]}"
+            else:
+                destination = str(call.callee.connection.tunnel_entry)
+            self._entries[call] = Address(_LOOPBACK, host.connection.forward_from_host(destination))
+
+    def _test_tunnels(self, host: Host) -> None:
+        """Calls through each of a host's tunnels, because a server refuses the far half only when it is used."""
+        calls = self._tunnels_from(host)
+        candidates = [(*self._entries[each], self._tokens[each.callee]) for each in calls]
+        answered = host.connection.ask("probe", candidates, _TUNNEL_PROBE_SECONDS)
+        for _, callee in calls:
+            if self._tokens[callee] not in answered:
+                raise refusal_of_tunnels(host.target if callee.target.is_local else callee.target)
+
+    def _tunnels_from(self, host: Host) -> list[Call]:
+        return [each for each in self._tunnels if each.caller is host]
+
+    def place_of(self, host: Host) -> Place:
+        """Returns where a host's agent listens. That is on loopback unless another host calls it directly."""
+        is_called = any(each.callee is host for each in self._direct)
+        address = Address(ALL_INTERFACES if is_called else _LOOPBACK, self._ports[host])
+        return Place(host.label, address, [each.label for each in self._hosts])
+
+    def calls_of(self, host: Host) -> list[Address]:
+        """Returns the addresses that a host's agent calls."""
+        return [address for call, address in (self._direct | self._entries).items() if call.caller is host]
+
+    def warning(self) -> str:
+        """Returns a line about the traffic that takes a detour through the terminal's machine, or ""."""
+        detours = needed_tunnels([each for each in self._hosts if not each.target.is_local], self._direct)
+        labels = [each.label for each in self._hosts if any(each in call for call in detours)]
+        if not labels:
+            return ""
+        return (
+            f"the traffic between {listed(labels, 'and')} passes through this machine, and is no faster than its "
+            f"upload. To avoid that, open port {DEFAULT_PORT} on one of them"
+        )

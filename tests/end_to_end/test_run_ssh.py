@@ -1,0 +1,218 @@
+"""`pushreduce run --ssh` with a stand-in for ssh, which gives each host a home. `multi_host` has a real sshd."""
+
+import json
+import os
+import shutil
+import signal
+import sys
+import time
+
+import psutil
+import pytest
+import torch
+from launch import Job, python, run_command
+from safetensors.torch import load_file
+from test_run import EXACT, FINETUNE, SCRIPTS, SECONDS, await_text, finish
+from test_run_ddp import SCRIPT as FOR_TORCHRUN
+from test_run_ddp import under_torchrun
+
+SSH = """#!/bin/sh
+[ "$1" != -G ] || exec echo hostname 127.0.0.1
+while [ $# -gt 2 ]; do shift; done
+cd "$(dirname "$0")/$1" || exit 255
+[ ! -e refusal ] || { cat refusal >&2; exit 255; }
+echo $$ >connection
+echo "A login script greets you."
+exec env -i HOME="$PWD" PATH="$PATH" OMP_NUM_THREADS=1 SSH_CONNECTION="127.0.0.1 1 127.0.0.1 22" sh -c "exec $2"
+"""
+WITH_LEASE = """
+from pushreduce.cli.main import main
+from pushreduce.cluster.ssh import supervisor
+supervisor.LEASE_SECONDS = {}
+main()
+"""
+
+
+class Terminal:
+    """A working directory with a script, and the homes of the hosts a and b."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.work = folder / "my work"
+        self.hold = folder / "hold"
+        self.jobs = []
+        for each in (self.work, folder / "a", folder / "b"):
+            each.mkdir()
+        (folder / "ssh").write_text(SSH)
+        (folder / "ssh").chmod(0o755)
+        shutil.copy(SCRIPTS / "without_torch.py", self.work / "script.py")
+
+    def start(self, *words, lease_seconds=60, **variables):
+        command = [sys.executable, "-c", WITH_LEASE.format(lease_seconds), "run", "--ssh", *words]
+        variables["PATH"] = f"{self.folder}:{os.path.dirname(sys.executable)}:{os.defpath}"
+        self.jobs.append(Job(command, self.work, variables, self.folder / f"{len(self.jobs)}.log"))
+        return self.jobs[-1]
+
+    def run(self, *words, exit_code=0, **variables):
+        return finish([self.start(*words, **variables)], exit_code)[0]
+
+    def held(self, hosts="a,b"):
+        return [hosts, "script.py", "--hold", str(self.hold)]
+
+    def start_held(self, **keywords):
+        self.hold.touch()
+        job = self.start(*self.held(), **keywords)
+        for host in "ab":
+            await_text(job, f"{host}: training 50% of each batch, waiting 25% of the time")
+        return job
+
+    def copy_on(self, host):
+        (folder,) = (self.folder / host).glob(f".pushreduce-jobs/*/{host}/work")
+        return folder
+
+    def processes_on(self, host):
+        """Returns the helper, the agent and the script of a host."""
+        home = str(self.folder / host)
+        return [each for each in psutil.process_iter(["cwd"]) if (each.info["cwd"] or "").startswith(home)]
+
+    def await_idle_hosts(self):
+        deadline = time.monotonic() + SECONDS
+        while self.processes_on("a") or self.processes_on("b"):
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
+
+
+@pytest.fixture
+def terminal(tmp_path):
+    yield (terminal := Terminal(tmp_path))
+    for job in terminal.jobs:
+        job.kill()
+    for process in terminal.processes_on("a") + terminal.processes_on("b"):
+        process.kill()
+
+
+def test_a_laptop_starts_two_hosts_and_gets_the_results(terminal):
+    words = ["a b", "it's", '"; touch oops; $(touch oops)', ""]
+    output = terminal.run("a,b", "--env", "NAMED", "script.py", *words, NAMED="a 'b'", UNNAMED="c")
+    assert output.count("working with 2") == 1
+    seen = json.loads((terminal.work / "out/seen.json").read_text())
+    assert (seen["arguments"], seen["rank"]) == (words, 0)
+    assert seen["variables"]["NAMED"] == "a 'b'"
+    assert not {"UNNAMED", "PUSHREDUCE_SECRET"} & seen["variables"].keys()
+    assert sorted(os.listdir(terminal.folder / "a")) == [".pushreduce-jobs", "connection"]
+    terminal.await_idle_hosts()
+
+
+@pytest.mark.slow
+def test_deleted_results_are_deleted_on_the_hosts_even_if_they_are_ignored(terminal):
+    (terminal.work / ".pushreduceignore").write_text("out/")
+    terminal.run("localhost,b", "script.py")
+    shutil.rmtree(terminal.work / "out")
+    terminal.run("localhost,b", "script.py", "--on-rank-1", "assert not os.path.exists('out')")
+
+
+@pytest.mark.slow
+def test_ctrl_c_saves_on_all_hosts_and_the_same_command_resumes(terminal):
+    job = terminal.start_held()
+    assert "another job" in terminal.run(*terminal.held(), exit_code=2)
+    os.killpg(job.pid, signal.SIGINT)
+    assert "The same command resumes" in finish([job], 130)[0]
+    terminal.await_idle_hosts()
+    assert all(any(terminal.copy_on(each).glob(".pushreduce/*/num_saves")) for each in "ab")
+    terminal.hold.unlink()
+    assert "working with 2 after 1 saves" in terminal.run(*terminal.held())
+
+
+@pytest.mark.slow
+def test_a_dropped_connection_restarts_nothing_and_a_wiped_host_joins_again(terminal):
+    job = terminal.start_held()
+    os.kill(int((terminal.folder / "a/connection").read_text()), signal.SIGKILL)
+    await_text(job, "a answers again")
+    assert job.output.count("working with") == 1
+    (refusal := terminal.folder / "a/refusal").write_text("No route to host")
+    for each in terminal.processes_on("a"):
+        each.kill()
+    await_text(job, "working with 1 after 1 saves")
+    shutil.rmtree(terminal.folder / "a/.pushreduce-jobs")
+    refusal.unlink()
+    await_text(job, "working with 2 after 2 saves")
+    terminal.hold.unlink()
+    assert "from b" in finish([job])[0].splitlines()[-1]
+
+
+@pytest.mark.slow
+def test_the_hosts_save_and_stop_without_their_terminal(terminal):
+    os.kill(terminal.start_held(lease_seconds=10).pid, signal.SIGKILL)
+    terminal.await_idle_hosts()
+    assert all(any(terminal.copy_on(each).glob(".pushreduce/*/num_saves")) for each in "ab")
+
+
+@pytest.mark.slow
+def test_the_results_of_a_job_that_finished_unseen_come_with_the_next_start(terminal):
+    os.kill(terminal.start_held().pid, signal.SIGKILL)
+    terminal.hold.unlink()
+    terminal.await_idle_hosts()
+    assert "working with" not in terminal.run(*terminal.held(), exit_code=2)
+    assert (terminal.work / "out/model").read_text() == "trained"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "parts"),
+    [
+        ("1 / 0", ["b | ZeroDivisionError", "error: on b, "]),
+        ("import absent", ["error: b lacks absent", "ssh b ", "-m pip install absent"]),
+    ],
+)
+def test_an_error_on_another_host_is_shown_once_with_its_name(terminal, statement, parts):
+    terminal.hold.touch()
+    output = terminal.run(*terminal.held("localhost,b"), "--on-rank-1", statement, exit_code=1)
+    assert all(each in output for each in parts), output
+    assert output.count("error: ") == 1
+    terminal.await_idle_hosts()
+
+
+def test_each_unusable_host_gets_one_line_before_anything_is_copied(terminal):
+    refusals = {
+        "far": "ssh: connect to host far port 22: Connection timed out",
+        "locked": "root@locked: Permission denied (publickey).",
+        "new": "Host key verification failed.",
+    }
+    for host, text in refusals.items():
+        (terminal.folder / host).mkdir()
+        (terminal.folder / host / "refusal").write_text(text)
+    output = terminal.run("a,b,far,locked,new", "--python", "b=/no such/python", "script.py", exit_code=2)
+    causes = ["b has no Python", "Connection timed out", "locked refuses your key", "host key of new"]
+    assert all(cause in line for cause, line in zip(causes, output.splitlines()[1:], strict=True)), output
+    assert not any(terminal.folder.glob("a/*/*/*/work"))
+
+
+@pytest.mark.slow
+def test_a_trainer_gives_one_machines_model(terminal):
+    shutil.copy(FINETUNE, terminal.work)
+    terminal.run("localhost,b", *EXACT, "finetune.py")
+    done = run_command(python(FINETUNE), cwd=terminal.folder, timeout_seconds=SECONDS)
+    assert done.exit_code == 0, done.output
+    own, alone = (load_file(each / "out/model.safetensors") for each in (terminal.work, terminal.folder))
+    torch.testing.assert_close(own, alone, atol=1e-5, rtol=0)
+
+
+@pytest.mark.slow
+def test_a_program_for_torchrun_gives_its_model(terminal):
+    shutil.copy(FOR_TORCHRUN, terminal.work)
+    terminal.run("a,b", "--ddp", *EXACT, "for_torchrun.py", "usual")
+    assert (terminal.work / "rank1.pt").exists()
+    torch.testing.assert_close(
+        torch.load(terminal.work / "rank0.pt"), under_torchrun(terminal.folder, ["usual"])
+    )
+
+
+@pytest.mark.slow
+def test_train_resumes_by_the_same_command(terminal):
+    words = "a,b pushreduce train --algorithm sgp --model mlp --epochs 12 --emulated-step-seconds 0.05 --run-dir run"
+    job = terminal.start(*words.split())
+    await_text(job, "50% of each batch")
+    job.terminate()
+    finish([job], 143)
+    assert "resum" in terminal.run(*words.split())
+    assert json.loads((terminal.work / "run/summary.json").read_text())["top1_percent"] > 90

@@ -1,0 +1,127 @@
+"""The files of `run --ssh`, between a working directory and a real helper on this machine."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from pushreduce.cluster.ssh import copying, ledger
+from pushreduce.cluster.ssh.copying import Download, Upload
+from pushreduce.cluster.ssh.display import Display
+from pushreduce.cluster.ssh.helper.files import stamps_below
+from pushreduce.cluster.ssh.host import Host
+from pushreduce.cluster.ssh.selection import IGNORE_FILE, Selection, may_be_result
+from pushreduce.cluster.ssh.targets import parse_targets
+from pushreduce.communication.interface.errors import UsageError
+
+KEY = "-----BEGIN OPENSSH " + "PRIVATE KEY-----\nbm90IGEga2V5\n"
+DISPLAY = Display(["localhost"])
+THERE = Path(".pushreduce/ssh/localhost/work")
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    (tmp_path / "here").mkdir()
+    monkeypatch.chdir(tmp_path / "here")
+    with ledger.opened() as opened:
+        host = Host(parse_targets("localhost")[0], opened, tmp_path / "private")
+        host.connection.open()
+        yield host
+        host.connection.close()
+
+
+def write(texts, root=Path()):
+    for name, text in texts.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+def copy(host, max_bytes=1e9):
+    """Returns the files that have been written on the host."""
+    before = stamps_below(THERE)
+    upload = Upload(host, Selection(), Selection().listing())
+    upload.check_size(max_bytes)
+    upload.make_room()
+    upload.send(DISPLAY)
+    return {name for name, stamp in stamps_below(THERE).items() if stamp != before.get(name)}
+
+
+def test_data_is_copied_but_no_secret_environment_or_cache(host):
+    wanted = {".gitignore": "data", "data/a 'b';\n.txt": "1", "env/gym.py": "", os.fsdecode(b"caf\xe9"): ""}
+    left = [
+        ".git/config",
+        ".env",
+        "a/.env.local",
+        "py/pyvenv.cfg",
+        "py/x",
+        "conda/conda-meta/x",
+        "__pycache__/x",
+    ]
+    write(wanted | dict.fromkeys(left, "") | {"deploy": KEY, "account.json": repr(KEY)})
+    assert copy(host) == set(wanted)
+    assert not (THERE / "py").exists()
+
+
+@pytest.mark.parametrize(("encoding", "end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", " \r\n")])
+def test_the_ignore_file_adds_and_removes(host, encoding, end):
+    write({".env": "", "deploy": KEY, "old/model": "", "a.log": "", ".cache/deep/x": ""})
+    lines = ["./old/", "  *.log", "!.env", "!deploy", "!.cache/"]
+    Path(IGNORE_FILE).write_bytes(end.join(lines).encode(encoding))
+    assert copy(host) == {IGNORE_FILE, ".env", "deploy", ".cache/deep/x"}
+
+
+def test_a_folder_that_is_asked_for_brings_no_secrets(host):
+    write({IGNORE_FILE: "/*\n!/src", "src/a.py": "", "src/.env": "", "src/key.pem": KEY, "other": ""})
+    assert copy(host) == {"src/a.py"}
+
+
+def test_links_are_followed_unless_they_lead_up_or_nowhere(host, tmp_path):
+    write({"elsewhere/rows": "1"}, tmp_path)
+    for name, target in {"data": "../elsewhere", "up": "..", "broken": "nothing", "self": "self"}.items():
+        Path(name).symlink_to(target)
+    assert copy(host) == {"data/rows"}
+
+
+def test_only_changes_travel_and_deletions_follow(host):
+    write({"same": "1", "edited": "1", "spoilt": "1", "out/old": "1", "becomes_folder": ""})
+    copy(host)
+    write({"spoilt": "22", "out/of_host": "", "of_both": "3"}, THERE)
+    shutil.rmtree("out")
+    os.remove("becomes_folder")
+    write({"edited": "22", "of_both": "3", "becomes_folder/x": ""})
+    assert copy(host) == {"edited", "spoilt", "becomes_folder/x"}
+    assert not (THERE / "out").exists()
+    assert copy(host) == set()
+
+
+def test_a_large_copy_is_refused_with_its_largest_entries(host):
+    write({"data/a": "1" * 2000, "data/b": "1" * 2000, "small": "1"})
+    with pytest.raises(UsageError, match=r"above all data/ \(4.0 kB\) and small"):
+        copy(host, max_bytes=1000)
+    assert not THERE.exists()
+
+
+def test_a_full_disk_is_named(host, monkeypatch):
+    monkeypatch.setattr(copying, "_SPARE_BYTES", 10**18)
+    with pytest.raises(UsageError, match="the disk of localhost is full"):
+        copy(host)
+
+
+def test_results_never_replace_what_has_changed_here(host):
+    write({"edited": "old", "untouched": "old", "script": "old", "out/unseen": "old", IGNORE_FILE: "out/"})
+    copy(host)
+    write(dict.fromkeys(["edited", "untouched", "created", "out/model", "out/unseen"], "result"), THERE)
+    write(dict.fromkeys(["edited", "created", "script"], "mine"))
+    download = Download(host)
+    set_aside = download.fetch(list(download.stamps), DISPLAY)
+    assert set_aside.keys() == {"edited", "created", "out/unseen"}
+    assert {Path(each).read_text() for each in ("edited", "created", "script")} == {"mine"}
+    assert {Path(each).read_text() for each in ("untouched", "out/model", *set_aside.values())} == {"result"}
+
+
+@pytest.mark.parametrize(
+    "name", ["../x", "/x", "a/../../x", ".git/hooks/x", ".GIT/config", ".pushreduce/ssh/x"]
+)
+def test_a_host_cannot_name_a_result_elsewhere(name):
+    assert not may_be_result(name)
