@@ -19,12 +19,15 @@ import torch
 
 from pushreduce.communication.interface.agent_messages import Line, RendezvousInfo
 from pushreduce.communication.runtime.agent import Connection
+from pushreduce.communication.torch_distributed.links import LINKS_GROUP
 
 _PIECE = struct.Struct("<12sQQ")
 """A piece begins with its stream, the number of its message in that stream, and that message's length."""
 _PIECE_BYTES = 1 << 18
 """A relay passes on only whole pieces, so long ones would leave its second link idle."""
-_SHORT_BYTES = 1 << 13
+_SHORT_TENSOR_BYTES = 1 << 13
+_SHORT_OBJECT_BYTES = 1 << 16
+"""All ranks wait for objects such as a trainer's logged values, so these must not queue behind the gradients."""
 _BROADCAST_TAG = -1
 
 
@@ -70,10 +73,11 @@ class AgentGroups:
         with self._lock:
             return stream, next(self._numbers[stream])
 
-    def send(self, topic: str, to: int, tensor: torch.Tensor) -> _Work:
+    def send(self, topic: str, to: int, tensor: torch.Tensor, short_bytes: int) -> _Work:
+        """Starts sending a message. One of up to `short_bytes` overtakes the longer ones."""
         data = _memory_of(tensor)
         header = _PIECE.pack(*self._next_in(topic, self.rendezvous.rank, to), len(data))
-        line = Line.SHORT if len(data) <= _SHORT_BYTES else Line.LONG
+        line = Line.SHORT if len(data) <= short_bytes else Line.LONG
         is_sent = threading.Event()
 
         def write() -> None:
@@ -134,6 +138,7 @@ class AgentGroup:
         self._groups = groups
         self._name = name
         self._members = list(members)
+        self._short_bytes = _SHORT_OBJECT_BYTES if name == LINKS_GROUP else _SHORT_TENSOR_BYTES
 
     def rank(self) -> int:
         return self._members.index(self._groups.rendezvous.rank)
@@ -142,7 +147,7 @@ class AgentGroup:
         return len(self._members)
 
     def send(self, tensors: Sequence[torch.Tensor], to: int, tag: int) -> _Work:
-        return self._groups.send(f"{self._name} {tag}", self._members[to], tensors[0])
+        return self._groups.send(f"{self._name} {tag}", self._members[to], tensors[0], self._short_bytes)
 
     def recv(self, tensors: Sequence[torch.Tensor], source: int, tag: int) -> _Work:
         return self._groups.receive(f"{self._name} {tag}", self._members[source], tensors[0])

@@ -15,7 +15,7 @@ from typing import Any
 from pushreduce.communication.torch_distributed.agent_groups import AgentGroups
 from pushreduce.communication.torch_distributed.codec import decode, encode
 from pushreduce.communication.torch_distributed.groups import Groups
-from pushreduce.communication.torch_distributed.links import Links, wait_until
+from pushreduce.communication.torch_distributed.links import LINKS_GROUP, Links, wait_until
 
 
 class Topics:
@@ -31,7 +31,7 @@ class Topics:
         """The functions that receive a topic's messages as they arrive. Other topics' messages wait in an inbox."""
         self._inboxes: defaultdict[str, deque[tuple[int, bytes]]] = defaultdict(deque)
         self._lock = threading.Lock()
-        self._links = None if groups is None else Links(groups.gloo("links", range(size)), self._deliver)
+        self._links = None if groups is None else Links(groups.gloo(LINKS_GROUP, range(size)), self._deliver)
 
     def send(self, to: int, topic: str, data: bytes) -> None:
         """Starts sending `data`. A message to this rank itself is delivered before the call returns."""
