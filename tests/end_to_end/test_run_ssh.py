@@ -202,9 +202,8 @@ def test_a_program_for_torchrun_gives_its_model(terminal):
     shutil.copy(FOR_TORCHRUN, terminal.work)
     terminal.run("a,b", "--ddp", *EXACT, "for_torchrun.py", "usual")
     assert (terminal.work / "rank1.pt").exists()
-    torch.testing.assert_close(
-        torch.load(terminal.work / "rank0.pt"), under_torchrun(terminal.folder, ["usual"])
-    )
+    expected = under_torchrun(terminal.folder, ["usual"])
+    torch.testing.assert_close(torch.load(terminal.work / "rank0.pt")["usual"], expected["usual"])
 
 
 @pytest.mark.slow

@@ -226,4 +226,6 @@ def _explained(target: Target, exit_code: int | None, errors: str) -> HostError:
     if "Permission denied (" in errors or "authentication failures" in errors:
         copy = shlex.join(["ssh-copy-id", *target.ssh_words])
         return LoginError(f"{label} refuses your key: load it with `ssh-add`, or install it with `{copy}`")
+    if not lines:
+        return UnreachableError(f"the connection to {label} has dropped")
     return UnreachableError(f"{label} cannot be reached ({last_line}): check that `{login}` works")

@@ -56,7 +56,9 @@ class Output:
             else:
                 for line in warnings:
                     self._display.say(f"{host.label}: {line}")
-            self._display.show_state(host.label, *_state_of(host.report))
+
+    def show_report(self, host: Host) -> None:
+        self._display.show_state(host.label, *_state_of(host.report))
 
     def _follow_if_reporting(self, host: Host) -> None:
         if host is self._followed or not _is_reporting(host):
@@ -80,10 +82,11 @@ class Output:
 
     def show_restart(self, host: Host) -> None:
         self._errors[host] = ""
-        self._display.say(f"starting {host.label} again")
+        self._display.show_state(host.label, "starting again")
 
     def show_end(self, host: Host) -> None:
         """Shows the error with which a host's agent has ended, unless another host has had the same."""
+        self.show_report(host)
         if host.report.has_lease_expired:
             self._display.say(f"{host.label} has stopped, because it had not heard from this terminal")
         if (error := host.report.error) is None:

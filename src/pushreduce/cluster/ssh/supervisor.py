@@ -216,6 +216,8 @@ class Supervisor:
                 host.report = poll.report
             self._output.show(host, {log: run.read(log, data) for log, data in poll.logs.items()})
             has_more = MAX_LOG_BYTES in map(len, poll.logs.values())
+        if poll.is_alive and has_own_report:
+            self._output.show_report(host)
         if poll.is_alive or (run.has_ended and not was_away):
             return
         was_killed = host.report.exit_code is None
