@@ -168,14 +168,15 @@ class Agent:
         """Waits for enough hosts. The script starts afterwards, because it must know whether it reports."""
         network, began_at = self._network, time.monotonic()
         self._publish(position=self._position())
+        if self._terminal.is_joint_start:
+            return
         for others in self._ticks():
             self._leave_if_signalled()
             self._end_with_failed_host(others)
             if (position := self._position()) != self._own.position:
                 self._publish(position=position)
             seconds = time.monotonic() - began_at
-            are_all_here = self._terminal.starts_all_hosts and len(others) + 1 == len(network.listed)
-            if seconds < _SECONDS_TO_LOOK_AROUND and not are_all_here:
+            if seconds < _SECONDS_TO_LOOK_AROUND:
                 continue
             self._refuse_finished_job(others)
             is_alone = not (others or network.difference)
@@ -230,8 +231,7 @@ class Agent:
 
     def _run_script(self, socket_path: str) -> bool:
         """Runs the script once, and returns whether it has finished. Otherwise it has to start again."""
-        others = rendezvous.active(self._network.statuses().values())
-        reports = all(self._own.precedence < each.precedence for each in others)
+        reports = self._will_report()
         with closing(Script(self._options, self._network, socket_path, reports=reports)) as script:
             member = replace(self._own.member, attempt_id=script.switchboard.attempt_id)
             self._publish(member=member, phase="loading", reports=reports, group=())
@@ -241,6 +241,12 @@ class Agent:
             if script.has_finished:
                 self._finish(script)
             return script.has_finished
+
+    def _will_report(self) -> bool:
+        if self._terminal.is_joint_start and self._own.phase == "waiting":
+            return self._own.position == 0
+        others = rendezvous.active(self._network.statuses().values())
+        return all(self._own.precedence < each.precedence for each in others)
 
     def _rendezvous(self, script: Script) -> bool:
         """Waits until this host is in a worker group. It returns False if the script must start again instead."""

@@ -18,6 +18,8 @@ class Terminal:
 
     starts_all_hosts = False
     """Whether the terminal starts every host of the job, so that the user needs no advice on that."""
+    is_joint_start = False
+    """Whether all hosts start now and wait for each other. The first reports then, so scripts can start at once."""
 
     def say(self, line: str) -> None:
         """Shows an event of the job."""

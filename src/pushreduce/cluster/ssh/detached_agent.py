@@ -42,6 +42,7 @@ class _DistantTerminal(Terminal):
     starts_all_hosts = True
 
     def __init__(self, folder: Path, order: Order) -> None:
+        self.is_joint_start = not order.is_restart and order.command.min_hosts == len(order.place.labels)
         self._folder = folder
         self._lease_seconds = order.lease_seconds
         self._lease = Lease(0.0, [], 0)

@@ -37,6 +37,8 @@ class Order(Struct, frozen=True):
     start_id: str
     """A name for this start of the terminal's command."""
     lease_seconds: float
+    is_restart: bool = False
+    """Whether the job may have gone on without this host."""
 
 
 class Lease(Struct, frozen=True):

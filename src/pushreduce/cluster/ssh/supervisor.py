@@ -242,6 +242,7 @@ class Supervisor:
 
     def _start_again(self, host: Host, *, may_lack_files: bool) -> None:
         self._output.show_restart(host)
+        self._orders[host] = replace(self._orders[host], is_restart=True)
         if may_lack_files and not host.target.is_local:
             self._runs[host].is_preparing = True
             self._prepare(host)
