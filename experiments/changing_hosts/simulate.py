@@ -20,7 +20,7 @@ from experiments.harness.table_files import markdown_table, write_table
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.host_network import SimulatedHosts, SimulatedNetwork
-from pushreduce.engine.membership.algorithm import Data
+from pushreduce.engine.join_facts import Data
 from pushreduce.engine.worker import Worker, build_algorithm
 
 HERE = Path(__file__).parent

@@ -113,6 +113,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "SimulatedHost",
         "communication.simulated.scheduler": "Deadlock",
     },
+    "communication.simulated.cluster.timeline": {"communication.interface.clock": "FORWARD_SHARE"},
     "communication.simulated.cluster.shorthands": {
         "communication.simulated.cluster.model": "expanded=without_shorthands"
     },
@@ -129,7 +130,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "communication.simulated.cluster.locked_vectors": "at_own_pace=asynchronous_exchanges"
     },
     "communication.virtual.cluster.time_line": {
-        "communication.simulated.cluster.timeline": "TimeLine=Timeline"
+        "communication.simulated.cluster.timeline": "TimeLine=Timeline",
+        "communication.interface.clock": "FORWARD_SHARE",
     },
     "communication.virtual.cluster.weight_averages": {
         "communication.simulated.cluster.weight_averages": "TALLY_BYTES=CONTROL_COUNTER_BYTES"
@@ -163,7 +165,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "programs.train": {"training.device": "choose_device", "training.rank_setup": "loader_workers run_rank"},
     "programs.translate": {"training.translator": "Translator cut"},
     "settings": {
-        "communication.simulated.cluster.timeline": "FORWARD_SHARE",
+        "communication.interface.clock": "FORWARD_SHARE",
         "settings.section": "SettingsError leaves option",
         "training.settings.emulation": "EmulationSettings",
         "training.settings.run": "check",

@@ -120,7 +120,10 @@ class HostWorker(Algorithm):
         super().__init__(model, optimizer, communicator, **shared)
         split = self._algorithm_group.split_by_host(communicator)
         self._host, self.worker_of_rank = split.host, split.host_of_rank
-        self.weights, self.assigner = weights or ReplicatedWeights(), assigner
+        self.weights = weights or ReplicatedWeights()
+        self.assigner = assigner
+        self.has_changing_peers = assigner is not None
+        """Whether the other hosts come and go."""
         self._own_updater, self.updater = self.updater, self.weights.updater or self.updater
         self._inner: Algorithm | None = None  # Only the leader has one.
         self._loss_divisor: int | None = None

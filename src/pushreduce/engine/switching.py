@@ -6,8 +6,7 @@ import torch
 from torch import nn
 
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.guards.rank_local import without_local
-from pushreduce.engine.guards.restart import broadcast_optimizer_state
+from pushreduce.engine.optimizer_broadcast import broadcast_optimizer_state, without_local
 
 NUM_MOMENTS = 2
 """The copies of the weights that an optimizer's state is assumed to have, as Adam's does."""

@@ -22,8 +22,6 @@ from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.engine.host_weights import ReplicatedWeights
 from pushreduce.engine.host_worker import HostWorker
-from pushreduce.engine.membership.algorithm import ChangingRounds
-from pushreduce.engine.membership.host import LiveHost
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.utilisation import UtilisationMeter
@@ -31,6 +29,8 @@ from pushreduce.engine.utilisation import UtilisationMeter
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
+    from pushreduce.engine.membership.algorithm import ChangingRounds
+    from pushreduce.engine.membership.host import LiveHost
     from pushreduce.engine.sharding.weights import ShardedWeights
 
 
@@ -70,8 +70,9 @@ class Worker:
     @property
     def live(self) -> LiveHost | None:
         """This rank's side of a host that may come and go, or None if the job's hosts are fixed."""
-        assigner = self.algorithm.assigner if isinstance(self.algorithm, HostWorker) else None
-        return assigner if isinstance(assigner, LiveHost) else None
+        if isinstance(self.algorithm, HostWorker) and self.algorithm.has_changing_peers:
+            return cast("LiveHost", self.algorithm.assigner)
+        return None
 
     @property
     def sharded(self) -> ShardedWeights | None:
@@ -248,7 +249,11 @@ def build_algorithm(
 
         sharded = ShardedWeights(name, settings, model, optimizer, communicator, shared)
         model, optimizer, shared = sharded.shards.whole_model, sharded.stand_in, {}
-    live = None if join is None else LiveHost(model, optimizer, communicator, settings, join)
+    live = None
+    if join is not None:
+        from pushreduce.engine.membership.host import LiveHost  # Fixed hosts do not need this package.
+
+        live = LiveHost(model, optimizer, communicator, settings, join)
     implementation = spec(name).load_implementation(settings, drop_in=drop_in)
 
     def build_among(workers: Communicator) -> Algorithm:

@@ -13,10 +13,9 @@ import torch
 
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine import process
+from pushreduce.engine import optimizer_broadcast, process
 from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import Coordinator, coordinator_of
-from pushreduce.engine.guards import restart
 from pushreduce.engine.guards.worker import workers_of
 from pushreduce.engine.resuming.plain_optimizer import keeper_of
 from pushreduce.engine.uncompiled import uncompiled
@@ -158,7 +157,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
         root_rank: The rank that sends. Only 0 is supported.
     """
     _meet_for_rank_0("broadcast_optimizer_state()", root_rank)
-    restart.broadcast_optimizer_state(process.own_communicator(), optimizer, always=True)
+    optimizer_broadcast.broadcast_optimizer_state(process.own_communicator(), optimizer, always=True)
     if (keeper := keeper_of(optimizer)) is not None:
         keeper.worker.request_restart()
 

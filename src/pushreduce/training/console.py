@@ -20,7 +20,7 @@ from pushreduce import algorithms
 from pushreduce.algorithms.auto.candidates import too_many_workers
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.membership.algorithm import memory_model_sizes
+from pushreduce.engine.join_facts import memory_model_sizes
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.section import leaves, option
 from pushreduce.training import launchers
@@ -209,7 +209,7 @@ def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]
     )
     shapes = [each.shape for each in algorithm.parameters.parameters]
     has_average = settings.optimizer.ema_decay is not None
-    memory = spec.memory_model_sizes(own) if settings.join is None else memory_model_sizes(own)
+    memory = spec.memory_model_sizes(own) if settings.join is None else memory_model_sizes(own.num_fragments)
     return spec.payload_model_sizes(own, shapes), memory + has_average
 
 

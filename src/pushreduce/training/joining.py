@@ -5,16 +5,19 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from pushreduce.engine.membership.algorithm import ChangingRounds, Data
-from pushreduce.engine.membership.host import LiveHost
+from pushreduce.engine.join_facts import Data
 from pushreduce.settings.section import documented_option, leaves
 from pushreduce.training.reporting.host_shares import HostShare
 from pushreduce.training.reporting.view import RunView
 from pushreduce.training.settings.run import Settings
 from pushreduce.training.shared_data import SharedOrder
 from pushreduce.workloads.interface import Workload
+
+if TYPE_CHECKING:
+    from pushreduce.engine.membership.algorithm import ChangingRounds
+    from pushreduce.engine.membership.host import LiveHost
 
 logger = logging.getLogger(__name__)
 

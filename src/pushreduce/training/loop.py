@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import NamedTuple, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, TypeVar, cast
 
 import torch
 from torch import nn
@@ -33,7 +33,6 @@ from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
 from pushreduce.training.global_batches import Part
 from pushreduce.training.joining import LiveHosts
-from pushreduce.training.later_choices import LaterChoices
 from pushreduce.training.memory import out_of_memory
 from pushreduce.training.reporting.host_shares import HostShares
 from pushreduce.training.reporting.metrics import MetricsRecord
@@ -46,6 +45,9 @@ from pushreduce.training.run import Run
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
+
+if TYPE_CHECKING:
+    from pushreduce.training.later_choices import LaterChoices
 
 logger = logging.getLogger(__name__)
 

@@ -10,18 +10,16 @@ import shutil
 import signal
 import socket
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from itertools import count
 from typing import Any
 
 import torch
 from torch import nn
 
 from pushreduce import algorithms, workloads
-from pushreduce.algorithms.auto.choice import Choice
 from pushreduce.algorithms.base.rank_local import keep_unmatched_local, unsaved_buffers
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
@@ -29,18 +27,11 @@ from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.environment import describe_environment, describe_host
 from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.runtime.launch import is_torchrun
-from pushreduce.engine.automatic_choice import AutomaticChoice
-from pushreduce.engine.batches.divided import differences_of_layers
-from pushreduce.engine.trial_steps import TrialSteps
 from pushreduce.training import console, first_look, memory
 from pushreduce.training.adaptation import adapt_to_ranks, without_too_small_batch
 from pushreduce.training.compute.autocast import autocast, precision_on
-from pushreduce.training.compute.device_batches import DeviceBatches
-from pushreduce.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.training.device import choose_device
 from pushreduce.training.evaluate import score_together
-from pushreduce.training.global_batches import whole_stream_in
-from pushreduce.training.later_choices import LaterChoices
 from pushreduce.training.loop import TrainingLoop
 from pushreduce.training.model import (
     check_batch_of_one,
@@ -51,10 +42,8 @@ from pushreduce.training.model import (
 )
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.command_line import with_algorithm
 from pushreduce.training.settings.run import Settings
-from pushreduce.workloads.batches import Batch
 from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.same_data import open_same_data
 
@@ -154,6 +143,9 @@ def run_rank(
     settings = replace(settings, data=replace(settings.data, batch_size_per_rank=batch_size))
     choice = None
     if settings.algorithm == algorithms.AUTO:
+        # A run of a named algorithm does not import the code that chooses.
+        from pushreduce.training.automatic_choice import choose_algorithm
+
         with account_of(communicator).during("measurement"):
             choice = choose_algorithm(settings, communicator, workload, model)
         settings = with_algorithm(settings, choice.candidate.options)
@@ -194,6 +186,8 @@ def run_rank(
         )
         at_end.callback(loop.checkpoints.close)
         if choice is not None:
+            from pushreduce.training.later_choices import LaterChoices
+
             loop.speed_up.may_warn &= not choice.warning
             if loop.divided_order is not None:
                 loop.divided_order.shares.begin_with(choice.seconds_by_rank)
@@ -309,83 +303,3 @@ def _evaluate_file(
             )
             + f"loss {measured['validation_loss']:.4f} ({workload.num_validation_samples} {workload.sample_noun})"
         )
-
-
-def choose_algorithm(
-    settings: Settings, communicator: Communicator, workload: Workload, model: nn.Module
-) -> Choice:
-    """Measures the link and the step time, and returns the same choice on all ranks. It is collective.
-
-    Raises:
-        AgreedError: on all ranks, if the optimizer does not fit the model or a batch cannot be read.
-    """
-    optimizer = build_on_all(communicator, lambda: build_optimizer(settings.optimizer, model))
-    batch_size, micro_batch_size = settings.optimizer.global_batch_size, workload.batch_size_per_rank
-    whole_size = batch_size or settings.optimizer.samples_of_step(micro_batch_size, 1)
-    batch_size = None if settings.wants_own_pace else batch_size  # Each rank then takes whole batches.
-    may_share = settings.may_share_data and workload.whole_stream() is not None and batch_size is None
-    automatic = AutomaticChoice(
-        communicator,
-        model,
-        optimizer,
-        "own" if settings.wants_own_pace else "any" if may_share else "equal",
-        outer=settings.outer_of_auto,
-        joins=settings.join is not None,
-        divides_batches=batch_size is not None,
-    )
-
-    def trial_on(num_samples: int) -> TrialSteps:
-        size = min(micro_batch_size, num_samples)
-        of_emulated_step = (batch_size or num_samples) / size
-        return TrialSteps(
-            _trial_passes(settings, communicator, workload, model, size, of_emulated_step), num_samples / size
-        )
-
-    if batch_size is None:
-        return automatic.by_trial(trial_on(whole_size))
-    # All ranks wait for the slowest one's trial, so that should be no larger than its part of a step.
-    part = min(
-        max(batch_size // communicator.size, workload.min_batch_size_per_rank or micro_batch_size), batch_size
-    )
-    num_steps = settings.training.epochs * workload.num_train_samples / batch_size
-    automatic.describe(
-        batch_size=batch_size,
-        num_steps=max(num_steps, 1.0),
-        may_take_own_pace=True,
-        sending_rows=micro_batch_size,
-        timed_rows=part,
-        differences=differences_of_layers(model),
-    )
-    return automatic.by_trial(trial_on(part), trial_on(batch_size) if part < batch_size else None)
-
-
-def _trial_passes(
-    settings: Settings,
-    communicator: Communicator,
-    workload: Workload,
-    model: nn.Module,
-    batch_size: int,
-    num_passes: float,
-) -> Iterator[Callable[[], None]]:
-    parameter, training = next(model.parameters()), settings.training
-    is_usual = batch_size == workload.batch_size_per_rank
-    on_cpu = workload.train_batches() if is_usual else whole_stream_in(workload, batch_size).batches
-    batches = DeviceBatches(on_cpu, parameter.device, parameter.dtype, channels_last=training.channels_last)
-    # It gets an empty module, because its hooks would stay on the model.
-    emulated = EmulatedCompute(
-        settings.emulation,
-        nn.Module(),
-        communicator,
-        seed=settings.seed,
-        passes_per_step=num_passes,
-        communication_seconds=lambda: 0.0,
-    )
-
-    def run_pass(step: int, batch: Batch) -> None:
-        with emulated.spending(step):
-            with autocast(parameter.device, training.autocast):
-                loss = workload.loss(model, batch)
-            loss.backward()
-
-    for step in count():
-        yield partial(run_pass, step, next(batches))

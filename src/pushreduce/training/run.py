@@ -22,7 +22,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.accounting import account_of
-from pushreduce.engine.guards.restart import broadcast_optimizer_state
+from pushreduce.engine.optimizer_broadcast import broadcast_optimizer_state
 from pushreduce.engine.restoring import LoadedState, restore
 from pushreduce.engine.worker import Worker, build_algorithm
 from pushreduce.settings.atomic_file import atomic_directory, atomic_file

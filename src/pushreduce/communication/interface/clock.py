@@ -5,6 +5,9 @@ from __future__ import annotations
 import time
 from typing import Protocol
 
+FORWARD_SHARE = 1 / 3
+"""The fraction of an emulated or simulated step that passes before the first gradient is ready."""
+
 
 class Clock(Protocol):
     """The cluster's time, which is real or virtual. Every recorded duration comes from this clock."""

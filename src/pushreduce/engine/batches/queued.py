@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from pushreduce.algorithms.base.shares import fewest_rows
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.guards.worker import GuardedWorker
-from pushreduce.engine.membership.algorithm import Data
+from pushreduce.engine.join_facts import Data
 from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.worker import Worker
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 import torch
 from torch import nn
@@ -78,19 +77,3 @@ def refuse_only_local(model: nn.Module, optimizer: torch.optim.Optimizer) -> Non
             f"all parameters of this optimizer are in {IGNORED}: use it without DistributedOptimizer, or make them "
             "a group of the model's other optimizer"
         )
-
-
-@contextmanager
-def without_local(model: nn.Module, optimizer: torch.optim.Optimizer) -> Iterator[None]:
-    """Takes the rank-local parameters and their state out of the optimizer, so that a broadcast leaves them alone."""
-    local = rank_local_tensors(model)
-    states = {each: optimizer.state.pop(each) for each in local if each in optimizer.state}
-    groups = [(group, group["params"]) for group in optimizer.param_groups]
-    for group, parameters in groups:
-        group["params"] = [each for each in parameters if each not in local]
-    try:
-        yield
-    finally:
-        for group, parameters in groups:
-            group["params"] = parameters
-        optimizer.state.update(states)

@@ -29,14 +29,14 @@ from pushreduce.engine.guards.early_average import AverageInBackward
 from pushreduce.engine.guards.guard import Drain, Guard
 from pushreduce.engine.guards.known_parameters import KnownParameters
 from pushreduce.engine.guards.parameters import refuse_sharded, warn_of_uncovered
-from pushreduce.engine.guards.rank_local import without_local
 from pushreduce.engine.guards.replicated import ReplicaGuard
-from pushreduce.engine.guards.restart import Report, broadcast_optimizer_state
+from pushreduce.engine.guards.restart import Report
 from pushreduce.engine.guards.script_worker import ScriptWorker
 from pushreduce.engine.guards.sharded import ShardGuard
 from pushreduce.engine.guards.unfreezing import follow_optimizer
 from pushreduce.engine.guards.updates import Updates
 from pushreduce.engine.model_state.schedule_free import training_weights
+from pushreduce.engine.optimizer_broadcast import broadcast_optimizer_state, without_local
 from pushreduce.engine.restoring import LoadedState
 from pushreduce.engine.sharding import is_sharded
 

@@ -15,7 +15,7 @@
 | `members` | Collective calls among the hosts of one membership |
 | `roster` | The agreement on who those hosts are |
 | `description` | The model, optimizer and data that hosts compare before they join |
-| `report`, `split` | What the user sees of the hosts |
+| `report` | What the user sees of the hosts |
 
 | Term | Meaning |
 | --- | --- |

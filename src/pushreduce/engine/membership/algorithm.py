@@ -13,8 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
-from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import nn
@@ -31,6 +30,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.communication.runtime.health import outage, shutdown
+from pushreduce.engine.join_facts import Data
 from pushreduce.engine.membership.channel import Channel, Contribution
 from pushreduce.engine.membership.description import Sharded, describe_worker, short_hash
 from pushreduce.engine.membership.group import Group
@@ -51,21 +51,6 @@ _TRACE_KEYS = {
     "uncommitted_samples": "unsettled_samples",
 }
 """The counts of an offer that have other names in a trace."""
-
-
-class Data(NamedTuple):
-    """The batches that the hosts share out. They are numbered from 0 through all epochs."""
-
-    description: str
-    """It says what a number stands for, and must be the same on all hosts."""
-    end: int
-    """The number of batches in the whole run."""
-    first_after: Callable[[int], int]
-    """Takes the samples of a state that has no ledger, and returns the number of the next batch."""
-    samples_before: int = 0
-    """The samples of the completed epochs, for a script that has loaded only its weights."""
-    checksums: Mapping[str, str] = MappingProxyType({})
-    """They are compared last, because any other difference between two hosts is easier to understand."""
 
 
 class ChangingRounds(Algorithm):
@@ -474,8 +459,3 @@ class ChangingRounds(Algorithm):
         momentum = self._channel.model.momentum
         if state["outer"] in ("whitened", "nesterov") and len(state["outer_momentum"]) == len(momentum):
             momentum.copy_(state["outer_momentum"])
-
-
-def memory_model_sizes(settings: LocalSGDSettings) -> float:
-    """Returns the host memory of y, u and three fragments, and of the rounds that a paused host has yet to follow."""
-    return 2.5 + 3 / settings.num_fragments

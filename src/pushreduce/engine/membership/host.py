@@ -21,7 +21,8 @@ from pushreduce.communication.interface.host_network import HostNetwork
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
-from pushreduce.engine.membership.algorithm import ChangingRounds, Data
+from pushreduce.engine.join_facts import Data
+from pushreduce.engine.membership.algorithm import ChangingRounds
 from pushreduce.engine.membership.description import Sharded, shared_buffers
 
 T = TypeVar("T")

@@ -5,14 +5,13 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
+from pushreduce.engine.join_facts import Split, State
 from pushreduce.engine.membership.ledger import Header, Ledger, Version, indices_in, labels_in
 from pushreduce.engine.membership.roster import Membership
-from pushreduce.engine.membership.split import Split
 from pushreduce.settings.error_text import listed, numbered
 
-State = Literal["lost", "joining", "paused", "training"]
 _MAX_NAMED = 8
 
 

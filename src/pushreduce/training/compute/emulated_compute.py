@@ -19,9 +19,9 @@ from contextlib import contextmanager
 
 from torch import nn
 
+from pushreduce.communication.interface.clock import FORWARD_SHARE
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.emulated_host import this_host
-from pushreduce.communication.simulated.cluster.timeline import FORWARD_SHARE
 from pushreduce.training.settings.training import EmulationSettings
 
 

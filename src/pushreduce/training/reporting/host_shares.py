@@ -12,7 +12,7 @@ from typing_extensions import NotRequired, TypedDict
 
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.membership.report import State
+from pushreduce.engine.join_facts import State
 from pushreduce.training.reporting.pending_losses import StepFacts
 
 _MAX_LISTED = 8

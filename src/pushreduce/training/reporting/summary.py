@@ -15,7 +15,7 @@ from typing import Any, TextIO
 import numpy as np
 
 from pushreduce.communication.runtime.accounting import TITLE_WIDTH, Costs
-from pushreduce.engine.membership.split import Split
+from pushreduce.engine.join_facts import Split
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.format_version import with_format
 from pushreduce.training.reporting.metrics import Record, RunMetadata

@@ -13,8 +13,8 @@ from live_oracle import Oracle
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.communication.simulated.host_network import SimulatedHosts
+from pushreduce.engine.join_facts import Data
 from pushreduce.engine.membership import members, rounds
-from pushreduce.engine.membership.algorithm import Data
 from pushreduce.engine.membership.recovery import transfers
 from pushreduce.engine.membership.roster import Roster
 from pushreduce.engine.worker import Worker, build_algorithm

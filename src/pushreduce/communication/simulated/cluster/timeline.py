@@ -18,9 +18,6 @@ from pushreduce.communication.simulated.cluster.work import Work
 
 Seconds = NDArray[np.float64]
 
-FORWARD_SHARE = 1 / 3
-"""The fraction of an emulated or simulated step that passes before the first gradient is ready."""
-
 
 @dataclass(frozen=True)
 class Timeline:
