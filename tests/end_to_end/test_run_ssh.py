@@ -213,5 +213,12 @@ def test_train_resumes_by_the_same_command(terminal):
     await_text(job, "50% of each batch")
     job.terminate()
     finish([job], 143)
-    assert "resum" in terminal.run(*words.split())
+    output = terminal.run(*words.split())
+    assert "resumed at epoch" in output
+    assert "final model: run/model.pt" in output
+    assert "the job has finished. Its files also stay in a:" in output
     assert json.loads((terminal.work / "run/summary.json").read_text())["top1_percent"] > 90
+    longer = "pushreduce train --run-dir run --resume --epochs"
+    assert f" {longer} N" in output
+    assert "env -C" not in output
+    assert "resumed at epoch 12" in terminal.run("a,b", *longer.split(), "13")

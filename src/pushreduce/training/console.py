@@ -283,6 +283,10 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     run.view.close(summary)
     resume = resume_command(start_command, run)
     where = ", on every host with its own node rank" * ("--node-rank" in resume.replace("_", "-"))
+    if not ended and launchers.is_started_over_ssh():
+        # The job may be restarting for a new host. Otherwise the user's terminal says how to resume.
+        logger.info("the run has saved a checkpoint")
+        return
     if not ended:
         logger.info(
             "the run stopped before its end and saved a checkpoint. To resume%s:\n  %s", where, resume
@@ -292,11 +296,19 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     draw_curves([directory.path], directory.curves_png)
     print_summary(summary)
     _write_to_log_file(summary)
-    logger.info("final model: %s", directory.exported_model if run.workload.exports else directory.model_pt)
-    logger.info("plots:       %s", directory.curves_png)
-    logger.info("TensorBoard: tensorboard --logdir %s", shlex.quote(str(directory.path)))
+    model = directory.exported_model if run.workload.exports else directory.model_pt
+    logger.info("final model: %s", _for_user(model))
+    logger.info("plots:       %s", _for_user(directory.curves_png))
+    logger.info("TensorBoard: tensorboard --logdir %s", shlex.quote(str(_for_user(directory.path))))
     unit, flag = ("steps", "--max-steps") if settings.training.max_steps else ("epochs", "--epochs")
     logger.info("to train for longer, up to N %s in total%s:\n  %s %s N", unit, where, resume, flag)
+
+
+def _for_user(path: Path) -> Path:
+    """Returns where the user finds a result. `run --ssh` fetches those in the working directory into the user's own."""
+    if launchers.is_started_over_ssh() and path.is_relative_to(Path.cwd()):
+        return path.relative_to(Path.cwd())
+    return path
 
 
 def draw_curves(run_dirs: list[Path], png: Path) -> None:
@@ -325,7 +337,10 @@ def launcher_command(communicator: Communicator) -> str:
 
 def resume_command(start_command: str, run: Run) -> str:
     """Returns a command that resumes the run from any directory, which may be needed for its relative paths."""
-    command, data = f"{start_command} {resume_options(run)}", run.settings.data
+    command = f"{start_command} {resume_options(run)}"
+    if launchers.is_started_over_ssh():  # This host's working directory is only a copy of the user's.
+        return command
+    data = run.settings.data
     paths = [each for name, each in leaves(run.settings) if isinstance(each, str) and name != "run_dir"]
     paths += [*command.replace("'", " ").split(), data.data_dir or f"data/{data.dataset}"]
     if any(not os.path.isabs(each) and os.path.exists(each) for each in paths):
@@ -338,7 +353,7 @@ def resume_options(run: Run) -> str:
     path, replica = run.run_directory.path, run.run_directory.replica
     if replica is not None and replica.disks.are_several:  # The absolute path may differ between the hosts.
         path = Path(run.settings.run_dir or DEFAULT_PARENT / path.name)
-    options = f"--run-dir {shlex.quote(str(path))} --resume"
+    options = f"--run-dir {shlex.quote(str(_for_user(path)))} --resume"
     if run.settings.training.backend != "auto":  # It is not taken from the saved settings.
         options += f" --backend {run.settings.training.backend}"
     if run.settings.trace:

@@ -52,6 +52,11 @@ def torchrun_job() -> str | None:
     return hashlib.sha256(repr((boot, agent, started, sys.argv[1:])).encode()).hexdigest()[:16]
 
 
+def is_started_over_ssh() -> bool:
+    """Returns whether `run --ssh` has started this rank. Its user may not have this host's absolute paths."""
+    return has_agent() and bool(client().assignment.job_id)
+
+
 def torchrun_process() -> tuple[int, list[str]]:
     """Returns the ID and the command line of this rank's torchrun. The line is empty if another program embeds it."""
     return next((each for each in _ancestors() if _TORCHRUN & _names(each[1])), (os.getppid(), []))
@@ -63,6 +68,8 @@ def start_command(size: int, local_size: int) -> str:
     If the launcher's own command line is not known, the hosts are left for the user to fill in.
     """
     program, is_one_host = program_command(), local_size == size
+    if is_started_over_ssh():  # A plain `python` may not be the one that the user has named.
+        program = program.removeprefix("python -m ")
     if has_agent():
         return f"{client().assignment.command} {program}"
     if _TORCHRUN_VARIABLE in os.environ:

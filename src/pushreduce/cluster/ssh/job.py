@@ -190,12 +190,18 @@ class _Job:
         is_complete = self._results.fetch(start)
         reports = [each.report for each in self._hosts]
         if is_complete and not outcome.has_failed(reports):
+            self._say_finished()
             return 0
         if agents.signals:
             return self._end_after_signal(agents.signals[0])
         if codes := [each.error.exit_code for each in reports if each.error]:
             return codes[0]
         return BAD_INPUT if agents.is_stalled else self._end_after_signal(signal.SIGTERM)
+
+    def _say_finished(self) -> None:
+        folders = [f"{each.label}:{each.facts.folder}" for each in self._remote]
+        copies = f". Its files also stay in {listed(folders, 'and')}" if folders else ""
+        self._display.say(f"the job has finished{copies}")
 
     def _end_after_signal(self, number: int) -> int:
         """Says whether a job that a signal has stopped resumes, and returns the exit code."""

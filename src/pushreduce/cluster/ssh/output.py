@@ -22,6 +22,7 @@ _STATES = {
     "waiting": "waiting for the others",
     "loading": "starting the script",
     "ready": "waiting for the others",
+    "training": "running the script",  # It may load for a long time before its first step.
 }
 
 
