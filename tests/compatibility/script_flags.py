@@ -19,7 +19,7 @@ def list_scripts(root: Path) -> list[str]:
     """Returns the commands of a tree. Python files in scripts/ count only if they can be run."""
     paths = [
         root / "src" / "train.py",
-        *sorted(each for each in (root / "scripts").iterdir() if each.is_file()),
+        *sorted(each for each in (root / "scripts").iterdir() if each.is_file() and each.suffix != ".md"),
     ]
     names = [
         str(path.relative_to(root))

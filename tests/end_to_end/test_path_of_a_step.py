@@ -6,6 +6,8 @@ import re
 import pytest
 from launch import ROOT, launched, python, run_command
 from slow_cases import slow
+from test_run import FINETUNE, finish, hosts  # noqa: F401
+from test_run_ddp import FORECAST
 
 PROGRAM = """
 import contextlib, json, os, sys, threading
@@ -59,6 +61,43 @@ else:
 with open(f"entered{os.getpid()}", "w") as file:
     json.dump(sorted(entered), file)
 """
+UNDER_RUN = """
+import json, os, runpy, sys, threading
+from transformers import DefaultFlowCallback
+
+entered, is_in_step = set(), False
+
+
+def note(frame, event, _):
+    if is_in_step and event == "call":
+        entered.add((frame.f_code.co_filename.rpartition("/pushreduce/")[2], frame.f_code.co_qualname))
+
+
+def on_step_begin(self, args, state, control, **_):
+    global is_in_step
+    is_in_step = state.global_step in (4, 5)
+    sys.setprofile(note if is_in_step else None)
+
+
+DefaultFlowCallback.on_step_begin = on_step_begin
+threading.setprofile(note)
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+with open(f"entered{os.getpid()}", "w") as file:
+    json.dump(sorted(entered), file)
+"""
+
+
+def entered_in(folder):
+    return [each for path in folder.glob("entered*") for each in json.loads(path.read_text())]
+
+
+def files_of_tour(subject):
+    """Returns the files in the code tour's table for one step of the subject."""
+    section = (ROOT / "docs" / "code.md").read_text().split(f"## One step of {subject}")[1].split("\n## ")[0]
+    named = set(re.findall(r"^\| .*?\(\.\./src/pushreduce/(\S+\.py)\)", section, re.MULTILINE))
+    assert 0 < len(named) < 10
+    return named
 
 
 @pytest.mark.parametrize(
@@ -69,14 +108,18 @@ def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tm
     command = launched(2, python("program.py", caller), launcher)
     done = run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
     assert done.exit_code == 0, done.output
-    entered = [each for path in tmp_path.glob("entered*") for each in json.loads(path.read_text())]
+    entered = entered_in(tmp_path)
     files = {path for path, _ in entered}
     classes = {(path, name.partition(".")[0]) for path, name in entered if re.match(r"_?[A-Z]", name)}
     print(f"{caller}: {len(files)} files and {len(classes)} classes")
     assert len(files) > 20
     assert [each for each in files if each.startswith("_compat")] == []
-    if caller == "auto":
-        tour = (ROOT / "docs" / "code.md").read_text().split("## One step of `auto`")[1].split("\n## ")[0]
-        named = set(re.findall(r"\(\.\./src/pushreduce/(\S+\.py)\)", tour.split("\n\n")[2]))
-        assert 0 < len(named) <= 8
-        assert named <= files
+    if caller == "train":
+        assert files_of_tour("LASGD") <= files
+
+
+@pytest.mark.slow
+def test_a_step_of_run_follows_the_code_tour(hosts, tmp_path):  # noqa: F811
+    (tmp_path / "program.py").write_text(UNDER_RUN)
+    finish(hosts.start_both(*FORECAST, str(tmp_path / "program.py"), FINETUNE))
+    assert files_of_tour("`run` with a forecast") <= {path for path, _ in entered_in(hosts.disk(0))}

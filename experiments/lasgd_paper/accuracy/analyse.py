@@ -3,6 +3,7 @@
     python -m experiments.lasgd_paper.accuracy.analyse
 
 From results.csv it writes table_1.md, and answers.md with the losses of accuracy on 32 nodes, also into README.md.
+From longer/results.csv it writes the table of the project's README.
 From curves.csv it draws figure_paper.png. `python -m experiments.lasgd_paper.table_1` computes such results.
 """
 
@@ -52,7 +53,9 @@ Results = dict[tuple[str, str, int], dict[str, str]]
 
 def main() -> None:
     report(FOLDER)
-    write_table(FOLDER / "answers.md", answers(read_results(FOLDER), read_results(FOLDER / "longer")))
+    longer = read_results(FOLDER / "longer")
+    write_table(FOLDER / "longer" / "table_1.md", accuracies(longer))
+    write_table(FOLDER / "answers.md", answers(read_results(FOLDER), longer))
     print((FOLDER / "answers.md").read_text())
 
 
@@ -83,6 +86,20 @@ def table_1(results: Results) -> str:
             cells += [f"{statistics.mean(seconds.values()) / 60:.1f}"]
             lines.append([*cells, f"{predicted_hours(theirs):.2f}", f"{theirs.hours:.2f}"])
     return markdown_table(headings, lines)
+
+
+def accuracies(results: Results) -> str:
+    """Returns the Markdown table of top-1 accuracies, with the paper's in brackets. It has only complete rows."""
+    lines = []
+    for nodes in NODES:
+        cells = [
+            f"{statistics.mean(top1.values()):.1f} ({PAPER[nodes, method].top1_percent})"
+            for method, variant in VARIANT_OF_METHOD.items()
+            if (top1 := by_seed(results, nodes, variant, "top1_percent"))
+        ]
+        if len(cells) == len(VARIANT_OF_METHOD):
+            lines.append([nodes, *cells])
+    return markdown_table(["Nodes", *VARIANT_OF_METHOD], lines)
 
 
 def answers(short: Results, longer: Results) -> str:

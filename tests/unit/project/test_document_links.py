@@ -10,12 +10,15 @@ from pathlib import Path
 import pytest
 import yaml
 
+from experiments.lasgd_paper.accuracy import analyse
+
 ROOT = Path(__file__).resolve().parents[3]
 DOCUMENTS = [
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
     ROOT / "CHANGELOG.md",
     ROOT / "examples" / "README.md",
+    ROOT / "scripts" / "README.md",
     ROOT / "tests" / "compatibility" / "README.md",
     *sorted(ROOT.glob("docs/*.md")),
     *sorted(ROOT.glob("experiments/**/README.md")),
@@ -102,20 +105,25 @@ def test_the_readme_stays_short() -> None:
 
 
 def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
-    lines = (ROOT / "experiments/lasgd_paper/accuracy/table_1.md").read_text().splitlines()[2:]
-    rows: dict[str, dict[str, str]] = {"Nodes": {}}
-    for nodes, method, _, ours, paper, *_ in (line.strip("| ").split(" | ") for line in lines):
-        rows["Nodes"][method] = method
-        rows.setdefault(nodes, {})[method] = f"{ours} ({paper})"
-    for nodes, cells in rows.items():
-        assert f"| {nodes} | {' | '.join(cells.values())} |" in (ROOT / "README.md").read_text()
+    table = analyse.accuracies(analyse.read_results(analyse.FOLDER / "longer"))
+    assert "| 32 |" in table
+    assert table in (ROOT / "README.md").read_text()
+
+
+def test_every_script_is_listed() -> None:
+    listed = re.findall(r"`(\S+)`", (ROOT / "scripts" / "README.md").read_text())
+    assert {path.name for path in ROOT.glob("scripts/*") if path.is_file()} - set(listed) == {"README.md"}
+
+
+def test_the_manual_stays_short() -> None:
+    assert sum(len(page.read_text().split()) for page in ROOT.glob("docs/*.md")) <= 45_600
 
 
 def test_start_and_guides_stay_short() -> None:
     start, guides, *_ = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
     pages = [page for entry in start["Start"] + guides["Guides"] for page in entry.values()]
     assert "README.md" in pages
-    assert sum(len((ROOT / page).read_text().split()) for page in pages) <= 12_000
+    assert sum(len((ROOT / page).read_text().split()) for page in pages) < 10_000
 
 
 def test_every_page_is_in_the_navigation_and_in_the_readme() -> None:
