@@ -1,8 +1,10 @@
-# The four methods of ../runs.yaml on 32 nodes.
+# The four methods of ../runs.yaml that are in table 1.
 cluster: ../cluster.yaml
 seeds: [0]
 baseline: SGD-AR
 groups:
+  8 nodes: {num_hosts: 8}
+  16 nodes: {num_hosts: 16}
   32 nodes: {num_hosts: 32}
 variants:
   WLASGD: {options: --algorithm lasgd --tau-max 1 --gradient-point 1 --batch-size-per-rank 4, ranks_per_host: 4}
