@@ -1,6 +1,8 @@
-"""The settings among which `auto` chooses. It imports no torch.
+"""The algorithms and settings among which `auto` chooses. This module imports no torch.
 
-experiments/task_suite validates them.
+Most candidates are streaming Local SGD: the workers take local steps, and average one fragment of the model at a time
+in the background. An outer step then applies the workers' mean change to that fragment. experiments/task_suite
+validates the candidates.
 """
 
 from __future__ import annotations
@@ -16,15 +18,17 @@ from pushreduce.settings.section import option
 MAX_BLOCKED_SHARE = 0.1
 """All-reduce SGD is kept if workers are predicted to wait for at most this share of their time."""
 _PERIODS = (4, 5, 6, 8, 9, 10, 12, 15, 18, 20, 24)
+"""The periods that a streaming candidate may have. See `Candidate.period`."""
 _SHORT_PERIODS = (2, 3)
-"""These are for workers at their own pace, of which the fastest takes several steps for each of the slowest's."""
+"""Further periods for workers at their own pace, where the fastest takes several steps for each of the slowest's."""
 _MIN_FRAGMENTS = 3
-"""The fragment in flight takes three times its size in memory."""
+"""The fewest fragments, if the period allows that many. The one in flight takes three times its size in memory."""
 SCALED = "scaled"
 WHITENED = "whitened"
 NESTEROV = "nesterov"
-"""A stored run with --join may have this outer step, and still changes between its formats."""
+"""The outer step of `only_worker`, and of some stored runs with --join, which still switch between 4 and 2 bits."""
 FORMATS = {32: "none", 16: "bfloat16", 8: "8bit", 4: "4bit:hadamard", 3: "3bit:hadamard", 2: "2bit:hadamard"}
+"""The value of --compression for each number of bits per element."""
 _OUTER_STEPS: dict[str, dict[int, dict[str, Any]]] = {
     SCALED: {4: {}, 2: {}},
     WHITENED: {
@@ -38,7 +42,11 @@ _OUTER_STEPS: dict[str, dict[int, dict[str, Any]]] = {
 }
 """The settings of each outer step, by the number of bits. Rounding to 2 bits shortens an update."""
 _LOW_FLOOR = 0.25
-"""With high momentum, changes keep their direction past a minimum, and a higher floor would feed that oscillation."""
+"""The `outer_floor` for SGD with high momentum.
+
+The floor lengthens the whitened outer step while the workers' change keeps its direction. With high momentum, the
+change keeps it even past a minimum, so a higher floor would feed an oscillation.
+"""
 _FRAGMENTS_OF_ONLY_WORKER = 8
 
 
@@ -51,7 +59,7 @@ class Candidate:
 
     @property
     def options(self) -> str:
-        """The options of `pushreduce train` that select it."""
+        """The options of `pushreduce train` that select this candidate."""
         words = (
             option(name) if value is True else f"{option(name)} {value}"
             for name, value in self.settings.items()
@@ -59,6 +67,7 @@ class Candidate:
         return " ".join([f"--algorithm {self.algorithm}", *words])
 
     def with_settings(self, **settings: Any) -> Candidate:
+        """Returns a copy with these settings added or replaced, or the candidate itself if none are given."""
         return Candidate(self.algorithm, self.settings | settings) if settings else self
 
     @property
@@ -67,6 +76,7 @@ class Candidate:
 
     @property
     def bits(self) -> int:
+        """The number of bits per element in the candidate's messages."""
         return next(bits for bits, name in FORMATS.items() if name.startswith(self.compression))
 
     @property
@@ -76,6 +86,7 @@ class Candidate:
 
     @property
     def staleness(self) -> int:
+        """The number of steps that a worker takes while one fragment's average is in flight."""
         return int(self.settings.get("staleness", 0))
 
     @property
@@ -88,7 +99,11 @@ FORECAST = Candidate("pipesgd", {"forecast": True})
 
 
 def streaming(period: int, staleness: int, bits: int, offload: bool, /, *, outer: str = SCALED) -> Candidate:
-    """Returns Local SGD that always has one fragment in flight, for `staleness` steps."""
+    """Returns Local SGD that always has one fragment in flight, for `staleness` steps.
+
+    For example, a period of 12 and a staleness of 3 give 4 fragments, of which one leaves every 3 steps. With
+    `offload`, the algorithm keeps its state in host memory.
+    """
     return _streaming(period, staleness, bits, offload, outer)
 
 
@@ -106,6 +121,7 @@ def _streaming(period: int, staleness: int, bits: int, offload: bool, outer: str
 
 
 def with_low_floor(candidate: Candidate) -> Candidate:
+    """Returns the candidate with `_LOW_FLOOR`, or unchanged if its outer step has no floor."""
     has_floor = "outer_floor" in candidate.settings
     return candidate.with_settings(outer_floor=_LOW_FLOOR) if has_floor else candidate
 
@@ -117,7 +133,11 @@ def only_worker(worker: int, staleness: int, *, offload: bool) -> Candidate:
 
 
 def all_streaming(*, offload: bool = False, outer: str = SCALED, speed_ratio: float = 1.0) -> list[Candidate]:
-    """Returns the candidates for slow links. The first is the least lossy. See `relative_steps` for `speed_ratio`."""
+    """Returns the candidates for slow links, of which the first is the least lossy.
+
+    Args:
+        speed_ratio: the speed of the fastest worker over that of the slowest, if each takes its own pace.
+    """
     return [
         streaming(period, staleness, bits, offload, outer=outer)
         for period in (*_SHORT_PERIODS, *_PERIODS)
@@ -134,7 +154,7 @@ def is_lean(settings: Mapping[str, Any]) -> bool:
 
 
 def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 1.0) -> float:
-    """Returns the steps that a candidate is assumed to need, over those of all-reduce SGD.
+    """Returns the number of steps that a candidate is assumed to need, as a multiple of all-reduce SGD's.
 
     This is the price that `auto` puts on sending less, and not a prediction for any one task. It grows with the time
     until the other workers see a step, and with the share of the progress that comes from them.
@@ -144,16 +164,21 @@ def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 
     """
     if candidate is ALL_REDUCE:
         return 1.0
-    age = (speed_ratio * (candidate.period + 2 * candidate.staleness) - 2) / _PERIODS[0]
-    rounding = 1.05 if candidate.compression.startswith("2bit") else 1.0
-    return rounding * math.pow(age, 0.1 * min(math.log2(num_workers), 3)) / (1 - MAX_BLOCKED_SHARE)
+    # The age of a step when the others see it is 1 for a period of 4, a staleness of 1 and equal speeds.
+    relative_age = (speed_ratio * (candidate.period + 2 * candidate.staleness) - 2) / _PERIODS[0]
+    exponent = 0.1 * min(math.log2(num_workers), 3)
+    rounding_factor = 1.05 if candidate.compression.startswith("2bit") else 1.0
+    # The divisor lets all-reduce SGD win as long as it waits for at most `MAX_BLOCKED_SHARE` of the time.
+    return rounding_factor * math.pow(relative_age, exponent) / (1 - MAX_BLOCKED_SHARE)
 
 
-_MUON_ON_FEW, _FEW = Candidate("lasgd", {"staleness": 1, "compression": "2bit:hadamard"}), 4
+_MUON_ON_FEW = Candidate("lasgd", {"staleness": 1, "compression": "2bit:hadamard"})
+"""The choice of release 0.2.0 for Muon on at most `_FEW` workers. A resumed run may still have it."""
+_FEW = 4
 
 
 def too_many_workers(family: str, algorithm: str, settings: Mapping[str, Any], num_workers: int) -> str:
-    """Returns a warning if a run has the choice of release 0.2.0 for Muon on few workers, but many workers, or else "".
+    """Returns a warning if a run uses `_MUON_ON_FEW` with more workers than that suits, or else "".
 
     Args:
         family: the optimizer, as a value of --optimizer.

@@ -1,11 +1,11 @@
-"""Measures a job's `Facts`, from which `options.py` chooses."""
+"""The entry point of `auto`. It measures a job's `Facts`, and applies the rule in `options.py` to them."""
 
 from __future__ import annotations
 
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import psutil
@@ -44,43 +44,60 @@ from pushreduce.communication.interface.errors import UsageError
 _MAX_FAST_RATIO = 1.5
 """A worker keeps up with the fastest if its steps take at most this many times as long."""
 _MAX_EXTRA_COPIES = 4
-"""Local steps need no more copies of the float32 weights than this, with their intermediate results."""
+"""The most memory that local steps need, with their intermediate results, in copies of the float32 weights."""
 _COPIES_OF_FORECAST = 6
+"""The memory that a forecast needs, in copies of the float32 weights."""
 _FOR_ONE_SHARDED_HOST = Candidate("lasgd", {"worker": "host"})  # Alone, it only runs the optimizer.
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
-_MAX_PLAIN_MOMENTUM, _MAX_NESTEROV_MOMENTUM = 0.5, 0.9
+"""The share of a GPU's spare memory that counts as available before a step has shown how much training needs."""
+_MAX_PLAIN_MOMENTUM = 0.5
+_MAX_NESTEROV_MOMENTUM = 0.9
 _LOCAL_OPTIMIZER = re.compile(
     r"(Distributed|Fused|Hybrid|Paged|DeepSpeedCPU)*(Adam|SGD)W?(\d+bit|Fp8)?|SingleDeviceMuon(WithAuxAdam)?"
     r"|(Fused|Paged)?(?i:Lion|Lamb|Lars|Adafactor|Adagrad|AdaBelief|Adan|AdEMAMix|RMSprop(TF)?|SOAP)(\d+bit)?"
 )
-"""Other libraries' optimizers that are known to take a step by themselves. An unknown one may share the matrices out
-among the ranks, as many called Muon do, or overwrite the weights from a hidden copy. Both need averaged gradients.
+"""The class names of other libraries' optimizers that are known to take a step without the other ranks.
+
+An unknown optimizer may share the matrices out among the ranks, as many called Muon do, or overwrite the weights from a
+hidden copy. Both kinds need averaged gradients.
 """
 
 
 @dataclass(frozen=True)
 class Choice:
+    """The candidate that `auto` has chosen, with its explanation and the measurements that callers need later.
+
+    The fields from `seconds_by_rank` on are set only if the ranks divide the batches of a `Job`.
+    """
+
     candidate: Candidate
     reason: str
     """A line that says what the user gets, and one that names the candidate and the measurements that led to it."""
     warning: str = ""
-    """It is empty unless the fastest host alone would probably be sooner."""
+    """A warning that the fastest host alone would probably finish sooner, or ""."""
     link: Link | None = field(default=None, compare=False)
     """The measured link, if there are several workers."""
     num_fast_ranks: int | None = None
-    """The ranks that keep up with the fastest, if some at their own pace do not."""
+    """The number of ranks that keep up with the fastest at their own pace. It is None unless some fall behind."""
     seconds_by_rank: Sequence[float] = field(default=(), compare=False)
-    """The time in which each rank would compute a whole global batch, if the ranks divide those."""
+    """The time in which each rank would compute a whole global batch."""
     step: StepTime | None = field(default=None, compare=False)
-    """The predicted time of such a batch."""
+    """The predicted time of a step on one global batch."""
     speeds: Sequence[Speed] = field(default=(), compare=False)
     """The ranks' speeds on which that prediction rests."""
     chooser: Chooser | None = field(default=None, compare=False, repr=False)
-    """The one that can review such a choice."""
+    """The chooser that has made this choice, with which a review can measure and choose again."""
 
 
 class Chooser:
-    """Looks at the model, the optimizer and the hosts, and measures the link. The constructor is collective.
+    """Measures a job, and chooses an algorithm for it. Every rank has one, and uses it in this order:
+
+    1. The constructor inspects the model, the optimizer and the hosts, and times the link. It is collective.
+    2. The caller sets `job`, `is_timed` and `is_review` as it learns them. `Facts` explains them.
+    3. `choose` returns the choice for given step times. It does not communicate, and may be called repeatedly.
+
+    Three collective methods bring the measurements up to date: `measure` once a step has shown how much memory is left,
+    `measure_new_model` if other parameters have become trainable, and `time_link` if the link may have changed.
 
     Args:
         outer: The outer step, in case it chooses local steps.
@@ -97,11 +114,13 @@ class Chooser:
         outer: str = SCALED,
         is_sharded: bool = False,
     ) -> None:
-        self._communicator, self._model, self._optimizer = communicator, model, optimizer
+        self._communicator = communicator
+        self._model = model
+        self._optimizer = optimizer
         self._pace = pace
         self.outer = outer
         self._is_sharded = is_sharded
-        # The caller sets the next ones as it learns them. See `Facts`.
+        # The caller updates the next four attributes as it learns them. See `Facts`.
         self.job: Job | None = None
         self.is_timed = False
         self.is_review = False
@@ -110,24 +129,30 @@ class Chooser:
         """The time that the last measurement of the link has taken."""
         self._ranks_on_host = communicator.allgather(communicator.local_size)
         self._has_large_hosts = 1 < max(self._ranks_on_host) < communicator.size
+        """Whether there are several hosts, and at least one of them has several ranks."""
         self._split = self._split_by_host()
+        """The ranks' grouping by host, if the job's layout allows each host to be one worker."""
         self._hosts: HostSplit | None = None
-        """It is None unless the hosts are the workers of the candidates for slow links."""
+        """The grouping that local steps would use: `_split`, or None if there is an obstacle."""
         self._obstacle = ""
-        """Why hosts with several ranks cannot be those workers, in words."""
+        """The reason why hosts with several ranks cannot be workers, or ""."""
         self.obstacle_to_forecast = ""
+        """The reason why some rank cannot use a forecast, or ""."""
         self._link: Link | None = None
-        self._offloads = self._may_oscillate = False
+        self._offloads = False
+        self._may_oscillate = False
         self.measure_new_model()
 
     def _split_by_host(self) -> HostSplit | None:
+        """Groups the ranks by host, or returns None if each rank is to be a worker. It is collective."""
         communicator = self._communicator
         if self._is_sharded:
             return group_of(communicator).split_by_host(communicator)
         if not (self._has_large_hosts and communicator.can_split_by_host):
             return None
         hosts = group_of(communicator).split_by_host(communicator)
-        return hosts if 0 < max(hosts.host_of_rank) < communicator.size - 1 else None
+        num_hosts = max(hosts.host_of_rank) + 1
+        return hosts if 1 < num_hosts < communicator.size else None
 
     @property
     def offloads(self) -> bool:
@@ -140,15 +165,19 @@ class Chooser:
         return self._parameters[0].device
 
     def _measure_within(self, hosts: HostSplit) -> tuple[str, float]:
-        """Returns why a host's ranks cannot be one worker, or else their time per element for the exchange."""
+        """Checks and times the exchange among the ranks of each host. It is collective.
+
+        Returns:
+            The reason why a host's ranks cannot be one worker (or ""), and the exchange's time per element.
+        """
         if self._is_sharded:  # FSDP's own exchange is part of the measured step.
             return "", 0.0
-        job = self._communicator, hosts, self._parameters
-        obstacle = obstacle_within_hosts(*job)
-        return obstacle, 0.0 if obstacle else measure_within_hosts(*job)
+        if obstacle := obstacle_within_hosts(self._communicator, hosts, self._parameters):
+            return obstacle, 0.0
+        return "", measure_within_hosts(self._communicator, hosts, self._parameters)
 
     def _spare_copies(self, *, has_trained: bool) -> float:
-        """Returns how many copies of the float32 weights every GPU has room for."""
+        """Returns how many copies of the float32 weights every GPU has room for. It is collective."""
         if self._is_sharded:  # A GPU that holds only shards has no room for the whole outer state.
             return 1.0 if self._device.type == "cuda" else math.inf
         room = spare_bytes(self._device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
@@ -156,9 +185,11 @@ class Chooser:
         return float(min(self._communicator.allgather(room))) / num_bytes
 
     def measure_new_model(self) -> None:
-        """Starts afresh with the parameters that are trainable now. It is collective."""
+        """Measures everything afresh, for the parameters that are trainable now. It is collective."""
         self._parameters = [each for each in self._model.parameters() if each.requires_grad]
-        self._link, self._lasting_obstacle, self._host_seconds_per_element = None, "", 0.0
+        self._link = None
+        self._lasting_obstacle = ""  # Unlike a lack of GPU memory, `measure` does not check it again.
+        self._host_seconds_per_element = 0.0
         if self._has_large_hosts and not self._communicator.can_split_by_host:
             self._lasting_obstacle = 'the script has not called init(worker="host")'
         elif self._split is not None and self._parameters:
@@ -166,7 +197,9 @@ class Chooser:
         self.measure(has_trained=False)
 
     def measure(self, *, has_trained: bool, reserved_copies: int = 0) -> None:
-        """Finds out whether all GPUs have room for the outer state, and times what depends on that. It is collective.
+        """Finds out which algorithms the memory and the optimizer allow. It is collective.
+
+        It also times the link, unless that has been done for the same workers and the same place of the outer state.
 
         Args:
             has_trained: whether the peak memory so far includes a step. Otherwise only a small model is sure to fit.
@@ -186,48 +219,59 @@ class Chooser:
         if self._split is not None and spare_copies < 1:
             self._obstacle = "a GPU has no room for the sum of its host's gradients"
         hosts = None if self._obstacle else self._split
-        offloads = spare_copies < _MAX_EXTRA_COPIES + (hosts is not None)
+        needed_copies = _MAX_EXTRA_COPIES
+        if hosts is not None:
+            needed_copies += 1  # This copy holds the sum of the host's gradients.
+        offloads = spare_copies < needed_copies
         if self._link is not None and (hosts, offloads) == (self._hosts, self._offloads):
             return
-        self._hosts, self._offloads = hosts, offloads
+        self._hosts = hosts
+        self._offloads = offloads
         self.time_link()
 
     def time_link(self, *, keeps_faster: bool = False) -> None:
         """Measures the link and the arithmetic. It is collective, and needs a link without other messages.
 
         Args:
-            keeps_faster: Whether to take a slower result than the last for a busy moment, and ignore it.
+            keeps_faster: Whether to keep the last result if the new one is slower, as it may be in a busy moment.
         """
         communicator = self._communicator
         start = communicator.clock.now()
         num_elements = sum(each.numel() for each in self._parameters)
         candidates = all_streaming(offload=self._offloads, outer=self.outer)
-        place = torch.device("cpu") if self._offloads else self._device
-        timed = candidates[0].compression
-        job = num_elements, self._device, [timed], place
+        state_device = torch.device("cpu") if self._offloads else self._device
+        # Only the least lossy candidate is timed. The times of the other formats are estimated from it.
+        timed = candidates[0]
         if self._hosts and not communicator.sums_within_hosts:
-            link = measure_links_of_hosts(communicator, self._hosts, *job)
+            link = measure_links_of_hosts(
+                communicator, self._hosts, num_elements, self._device, [timed.compression], state_device
+            )
         else:
-            link = measure_link(communicator, *job)
-        link = link.with_estimates({each.compression for each in candidates}, timed)
+            link = measure_link(communicator, num_elements, self._device, [timed.compression], state_device)
+        link = link.with_estimates({each.compression for each in candidates}, timed.compression)
         if keeps_faster and self._link is not None:
             link = min(self._link, link, key=lambda each: each.average_seconds(num_elements))
         self._link = link
         self._seconds_per_element = measure_arithmetic(
-            communicator, num_elements, candidates[0], self._device, place
+            communicator, num_elements, timed, self._device, state_device
         )
         self.measuring_seconds = max(communicator.allgather(communicator.clock.now() - start))
         self.start_up_seconds += self.measuring_seconds
 
     def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
         """Returns the settings of an earlier choice, adapted to the memory that the last measurement has found."""
-        settings = {name: each for name, each in settings.items() if name != "worker" or self._hosts}
-        return settings | {"offload": True} if self._offloads and is_lean(settings) else settings
+        adapted = dict(settings)
+        if not self._hosts:
+            adapted.pop("worker", None)
+        if self._offloads and is_lean(adapted):
+            adapted["offload"] = True
+        return adapted
 
     def warning_about(self, algorithm: str, settings: dict[str, Any]) -> str:
         """Returns a warning if an earlier choice was made for fewer workers and does not suit these, or else ""."""
         is_muon = any("Muon" in type(each).__name__ for each in parts_of(self._optimizer))
-        return too_many_workers("muon" * is_muon, algorithm, settings, self._communicator.size)
+        family = "muon" if is_muon else ""
+        return too_many_workers(family, algorithm, settings, self._communicator.size)
 
     def choose(
         self,
@@ -241,7 +285,7 @@ class Chooser:
 
         Args:
             step_seconds: the time of the slowest rank.
-            parameters: those that the algorithm will synchronise. The default is all trainable ones.
+            parameters: the parameters that the algorithm will synchronise. The default is all trainable ones.
             num_passes: the backward passes in a step after which all-reduce SGD would average the gradients.
             seconds_by_rank: the times of all ranks, if they are known.
 
@@ -285,6 +329,7 @@ class Chooser:
         return _choice_of(option, facts, self)
 
     def _own_obstacle_to_forecast(self, spare_copies: float, num_elements: int) -> str:
+        """Returns the reason why this rank cannot use a forecast, or ""."""
         if name := irreversible_part(self._optimizer):
             return f"the steps of {name} may not be reversible"
         if any(map(torch_private.has_scripts_code_in_step, parts_of(self._optimizer))):
@@ -298,7 +343,12 @@ class Chooser:
         return ""
 
     def is_robust(self, first_seconds: list[float]) -> bool:
-        """Returns whether these step times will do. They include a warm-up, which differs between the ranks."""
+        """Returns whether the ranks' first step times settle the choice, so that no more steps need to be timed.
+
+        The first times include a warm-up, which differs between the ranks. The choice must therefore stay the same if
+        the true times are half as long, or all equal. Even then, only all-reduce SGD counts as settled if the ranks
+        divide a job's batches, and only local steps without stragglers if each has batches of its own.
+        """
         variants = (
             first_seconds,
             [each / 2 for each in first_seconds],
@@ -307,32 +357,34 @@ class Chooser:
         choices = [self.choose(max(each), seconds_by_rank=each) for each in variants]
         if self.job is not None:  # Another number of bits changes the time of a step by little.
             return {each.candidate.algorithm for each in choices} == {ALL_REDUCE.algorithm}
-        first, options = choices[0], {each.candidate.options for each in choices}
+        first = choices[0]
+        options = {each.candidate.options for each in choices}
         # A wrong choice of all-reduce SGD would cost too much to take that risk.
         return len(options) == 1 and not first.num_fast_ranks and first.candidate is not ALL_REDUCE
 
 
 def _choice_of(option: Option, facts: Facts, chooser: Chooser) -> Choice:
-    told = option.candidate, reason_for(option, facts), warning_about(option, facts), facts.link
+    """Returns the `Choice` for the option that the rule has picked."""
+    choice = Choice(option.candidate, reason_for(option, facts), warning_about(option, facts), facts.link)
     if (job := facts.job) is not None:
         scale = job.batch_size / (job.timed_rows or job.batch_size)
         computing = facts.batch.divided
-        return Choice(
-            *told,
+        return replace(
+            choice,
             seconds_by_rank=[scale * each for each in facts.seconds_by_rank],
             step=StepTime(computing, option.seconds - computing),
             speeds=facts.batch.speeds,
             chooser=chooser,
         )
     if option.kind is Kind.WAITING or facts.speeds == EQUAL:
-        return Choice(*told)
+        return choice
     seconds = facts.seconds_of_workers
     num_fast = sum(each <= _MAX_FAST_RATIO * min(seconds) for each in seconds)
-    return Choice(*told, num_fast_ranks=num_fast if num_fast < len(seconds) else None)
+    return replace(choice, num_fast_ranks=num_fast if num_fast < len(seconds) else None)
 
 
 def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
-    """Returns whether it is SGD whose momentum damps too little for the usual floor of whitening."""
+    """Returns whether the optimizer is SGD with so much momentum that the whitened outer step needs a low floor."""
     return any(
         group.get("momentum", 0.0)
         > (_MAX_NESTEROV_MOMENTUM if group.get("nesterov") else _MAX_PLAIN_MOMENTUM)
@@ -342,7 +394,7 @@ def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def is_local(optimizer_class: type) -> bool:
-    """Returns whether an optimizer is known to take a step by itself, with one gradient."""
+    """Returns whether an optimizer is known to take a step from its own rank's gradient, without the other ranks."""
     return any(
         (each.__module__.startswith("torch.optim") and each is not torch.optim.Optimizer)
         or _LOCAL_OPTIMIZER.fullmatch(each.__name__)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from operator import truediv
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, MAX_BLOCKED_SHARE, WHITENED, Candidate
 from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS, Facts, Job
@@ -38,7 +37,10 @@ _METHODS = {
 
 def reason_for(option: Option, facts: Facts) -> str:
     """Returns the two lines that `auto` prints: what the user gets, and then the options, reasons and conditions."""
-    because = _of_own_batches(option, facts) if facts.job is None else _of_divided_batches(option, facts)
+    if facts.job is None:
+        because = _reason_with_own_batches(option, facts)
+    else:
+        because = _reason_with_divided_batches(option, facts)
     if option.kind is Kind.LOCAL_STEPS and facts.num_workers > _MAX_TRIED_WORKERS:
         because += (
             f". Local steps have been tried on at most {_MAX_TRIED_WORKERS} workers, so check your loss"
@@ -70,6 +72,7 @@ def _model_of(option: Option, facts: Facts) -> str:
 
 
 def _is_exact(option: Option, job: Job | None) -> bool:
+    """Returns whether the option is uncompressed all-reduce SGD, and the job has had no inexact start."""
     return option.candidate is ALL_REDUCE and not (job is not None and job.has_inexact_start)
 
 
@@ -107,6 +110,7 @@ def different_model(candidate: Candidate, reference: str) -> str:
 
 
 def _promise(option: Option, facts: Facts) -> str:
+    """Returns the clause with the predicted speed-up over the fastest host alone, or "" if that is unknown."""
     if not facts.can_compare_hosts:
         return ""
     job = facts.job
@@ -141,19 +145,23 @@ def _conditions_of_promise(facts: Facts) -> str:
 
 
 def _speed_up(option: Option, facts: Facts) -> float:
-    """Returns the samples per second over those of the fastest host alone."""
+    """Returns the option's samples per second, as a multiple of those of the fastest host alone."""
     if facts.job is not None:
         return facts.batch.alone / option.seconds
-    alone: float = max(map(truediv, facts.ranks_on_host, facts.seconds_by_rank))
+    # Both throughputs are counted in batches of one rank per second.
+    pairs = zip(facts.ranks_on_host, facts.seconds_by_rank, strict=False)
+    alone = max(num_ranks / seconds for num_ranks, seconds in pairs)
     has_own_pace = option.candidate.settings.get("pace") == "own"
     gain = speeds_of(facts.seconds_of_workers).gain if has_own_pace else 1.0
     return gain * len(facts.seconds_by_rank) / option.seconds / alone
 
 
-def _of_divided_batches(option: Option, facts: Facts) -> str:
-    bits = (
-        option.candidate.bits if option.kind in (Kind.WAITING, Kind.FORECAST) else 32 if facts.offloads else 4
-    )
+def _reason_with_divided_batches(option: Option, facts: Facts) -> str:
+    """Returns the words after "because" if the ranks divide a job's batches: the times, and what follows from them."""
+    if option.kind in (Kind.WAITING, Kind.FORECAST):
+        bits = option.candidate.bits
+    else:  # The option sends no gradients, so the text gives the fewest bits that waiting could have used.
+        bits = 32 if facts.offloads else 4
     work = "a step" if facts.job is not None and facts.job.follows_ddp else "a divided batch"
     text = (
         f"{work} takes {duration(facts.batch.divided)} and averaging its gradients in {bits} bits "
@@ -161,13 +169,15 @@ def _of_divided_batches(option: Option, facts: Facts) -> str:
     )
     if facts.job is not None and facts.job.compares_ranks:
         return f"{text}. It cannot hide that time, because {COMPARED_FEATURES}"
+    # An obstacle is worth mentioning only if the rule would have chosen a forecast without it.
     unhindered = replace(facts, obstacle_to_forecast="", unknown_optimizer="")
     if facts.obstacle_to_forecast and best_option(unhindered).kind is Kind.FORECAST:
         text += f". It cannot use a forecast, because {facts.obstacle_to_forecast}"
     return text
 
 
-def _of_own_batches(option: Option, facts: Facts) -> str:
+def _reason_with_own_batches(option: Option, facts: Facts) -> str:
+    """Returns the words after "because" if each rank has batches of its own: the times, and a verdict on them."""
     speeds = facts.speeds
     step_seconds = max(facts.seconds_by_rank)
     all_reduce_seconds = facts.link.average_seconds(facts.num_elements)
@@ -178,7 +188,8 @@ def _of_own_batches(option: Option, facts: Facts) -> str:
     times += f" and a step {shortest}{duration(step_seconds)}"
     if facts.host_seconds:
         times += f", plus {duration(facts.host_seconds)} if a host's GPUs are one worker"
-    if (unhindered := best_option(replace(facts, unknown_optimizer=""))).kind is not option.kind:
+    unhindered = best_option(replace(facts, unknown_optimizer=""))
+    if unhindered.kind is not option.kind:  # The optimizer has decided the choice, and not the times.
         return (
             f"{facts.unknown_optimizer} may need averaged gradients, although {times}: if it does not communicate, "
             f"try `{unhindered.candidate.options}` and compare the loss"
@@ -204,31 +215,35 @@ def _of_own_batches(option: Option, facts: Facts) -> str:
 
 
 def warning_about(option: Option, facts: Facts) -> str:
-    """Returns a warning if the fastest host alone would probably be sooner, or else ""."""
+    """Returns a warning if the fastest host alone would probably finish sooner, or else ""."""
     if not facts.can_compare_hosts:
         return ""
     job = facts.job
     speed_up = _speed_up(option, facts)
     if speed_up > 1:
-        # The steps of about one block are lost, because the other hosts see them late.
+        # The steps of about one period are lost, because the other hosts see them late.
         if job is None or speed_up > 1 + (option.candidate.period - 1) / job.num_steps:
             return ""
         return (
             f"warning: the hosts average only every {option.candidate.period} of the job's {job.num_steps:.0f} steps, "
             "so the fastest alone probably reaches the same loss sooner: train on that host, or use a faster link"
         )
-    loss = (
+    warning = (
         f"warning: this job is predicted to reach only {math.floor(100 * speed_up)} % of the throughput of its "
         "fastest host alone"
     )
     if job is not None and not job.follows_ddp:
-        return f"{loss}, so train on that host. For the others to be useful, {_condition_of_use(facts, job)}"
+        return (
+            f"{warning}, so train on that host. For the others to be useful, {_condition_of_use(facts, job)}"
+        )
+    # The hosts are too uneven if the job would be slower than the fastest even without any communication.
     is_uneven = speed_up * option.seconds < max(facts.seconds_by_rank)
     remedy = "leave out the slowest host" if is_uneven else "accumulate gradients over more batches"
-    return f"{loss}: {remedy}, or train on the fastest host"
+    return f"{warning}: {remedy}, or train on the fastest host"
 
 
 def _condition_of_use(facts: Facts, job: Job) -> str:
+    """Returns a clause that says what would have to change for the other hosts to shorten the job."""
     batch = facts.batch
     if job.batch_size < len(facts.seconds_by_rank):
         return "a step would need a micro-batch for each process"
@@ -245,9 +260,8 @@ def _condition_of_use(facts: Facts, job: Job) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Returns a time with three digits and its unit."""
-    return (
-        f"{1e3 * seconds:.3g} ms"
-        if seconds < 0.9995
-        else f"{seconds:.{max(0, 2 - int(math.log10(seconds)))}f} s"
-    )
+    """Formats a time with about three significant digits and its unit, such as "12.3 ms" or "4.50 s"."""
+    if seconds < 0.9995:  # Anything longer would be rounded to 1000 ms.
+        return f"{1e3 * seconds:.3g} ms"
+    num_decimals = max(0, 2 - int(math.log10(seconds)))
+    return f"{seconds:.{num_decimals}f} s"

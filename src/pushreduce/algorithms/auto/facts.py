@@ -1,4 +1,8 @@
-"""All that `auto` knows when it chooses. It is the same on all ranks."""
+"""The measurements and the description of a job from which `auto` chooses. They are the same on all ranks.
+
+A row is the unit in which ranks divide a batch: a sample, or a group of samples. A worker is what takes local steps: a
+single rank, or all ranks of a host together.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +18,33 @@ from pushreduce.algorithms.auto.speeds import EQUAL, Speeds, speeds_of
 from pushreduce.algorithms.base.shares import Speed, divide, seconds_of_step
 
 Pace = Literal["equal", "own", "any"]
-"""It is "own" if every worker must take its own pace, "equal" if none may, and "any" if the caller can do both."""
+"""Whether workers step at their own pace: they must ("own"), must not ("equal"), or the caller allows both ("any")."""
 NEGLIGIBLE_SECONDS = 0.02
-"""An all-reduce that is faster than this takes no longer than the arithmetic that would hide it."""
+"""A wait that is too short to be worth hiding, because the arithmetic that would hide it takes as long."""
 _NOISE_IN_SPEEDS = 1.25
 """Step times that differ by less than this factor, or by less than `NEGLIGIBLE_SECONDS`, are taken to be equal."""
 _MIN_SHARE_OF_ROWS = 0.01
+"""The lower bound on the time of a batch's rows, as a share of the timed step. It guards against noisy timings."""
 
 
 class Job(NamedTuple):
-    """A job that has the batches of one machine. A script describes it only after the first choice."""
+    """The description of a job whose ranks divide the batches that one machine would train on.
+
+    A script describes its job only after the first choice, for which the defaults stand in.
+    """
 
     batch_size: int = 1024
+    """The number of rows in the batch of one optimizer step."""
     num_steps: float = math.inf
+    """The number of steps to train, which is infinite if it is unknown."""
     least_rows: int = 0
     """The rows of each batch that every rank must compute."""
     may_take_own_pace: bool = False
+    """Whether each rank may instead take whole batches at its own pace."""
     sending_rows: int = 0
-    """The most rows of a step's last pass, if the gradients leave during it. That hides some of their transfer."""
+    """The most rows in a step's last backward pass if gradients are sent during that pass, or else 0."""
     timed_rows: int | None = None
-    """The step times are for this many rows. By default, they are for a whole batch."""
+    """The number of rows for which `Facts.seconds_by_rank` was measured. None stands for a whole batch."""
     whole_seconds: Sequence[float] = ()
     """Each rank's time for a whole batch, if that has been measured too."""
     computed_rows: int | None = None
@@ -43,9 +54,9 @@ class Job(NamedTuple):
     rests_on_trials: bool = False
     """Whether only trials in some steps have shown that the batches can be divided exactly."""
     follows_ddp: bool = False
-    """Whether the reference is a script under DDP instead. See `of_ddp`."""
+    """Whether the job should match a script under DDP, rather than one machine. See `of_ddp`."""
     has_inexact_start: bool = False
-    """Whether such a script has taken its first steps with another algorithm than exact all-reduce SGD."""
+    """Whether a DDP script has taken its first steps with an algorithm other than exact all-reduce SGD."""
     compares_ranks: bool = False
     """Whether the loss compares features from several ranks, which must then have the same weights."""
     has_uneven_steps: bool = False
@@ -53,7 +64,7 @@ class Job(NamedTuple):
     imbalance: float = 1.0
     """The time of the busiest rank over that of an even division. It enters only the printed speed-up."""
     trial_batches: float = 0.0
-    """What every rank computes in all trials of the job together, in whole batches."""
+    """The work that each rank spends on all trials of the job together, in whole batches."""
 
     @classmethod
     def of_ddp(cls, num_ranks: int) -> Job:
@@ -63,14 +74,17 @@ class Job(NamedTuple):
 
 @dataclass(frozen=True)
 class Facts:
+    """All inputs of `auto`'s rule, and the quantities that follow from them."""
+
     link: Link
     num_elements: int
+    """The number of weights that the ranks synchronise."""
     seconds_by_rank: Sequence[float]
     """The time of each rank's step without communication."""
     ranks_on_host: Sequence[int]
-    """The size of each rank's host."""
+    """The number of ranks on each rank's host. Hosts with two GPUs and with one give [2, 2, 1]."""
     job: Job | None = None
-    """It is None if each rank has batches of its own."""
+    """The job whose batches the ranks divide, or None if each rank has batches of its own."""
     is_timed: bool = True
     """Whether the step times are measured, and not assumed."""
     is_review: bool = False
@@ -80,25 +94,30 @@ class Facts:
     num_passes: int = 1
     """The backward passes in a step after which all-reduce SGD would average the gradients."""
     start_up_seconds: float = 0.0
-    """What measuring and waiting have cost the job so far."""
+    """The time that measuring and waiting have cost the job so far."""
     pace: Pace = "equal"
     outer: str = SCALED
+    """The outer step that local steps would use."""
     is_sharded: bool = False
+    """Whether the ranks of each host shard the model."""
     offloads: bool = False
     """Whether some GPU has no room for an outer state or for residuals."""
     host_of_rank: Sequence[int] | None = None
-    """It is None unless the hosts are the workers that would take local steps."""
+    """The index of each rank's host if each host would be one worker, or None if each rank would be one."""
     host_seconds: float = 0.0
     """The time that the exchange within a host adds to each of its local steps."""
     obstacle_to_hosts: str = ""
-    """Why hosts with several ranks cannot be workers, in words."""
+    """The reason why hosts with several ranks cannot be workers, or ""."""
     obstacle_to_forecast: str = ""
+    """The reason why the job cannot use a forecast, or ""."""
     unknown_optimizer: str = ""
-    """The name of one that may need averaged gradients."""
+    """The optimizer's class name if it is not known to work without averaged gradients, or else ""."""
     may_oscillate: bool = False
+    """Whether the optimizer is SGD with so much momentum that the whitened outer step needs a low floor."""
 
     @property
     def worker_of_rank(self) -> Sequence[int]:
+        """The index of the worker to which each rank belongs."""
         return self.host_of_rank or range(len(self.ranks_on_host))
 
     @property
@@ -111,18 +130,20 @@ class Facts:
 
     @property
     def can_compare_hosts(self) -> bool:
-        """Whether the speed of the fastest host alone is known, and is not that of the whole job."""
+        """Whether the job can be compared with its fastest host alone. That needs several hosts and measured times."""
         return self.is_timed and not self.is_one_host and min(self.seconds_by_rank) > 0
 
     @property
     def seconds_of_workers(self) -> list[float]:
         """The step time of each rank's worker, which is that of its slowest rank."""
-        slowest = dict(sorted(zip(self.worker_of_rank, self.seconds_by_rank, strict=True)))
+        slowest: dict[int, float] = {}
+        for worker, seconds in zip(self.worker_of_rank, self.seconds_by_rank, strict=True):
+            slowest[worker] = max(seconds, slowest.get(worker, seconds))
         return [slowest[each] for each in self.worker_of_rank]
 
     @property
     def speeds(self) -> Speeds:
-        """Those of the workers, as far as they may take their own pace."""
+        """The workers' relative speeds. They count as equal if the workers must keep pace, or differ only by noise."""
         # On one host, times that differ are more often due to shared cores than to unequal devices.
         if self.pace == "equal" or (self.pace == "any" and self.is_one_host):
             return EQUAL
@@ -136,10 +157,12 @@ class Facts:
 
     @cached_property
     def batch(self) -> BatchTimes:
+        """The predicted times to compute one batch of `job`, which must not be None."""
         assert self.job is not None
         size = self.job.batch_size
-        speeds = _fit(self.job, self.seconds_by_rank)
+        speeds = _fit_speeds(self.job, self.seconds_by_rank)
         counts = divide(self.job.computed_rows or size, speeds, 1, self.job.least_rows)
+        # A host that trains alone divides the batch equally among its own ranks.
         pairs = zip(speeds, self.ranks_on_host, strict=True)
         alone = [speed.seconds_for(math.ceil(size / num_ranks)) for speed, num_ranks in pairs]
         return BatchTimes(
@@ -153,23 +176,37 @@ class Facts:
 
 
 class BatchTimes(NamedTuple):
-    """The seconds in which one machine's batch is computed."""
+    """The predicted times, in seconds and without communication, to compute one machine's batch in several ways.
+
+    For example, two hosts with one rank each need 1 s and 3 s for a batch of 32 rows. They divide it into 24 and 8
+    rows, so `divided` is 0.75, `largest_part` is 24, `by_rank` is [1, 3] and `alone` is 1.
+    """
 
     speeds: tuple[Speed, ...]
+    """The speed of each rank, from which the times follow."""
     divided: float
+    """The time if all ranks divide the batch by their speeds."""
     largest_part: int
+    """The most rows that a rank gets in that division."""
     by_rank: list[float]
+    """The time in which each rank would compute the whole batch."""
     alone: float
-    """The time of the fastest host."""
+    """The time in which the fastest host would compute the whole batch."""
     fastest_rank: int
+    """A rank of the fastest host."""
 
 
 def _are_unequal(seconds: Sequence[float]) -> bool:
+    """Returns whether the longest and the shortest of these times differ by more than noise."""
     return max(seconds) >= max(_NOISE_IN_SPEEDS * min(seconds), min(seconds) + NEGLIGIBLE_SECONDS)
 
 
-def _fit(job: Job, seconds_by_rank: Sequence[float]) -> tuple[Speed, ...]:
-    """Without a second measurement, a step's time is taken to be in proportion to its rows."""
+def _fit_speeds(job: Job, seconds_by_rank: Sequence[float]) -> tuple[Speed, ...]:
+    """Returns each rank's speed, as the line through its times for the timed rows and for a whole batch.
+
+    For example, 0.3 s for 8 rows and 0.9 s for 32 give 0.025 s per row and a fixed 0.1 s. Without the second
+    measurement, a step's time is taken to be in proportion to its rows.
+    """
     size = job.batch_size
     rows = job.timed_rows or size
     if not job.whole_seconds or rows >= size:
@@ -177,6 +214,6 @@ def _fit(job: Job, seconds_by_rank: Sequence[float]) -> tuple[Speed, ...]:
     speeds = []
     for seconds, whole in zip(seconds_by_rank, job.whole_seconds, strict=True):
         slope = max((whole - seconds) / (size - rows), _MIN_SHARE_OF_ROWS * seconds / size)
-        per_row = min(slope, seconds / rows)
+        per_row = min(slope, seconds / rows)  # The fixed time must not be negative.
         speeds.append(Speed(per_row, seconds - rows * per_row))
     return tuple(speeds)

@@ -43,6 +43,7 @@ def first_choice(optimizer: torch.optim.Optimizer, outer: str) -> Choice:
 
 
 def _candidate(bits: int, outer: str) -> Candidate:
+    """Returns streaming Local SGD with `_NUM_FRAGMENTS` fragments, a staleness of 1 and no offloading."""
     return streaming(_NUM_FRAGMENTS, 1, bits, False, outer=outer)
 
 
@@ -54,7 +55,11 @@ def with_bits(settings: LocalSGDSettings, bits: int) -> LocalSGDSettings:
 
 
 def with_outer(settings: LocalSGDSettings, *, is_scaled: bool) -> LocalSGDSettings:
-    """Returns `auto`'s settings for a job that has begun with the scaled or the whitened outer step."""
+    """Returns the settings with the outer step with which the job has begun: the scaled or else the whitened one.
+
+    They stay as they are unless they come from `first_choice`, which sets `measure_link`, and have the other of those
+    two outer steps.
+    """
     outer = SCALED if is_scaled else WHITENED
     if not settings.measure_link or {settings.outer, outer} != {SCALED, WHITENED}:
         return settings
@@ -76,7 +81,7 @@ def choose_bits(
         latency_seconds, seconds_per_byte: the time of a round without a message, and for each byte of one.
         seconds_by_host: the time of each host's step.
     """
-    speeds, step_seconds = speeds_of(seconds_by_host), max(seconds_by_host)
+    step_seconds = max(seconds_by_host)
     candidates = [
         each for each in all_streaming(outer=settings.outer) if each.num_fragments == _NUM_FRAGMENTS
     ]
@@ -86,13 +91,23 @@ def choose_bits(
         / num_elements
         for each in candidates
     }
-    link, best = Link(latency_seconds, {"none": 0.0, **seconds_per_element}), candidates[0]
+    link = Link(latency_seconds, {"none": 0.0, **seconds_per_element})
+    least_lossy = candidates[0]
+    best = least_lossy
     seconds = link.average_seconds(num_elements, best.compression)
     # A shorter transfer cannot be told from the latency's jitter, and fewer bits would hardly shorten the round.
     if seconds - latency_seconds >= max(NEGLIGIBLE_SECONDS, latency_seconds / 2):
-        job = num_elements * _NUM_FRAGMENTS, len(seconds_by_host), step_seconds, 0.0
-        best = decide(link, candidates, *job, speeds=speeds, may_all_reduce=False).candidate
-    bits: Literal[2, 4] = _FIRST_BITS if best.compression == candidates[0].compression else _FEWER_BITS
+        best = decide(
+            link,
+            candidates,
+            num_elements=num_elements * _NUM_FRAGMENTS,
+            num_workers=len(seconds_by_host),
+            step_seconds=step_seconds,
+            arithmetic_seconds=0.0,
+            speeds=speeds_of(seconds_by_host),
+            may_all_reduce=False,
+        ).candidate
+    bits: Literal[2, 4] = _FIRST_BITS if best.compression == least_lossy.compression else _FEWER_BITS
     return bits, (
         f"auto chose `--compression {best.compression}`, because a round in {_FIRST_BITS} bits waits "
         f"{duration(seconds)} for the link, and the slowest host's step takes {duration(step_seconds)}"

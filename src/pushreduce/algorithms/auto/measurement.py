@@ -16,18 +16,27 @@ from pushreduce.communication.interface.communicator import Communicator, HostSp
 from pushreduce.communication.interface.staging import Staging
 from pushreduce.compression.formats import format_named
 
-_FIRST_ELEMENTS, _MAX_ELEMENTS, _GROWTH = 1 << 10, 1 << 24, 4
-_ENOUGH_SECONDS, _ENOUGH_LATENCIES = 0.25, 5.0
-"""A message is large enough if its average takes this long. Smaller ones show the latency instead of the bandwidth."""
+_FIRST_ELEMENTS = 1 << 10
+"""The size of the first message with which the bandwidth is timed. Later sizes are rounded up to multiples of it."""
+_MAX_ELEMENTS = 1 << 24
+_GROWTH = 4
+"""The largest factor by which a message grows from one timing to the next."""
+_ENOUGH_SECONDS = 0.25
+_ENOUGH_LATENCIES = 5.0
 _MARGIN = 1.2
+"""The factor by which a message is made larger than seems necessary, so that it need not grow once more."""
 _NUM_TRIALS = 2
 _SUSPECT_RATIO = 1.5
 """An average that takes this many times as long as the one before may have met a busy moment, and is timed again."""
 _FIRST_WINDOW_BYTES = 14_600
+"""TCP's initial congestion window, which is ten segments of 1,460 bytes."""
 _USABLE_SHARE = 0.85
-_SAMPLE_COLUMNS, _MAX_ELEMENTS_ON_CPU = 2048, 1 << 21
+"""The share of a GPU's memory that may be filled. The rest is a reserve for larger batches."""
+_SAMPLE_COLUMNS = 2048
+"""The width of the matrix on which the arithmetic is timed."""
+_MAX_ELEMENTS_ON_CPU = 1 << 21
 _ELEMENTWISE_OPERATIONS = 16
-"""About this many pass over a fragment between its snapshot and the end of its outer step."""
+"""The approximate number of elementwise operations on a fragment, from its snapshot to the end of its outer step."""
 
 
 @dataclass(frozen=True)
@@ -40,10 +49,14 @@ class Link:
     """The further time for each element, by the name of the compression. It includes encoding and decoding."""
 
     def average_seconds(self, num_elements: float, compression: str = "none") -> float:
+        """Returns the predicted time to average a message of this size among the workers."""
         return self.latency_seconds + num_elements * self.seconds_per_element[compression]
 
     def with_estimates(self, compressions: Iterable[str], timed: str) -> Link:
-        """Adds smaller formats than a timed one. Encoding takes about as long in all, so only their bytes differ."""
+        """Returns a link that also has times for `compressions`, estimated from the measured format `timed`.
+
+        Encoding takes about as long in all formats, so only the transfer is scaled by the size of a message.
+        """
         known = self.seconds_per_element
         transfer = min(known["none"] * _relative_size(timed), known[timed])
         coding = known[timed] - transfer
@@ -53,9 +66,14 @@ class Link:
         return Link(self.latency_seconds, estimates | known)
 
     def restart_seconds(self, num_bytes: float) -> float:
-        """Returns what TCP adds to a message after a pause, when its window has to double again in every round trip."""
-        in_flight = 4 * self.latency_seconds / max(self.seconds_per_element["none"], 1e-15)
-        return self.latency_seconds * math.log2(max(min(num_bytes / 2, in_flight) / _FIRST_WINDOW_BYTES, 1.0))
+        """Returns the time that TCP's slow start adds to a message after a pause.
+
+        The window doubles in every round trip, until it holds half the message or fills the link.
+        """
+        bandwidth_delay_bytes = 4 * self.latency_seconds / max(self.seconds_per_element["none"], 1e-15)
+        window_bytes = min(num_bytes / 2, bandwidth_delay_bytes)
+        num_doublings = math.log2(max(window_bytes / _FIRST_WINDOW_BYTES, 1.0))
+        return self.latency_seconds * num_doublings
 
 
 def measure_link(
@@ -71,17 +89,18 @@ def measure_link(
 
     Args:
         compressed_on: where the values of the compressed averages are stored, if that is not `device`.
+        with_uncompressed: whether to time float32 too, before the `compressions`.
     """
     latency_seconds = _Averages(communicator, Staging(device), "none").sustained_seconds(1)
     largest = min(num_elements, _MAX_ELEMENTS)
     seconds_per_element: dict[str, float] = {}
-    for compression in dict.fromkeys([*["none"] * with_uncompressed, *compressions]):
-        place = Staging(
-            device, None if compression == "none" or compressed_on in (None, device) else num_elements
-        )
-        averages = _Averages(communicator, place, compression)
+    formats = ["none", *compressions] if with_uncompressed else list(compressions)
+    for compression in dict.fromkeys(formats):
+        is_on_device = compression == "none" or compressed_on in (None, device)
+        staging = Staging(device, offloaded_elements=None if is_on_device else num_elements)
+        averages = _Averages(communicator, staging, compression)
         first = _FIRST_ELEMENTS
-        if "none" in seconds_per_element:
+        if "none" in seconds_per_element:  # The bandwidth is known, so the small sizes can be skipped.
             first = _large_enough(seconds_per_element["none"] * _relative_size(compression), latency_seconds)
         size, seconds = _time_large_average(averages, min(first, largest), largest, latency_seconds)
         seconds_per_element[compression] = max(seconds - latency_seconds, 0.0) / size
@@ -96,12 +115,14 @@ def measure_links_of_hosts(
     compressions: Iterable[str],
     compressed_on: torch.device,
 ) -> Link:
-    """Works like `measure_link`, but only the hosts' leaders take part in the compressed averages."""
+    """Works like `measure_link`, but only each host's first rank, its leader, takes part in compressed averages."""
     all_reduce_seconds = measure_link(communicator, num_elements, device, []).average_seconds(num_elements)
-    own = hosts.leaders and measure_link(
-        hosts.leaders, num_elements, device, compressions, compressed_on, with_uncompressed=False
-    )
-    link: Link = communicator.allgather(own)[0]
+    own = None
+    if hosts.leaders is not None:
+        own = measure_link(
+            hosts.leaders, num_elements, device, compressions, compressed_on, with_uncompressed=False
+        )
+    link: Link = communicator.allgather(own)[0]  # Rank 0 is always a leader.
     uncompressed = max(all_reduce_seconds - link.latency_seconds, 0.0) / num_elements
     return Link(link.latency_seconds, {"none": uncompressed, **link.seconds_per_element})
 
@@ -112,6 +133,7 @@ def _relative_size(compression: str) -> float:
 
 
 def _enough_seconds(latency_seconds: float) -> float:
+    """Returns how long an average must take for its time to show the bandwidth rather than the latency."""
     return max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency_seconds)
 
 
@@ -154,10 +176,12 @@ class _Averages:
         return min(second, repeated)
 
     def _time_two_in_a_row(self, size: int) -> list[float]:
+        """Returns the times of two consecutive averages of `size` elements."""
         communicator = self.communicator
         # Random values keep a VPN that compresses its traffic from looking faster than it is.
         values = _random_values(size)
-        message, mean = (self.place.empty(size, values.dtype) for _ in range(2))
+        message = self.place.empty(size, values.dtype)
+        mean = self.place.empty(size, values.dtype)
         own = []
         communicator.barrier()
         for _ in range(2):
@@ -169,6 +193,7 @@ class _Averages:
         return [fmean(by_rank) for by_rank in zip(*communicator.allgather(own), strict=True)]
 
     def _average(self, message: torch.Tensor, mean: torch.Tensor) -> None:
+        """Averages `message` over the ranks into `mean`, and waits until the result is there."""
         name = f"auto.{self.compression}.{len(message)}"
         if self.compression == "none":
             self.communicator.average(message, name, out=mean)
@@ -192,16 +217,16 @@ def measure_arithmetic(
         state_device: where the messages are stored. The arithmetic runs on `device` in any case.
     """
     size = min(num_elements, _MAX_ELEMENTS_ON_CPU if state_device.type == "cpu" else _MAX_ELEMENTS)
-    shape, wire_format = (-(-size // _SAMPLE_COLUMNS), _SAMPLE_COLUMNS), format_named(candidate.compression)
+    shape = (math.ceil(size / _SAMPLE_COLUMNS), _SAMPLE_COLUMNS)
+    wire_format = format_named(candidate.compression)
     values = _random_values(math.prod(shape)).to(device)
     staging = Staging(device, None if state_device == device else num_elements)
-    stored = staging.empty(len(values) * staging.is_offloaded, values.dtype)
-    mean, payload = (
-        torch.empty_like(values),
-        values.new_empty(wire_format.num_bytes(len(values)), dtype=torch.uint8),
-    )
+    stored = staging.empty(len(values) if staging.is_offloaded else 0, values.dtype)
+    mean = torch.empty_like(values)
+    payload = values.new_empty(wire_format.num_bytes(len(values)), dtype=torch.uint8)
 
     def time_round() -> float:
+        """Imitates the arithmetic of one round of streaming Local SGD, and returns its time per element."""
         start = communicator.clock.now()
         wire_format.encode(values, payload)
         for alpha in (None, 1.0, -1.0):
@@ -211,11 +236,13 @@ def measure_arithmetic(
         if candidate.settings["outer"] == "whitened":
             whiten(mean.view(shape), values.view(shape), staging)
         if staging.is_offloaded:  # The other copies can run beside the steps, but these two cannot.
-            mean.copy_(stored.copy_(mean, non_blocking=True), non_blocking=True)
+            stored.copy_(mean, non_blocking=True)
+            mean.copy_(stored, non_blocking=True)
         mean[-1].item()  # This waits for a GPU.
         return (communicator.clock.now() - start) / len(values)
 
-    return float(max(communicator.allgather(min(time_round() for _ in range(_NUM_TRIALS)))))
+    own_seconds = min(time_round() for _ in range(_NUM_TRIALS))
+    return float(max(communicator.allgather(own_seconds)))
 
 
 def obstacle_within_hosts(
@@ -235,10 +262,11 @@ def measure_within_hosts(
 
     Ranks on CPUs share their memory, which costs little beside their steps.
     """
-    host, trials = hosts.host, [0.0]
+    host = hosts.host
+    trials: list[float] = []
     if host.size > 1 and parameters[0].device.type == "cuda":
         size = min(sum(each.numel() for each in parameters), _MAX_ELEMENTS)
-        values, trials = torch.zeros(size, dtype=torch.float32, device=parameters[0].device), []
+        values = torch.zeros(size, dtype=torch.float32, device=parameters[0].device)
         with closing(host.on_devices(values)) as devices:
             for _ in range(1 + _NUM_TRIALS):  # The first waits for the other ranks.
                 start = communicator.clock.now()
@@ -247,14 +275,16 @@ def measure_within_hosts(
                 devices.broadcast(values)
                 values[-1].item()  # This waits for the GPU.
                 trials.append((communicator.clock.now() - start) / size)
-    return float(max(communicator.allgather(min(trials))))
+    own_seconds = min(trials, default=0.0)
+    return float(max(communicator.allgather(own_seconds)))
 
 
 def spare_bytes(device: torch.device) -> float:
     """Returns the memory that a GPU had left at this process's peak so far, less a reserve for larger batches."""
     if device.type != "cuda":
         return math.inf
-    usable = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    free_bytes, _ = torch.cuda.mem_get_info(device)
+    usable = free_bytes + torch.cuda.memory_reserved(device)
     return _USABLE_SHARE * usable - torch.cuda.max_memory_allocated(device)
 
 

@@ -38,46 +38,61 @@ from pushreduce.algorithms.auto.speeds import EQUAL, Speeds
 OVERLAPPED_SHARE = 0.2
 """The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
 TOLERANCE = 1.03
-"""More bits are preferred while a step takes at most this many times as long."""
+"""The factor within which two step times count as equal, so that the more exact option is preferred."""
 _GAIN_OF_FORECAST = 1.1
+"""The speed-up over waiting for the gradients that a forecast must reach."""
 _GAIN_OF_LOCAL_STEPS = 1.3
-"""These options must be this many times as fast as the better ones."""
+"""The speed-up that local steps must reach over the best option that averages gradients in every step."""
 _GAIN_OVER_ONE_HOST = 1.1
-"""Local steps must be this many times as fast as the fastest host alone."""
+"""The speed-up over the fastest host alone that local steps must reach."""
 _BITS_OF_WAITING = (32, 16, 8, 4)
 _BITS_OF_FORECAST = (16, 8, 4, 3)
-"""With 2 bits, Adam's steps shrink by up to a quarter, and the model is no nearer than after local steps."""
+"""The numbers of bits in which a forecast may send gradients.
+
+With 2 bits, Adam's steps shrink by up to a quarter, and the model is no nearer to one machine's than after local steps.
+"""
 _HEADROOM = 1.05
 """The factor on an average's measured time when a forecast's bits are chosen, because a saturated link is slower."""
 _HEADROOM_OF_UNEVEN_STEPS = 1.2
-"""The factor if the steps differ in length, because a short one must hide its average too."""
+"""The headroom if the steps differ in length. It is larger, because a short step must hide its average too."""
 _MIN_OWN_STEPS = 200
-"""Whole batches give the weights fewer updates, which a shorter run cannot make up for."""
+"""The fewest steps that whole batches must leave to the fastest rank. A shorter run cannot make up for lost updates."""
 _MIN_USEFUL_SHARE = 0.8
 """Parts are too small if the ranks compute less than this share of the samples that they would in whole batches."""
 _IDLE_SECONDS = 0.5
+"""The pause in the traffic after which TCP is taken to begin with a slow start again."""
 _MARGIN = 1.25
+"""The time that messages get to arrive if one host computes alone, as a multiple of their predicted time."""
 _MAX_ARITHMETIC_SHARE = 0.01
-"""An only worker's messages get `_MARGIN` times their time to arrive, and may cost it this share of its own."""
+"""The largest share of its time that a host which computes alone may spend on compression and outer steps."""
 
 
 class Kind(Enum):
+    """The ways in which the hosts can share the work."""
+
     WAITING = auto()
+    """The ranks wait for the mean gradient in every step, which is all-reduce SGD."""
     FORECAST = auto()
+    """The ranks go on from a forecast of the weights while the mean gradient is in flight."""
     LOCAL_STEPS = auto()
+    """The workers take steps with their own gradients, and average their weights in the background."""
     WHOLE_BATCHES = auto()
+    """The workers take local steps at their own pace, on whole batches of the job instead of parts."""
     ONE_HOST = auto()
+    """The fastest host computes every batch, and streams its weights to the others."""
 
 
 class Option(NamedTuple):
+    """A candidate, with what is predicted for it in this job."""
+
     kind: Kind
     candidate: Candidate
     seconds: float
-    """The time for one machine's batch, or else for the slowest rank's step, with all that the candidate adds."""
+    """The time for one batch of the `Job`, or without one for the slowest rank's step, including all overhead."""
     blocked_share: float = 0.0
-    """See `Decision`."""
+    """The share of their time for which the workers wait. It is set only for options that come from `decide`."""
     price: float = 1.0
-    """See `relative_steps`."""
+    """The number of steps that the option is assumed to need, as a multiple of all-reduce SGD's."""
 
 
 def best_option(facts: Facts) -> Option:
@@ -85,21 +100,23 @@ def best_option(facts: Facts) -> Option:
     if facts.job is None:
         return _with_own_batches(facts, may_all_reduce=not facts.is_sharded and facts.pace != "own")
     best = best_together(facts, facts.job)
-    margin = {
+    # The more an option changes the model, the more it must gain over the fastest host alone.
+    needed_speed_up = {
         Kind.WAITING: 1 / TOLERANCE,
         Kind.FORECAST: TOLERANCE,
         Kind.LOCAL_STEPS: _GAIN_OVER_ONE_HOST,
         Kind.WHOLE_BATCHES: best.price,
     }[best.kind]
     alone = _one_host(facts, facts.job)
-    return alone if alone and alone.seconds < margin * best.seconds else best
+    return alone if alone and alone.seconds < needed_speed_up * best.seconds else best
 
 
 def best_together(facts: Facts, job: Job) -> Option:
     """Returns the best option in which all hosts compute."""
     best = _waiting(facts, job)
     is_link_slow = best.seconds - facts.batch.divided > NEGLIGIBLE_SECONDS
-    # The other options change the result, so they must not rest on a guess, unless only float32 could replace them.
+    # The other options change the result, so they need measured step times. The exception is a job whose GPUs have no
+    # room for the residuals of compression, which would otherwise have to wait for gradients in float32.
     if facts.unknown_optimizer or job.compares_ranks or not (facts.is_timed or facts.offloads):
         return best
     # Whoever names another outer step wants its model rather than one machine's.
@@ -119,16 +136,20 @@ def best_together(facts: Facts, job: Job) -> Option:
 
 
 def _waiting(facts: Facts, job: Job) -> Option:
+    """Returns the option of all-reduce SGD, with as many bits as the link allows."""
     link = facts.link
     divided = facts.batch.divided
-    hidden = OVERLAPPED_SHARE * divided * min(job.sending_rows / facts.batch.largest_part, 1.0)
+    # Gradients can travel only during a step's last backward pass.
+    share_of_last_pass = min(job.sending_rows / facts.batch.largest_part, 1.0)
+    overlap_seconds = OVERLAPPED_SHARE * divided * share_of_last_pass
+    # Compression needs room on the GPU for its residuals.
+    allowed_bits = (32,) if facts.offloads else _BITS_OF_WAITING
     seconds = {}
-    for bits in (32,) if facts.offloads else _BITS_OF_WAITING:
+    for bits in allowed_bits:
         transfer = _transfer_seconds(facts, bits)
         # The last bucket is ready only at the end of the backward pass.
-        seconds[bits] = (
-            divided + gradient_seconds(facts, bits) - min(hidden, transfer - transfer / MIN_BUCKETS)
-        )
+        hidden = min(overlap_seconds, transfer - transfer / MIN_BUCKETS)
+        seconds[bits] = divided + gradient_seconds(facts, bits) - hidden
         if job.follows_ddp and bits == 32:  # Like DDP, it averages after each pass outside `no_sync()`.
             seconds[bits] += max(facts.num_passes - 1, 0) * gradient_seconds(facts, bits)
         if not job.sending_rows and divided > _IDLE_SECONDS:
@@ -139,6 +160,7 @@ def _waiting(facts: Facts, job: Job) -> Option:
 
 
 def _forecast(facts: Facts, job: Job) -> Option:
+    """Returns the option of a forecast, whose step takes as long as the slower of computing and averaging."""
     # The provisional step and its copies take about as long as the arithmetic of an outer step.
     computing = facts.batch.divided + facts.arithmetic_seconds
 
@@ -152,6 +174,12 @@ def _forecast(facts: Facts, job: Job) -> Option:
 
 
 def _most_bits(seconds: dict[int, float], divided: float) -> int:
+    """Returns the most bits with which a step is about as fast as with any other number, or hardly waits.
+
+    Args:
+        seconds: the time of a step for each number of bits.
+        divided: the time of a step without communication.
+    """
     longest = max(TOLERANCE * min(seconds.values()), divided + NEGLIGIBLE_SECONDS)
     return max(each for each in seconds if seconds[each] <= longest)
 
@@ -165,6 +193,7 @@ def gradient_seconds(facts: Facts, bits: int) -> float:
 
 
 def _transfer_seconds(facts: Facts, bits: int) -> float:
+    """Returns the time that an average of the whole model spends on the link, without latency and encoding."""
     return facts.num_elements * facts.link.seconds_per_element["none"] * bits / 32
 
 
@@ -172,15 +201,21 @@ def _transfer_seconds(facts: Facts, bits: int) -> float:
 
 
 def _local_steps(facts: Facts, job: Job) -> Option:
+    """Returns the option of local steps on divided batches, whose parts take all ranks equally long."""
     equal = [facts.batch.divided] * len(facts.seconds_by_rank)
     option = _with_own_batches(replace(facts, seconds_by_rank=equal), may_all_reduce=False)
     return option._replace(seconds=option.seconds + _drain_seconds(facts, option.candidate) / job.num_steps)
 
 
 def _whole_batches(facts: Facts, job: Job) -> Option | None:
+    """Returns the option in which each rank takes whole batches at its own pace.
+
+    It returns None if the job does not allow that, if parts of batches keep the ranks busy, or if the job is too short.
+    """
     if not (job.may_take_own_pace and facts.can_compare_hosts):
         return None
     seconds = facts.batch.by_rank
+    # This is the speed of all ranks together over that of the fastest. Times of 1 s and 2 s give 1.5.
     total_speed = sum(min(seconds) / each for each in seconds)
     are_busy = min(seconds) / total_speed >= _MIN_USEFUL_SHARE * facts.batch.divided
     if are_busy or job.num_steps / total_speed < _MIN_OWN_STEPS:
@@ -188,6 +223,7 @@ def _whole_batches(facts: Facts, job: Job) -> Option | None:
     option = _with_own_batches(replace(facts, seconds_by_rank=seconds, pace="own"), may_all_reduce=False)
     return option._replace(
         kind=Kind.WHOLE_BATCHES,
+        # The overhead is taken to slow all ranks down by the same factor as the slowest.
         seconds=min(seconds) * option.seconds / max(seconds) / total_speed,
         # A batch that is k times as large is assumed to save the square root of k in steps.
         price=option.price * math.sqrt(total_speed),
@@ -195,11 +231,13 @@ def _whole_batches(facts: Facts, job: Job) -> Option | None:
 
 
 def _one_host(facts: Facts, job: Job) -> Option | None:
+    """Returns the option in which the fastest host computes every batch, or None if the job does not allow that."""
     rank = facts.batch.fastest_rank
     is_worker = facts.host_of_rank is not None or facts.ranks_on_host[rank] == 1
     if job.least_rows or facts.unknown_optimizer or not (is_worker and facts.can_compare_hosts):
         return None
     shortest = only_worker(0, 1, offload=False)
+    # A period must be long enough for all fragments to arrive, and for their arithmetic to be negligible.
     period_seconds = max(
         _MARGIN * _drain_seconds(facts, shortest), facts.arithmetic_seconds / _MAX_ARITHMETIC_SHARE
     )
@@ -213,11 +251,13 @@ def _one_host(facts: Facts, job: Job) -> Option | None:
 
 
 def _drain_seconds(facts: Facts, candidate: Candidate) -> float:
+    """Returns the time to average all fragments one after the other, as the workers do at the end of a job."""
     count = candidate.num_fragments
     return count * facts.link.average_seconds(facts.num_elements / count, candidate.compression)
 
 
 def _with_own_batches(facts: Facts, *, may_all_reduce: bool) -> Option:
+    """Returns the best local steps, or all-reduce SGD if that is allowed and better, for the ranks' step times."""
     step_seconds = max(facts.seconds_by_rank)
     candidates = all_streaming(offload=facts.offloads, outer=facts.outer, speed_ratio=facts.speeds.ratio)
     decision = decide(
@@ -242,6 +282,7 @@ def _with_own_batches(facts: Facts, *, may_all_reduce: bool) -> Option:
 
 
 def _adapted(facts: Facts, candidate: Candidate) -> Candidate:
+    """Returns a candidate for local steps with the settings that the job's optimizer, pace and hosts call for."""
     if facts.may_oscillate:
         candidate = with_low_floor(candidate)
     if facts.pace != "equal":
@@ -251,6 +292,8 @@ def _adapted(facts: Facts, candidate: Candidate) -> Candidate:
 
 @dataclass(frozen=True)
 class Decision:
+    """A candidate that `decide` has considered, with its predicted overhead."""
+
     candidate: Candidate
     blocked_share: float
     """The share of their time for which workers are predicted to wait."""
@@ -271,40 +314,45 @@ def decide(
     may_all_reduce: bool = True,
     host_seconds: float = 0.0,
 ) -> Decision:
-    """Takes that of all-reduce SGD and `candidates` whose step time times its `relative_steps` is the smallest.
+    """Chooses among all-reduce SGD and `candidates`, by the time in which they are expected to reach the same loss.
+
+    That time is the step time multiplied by `relative_steps`. The candidates first compete by their waiting alone. The
+    winner is then compared with all-reduce SGD, with all of its overhead.
 
     `pushreduce plan` and hosts that join call it too, because they know only some of the `Facts`.
 
     Args:
+        step_seconds: the time of the slowest rank's step without communication.
         arithmetic_seconds: the time of a candidate's compression and outer step for the whole model.
-        step_seconds, num_passes: the slowest rank's time, and see `Facts`.
-        speeds: those of the workers, if `candidates` let each take its own pace.
+        num_passes: the backward passes in a step after which all-reduce SGD would average the gradients.
+        speeds: the workers' relative speeds, if `candidates` let each take its own pace.
+        may_all_reduce: whether all-reduce SGD may be chosen. If not, there must be a candidate.
         host_seconds: the time that the exchange within a host adds to each step of the `candidates`.
     """
     seconds = link.average_seconds(num_elements) * max(num_passes, 1)
     blocked = max(seconds - OVERLAPPED_SHARE * step_seconds, 0.0)
-    decisions = [Decision(ALL_REDUCE, _share(blocked, step_seconds), blocked)]
-    is_needless = seconds < NEGLIGIBLE_SECONDS and speeds == EQUAL and may_all_reduce
-    for each in () if is_needless else candidates:
+    all_reduce = Decision(ALL_REDUCE, _blocked_share(blocked, step_seconds), blocked)
+    if may_all_reduce and seconds < NEGLIGIBLE_SECONDS and speeds == EQUAL:
+        return all_reduce
+
+    local_steps = []
+    for each in candidates:
         transfer = link.average_seconds(num_elements / each.num_fragments, each.compression)
         blocked = max(transfer / each.staleness - step_seconds - host_seconds, 0.0)
         lost = blocked + arithmetic_seconds / each.period + host_seconds
-        decisions.append(Decision(each, _share(blocked, step_seconds + host_seconds), lost))
+        local_steps.append(Decision(each, _blocked_share(blocked, step_seconds + host_seconds), lost))
 
     def price(decision: Decision) -> float:
         gain = 1.0 if decision.candidate is ALL_REDUCE else speeds.gain
         return relative_steps(decision.candidate, num_workers, speeds.ratio) / gain
 
-    # Only the link may lengthen the period. Doing so to save arithmetic costs a short run more than it saves.
-    by_link = sorted(
-        decisions[1:],
-        key=lambda each: price(each) / max(1 - each.blocked_share, 1e-12),
-    )
-    return min(
-        [*decisions[:may_all_reduce], *by_link[:1]],
-        key=lambda each: (step_seconds + each.lost_seconds) * price(each),
-    )
+    finalists = [all_reduce] if may_all_reduce else []
+    if local_steps:
+        # Only the link may lengthen the period. Doing so to save arithmetic costs a short run more than it saves.
+        best_for_link = min(local_steps, key=lambda each: price(each) / max(1 - each.blocked_share, 1e-12))
+        finalists.append(best_for_link)
+    return min(finalists, key=lambda each: (step_seconds + each.lost_seconds) * price(each))
 
 
-def _share(blocked_seconds: float, compute_seconds: float) -> float:
+def _blocked_share(blocked_seconds: float, compute_seconds: float) -> float:
     return blocked_seconds / (blocked_seconds + compute_seconds) if blocked_seconds > 0 else 0.0

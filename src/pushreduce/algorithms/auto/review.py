@@ -11,26 +11,38 @@ _MIN_CHANGE = 0.25
 """The share of a step by which its computing and waiting must together differ from what was expected."""
 _MIN_CHANGED_STEPS = 10
 _FIRST_PATIENCE = 4.0
+"""The patience before the first review. See `Reviews`."""
 _MAX_PATIENCE = 32.0
-"""A change must last this many times as long as a review takes. That doubles with each review, up to the maximum."""
+"""The limit up to which the patience doubles with each review."""
 _MIN_MEASURING_SECONDS = 1.0
 _PATIENCE_OF_PROBES = 6.0
-"""Without any sign of a change, a review comes this many times as late."""
+"""The factor on the patience for a probe, which is a review without any sign of a change."""
 
 
 class Tally(NamedTuple):
-    """The time of all steps since the last choice, and the latest steps in a row that have differed from it."""
+    """The running totals of the steps since the last choice or review."""
 
     seconds: float = 0.0
+    """The time of all those steps."""
     changed_seconds: float = 0.0
+    """The time of the latest unbroken series of steps that have differed from the prediction."""
     changed_steps: int = 0
+    """The number of steps in that series."""
 
 
 class Reviews:
-    """Its answers are the same on all ranks, because it sees only times on which they have agreed."""
+    """Compares the step times with their prediction, and says when a review of the choice is worth its cost.
+
+    Call `expect` after each choice or review, and `add` after each step. Then read `has_changed` and `may_probe`. Both
+    are the same on all ranks, because this class sees only times on which the ranks have agreed.
+
+    A review interrupts the training, so a change must first have lasted for a multiple of the review's duration. That
+    multiple is the patience. For example, if a review takes 5 s, the first one needs a change that has lasted for 20 s
+    and at least 10 steps, or else 120 s of training. For the second, the times are 40 s and 240 s.
+    """
 
     def __init__(self) -> None:
-        self._patience = _FIRST_PATIENCE / 2
+        self._patience = _FIRST_PATIENCE / 2  # The first call of `expect` doubles it.
         self._expected: StepTime | None = None
         self._measuring_seconds = 0.0
         self._drain_steps = 0
@@ -38,7 +50,13 @@ class Reviews:
         self.tally = Tally()
 
     def expect(self, step: StepTime, measuring_seconds: float, drain_steps: int) -> None:
-        """Starts to watch the steps of a choice. The further arguments are the costs of a review."""
+        """Starts a new tally, and doubles the patience.
+
+        Args:
+            step: the predicted time of a step.
+            measuring_seconds: the time that a review needs to measure the link.
+            drain_steps: the time that it needs before that to complete the averages in flight, in steps.
+        """
         self._expected = step
         self._measuring_seconds = max(measuring_seconds, _MIN_MEASURING_SECONDS)
         self._drain_steps = drain_steps
@@ -46,25 +64,29 @@ class Reviews:
         self.tally = Tally()
 
     def add(self, step: StepTime | None) -> None:
-        """Counts a step, with the latest times if the ranks exchange any."""
+        """Counts a step. `step` is None if the ranks exchange no times, and the predicted time is then counted."""
         if (expected := self._expected) is None:
             return
         step = step or expected
-        self._review_seconds = self._measuring_seconds + self._drain_steps * sum(step)
+        step_seconds = sum(step)
+        self._review_seconds = self._measuring_seconds + self._drain_steps * step_seconds
         seconds, changed_seconds, changed_steps = self.tally
         difference = abs(step.computing - expected.computing) + abs(step.waiting - expected.waiting)
         if difference > max(_MIN_CHANGE * sum(expected), NEGLIGIBLE_SECONDS):
-            self.tally = Tally(seconds + sum(step), changed_seconds + sum(step), changed_steps + 1)
+            self.tally = Tally(seconds + step_seconds, changed_seconds + step_seconds, changed_steps + 1)
         else:
-            self.tally = Tally(seconds + sum(step))
+            self.tally = Tally(seconds + step_seconds, changed_seconds=0.0, changed_steps=0)
 
     @property
     def has_changed(self) -> bool:
-        """Whether the steps have taken another time for good."""
+        """Whether the step time has differed from the prediction for long enough to justify a review."""
         is_long = self.tally.changed_seconds >= self._patience * self._review_seconds
         return is_long and self.tally.changed_steps >= _MIN_CHANGED_STEPS
 
     @property
     def may_probe(self) -> bool:
-        """Whether a review would cost only a small share of the time. No step shows that a hidden link has improved."""
+        """Whether the job has trained for so long that a review would cost only a small share of the time.
+
+        Such a probe is the only way to notice that the link has become faster while the steps hide the communication.
+        """
         return self.tally.seconds > _PATIENCE_OF_PROBES * self._patience * self._review_seconds

@@ -1,4 +1,4 @@
-"""What the ranks' step times say about letting each worker take its own pace. It imports no torch."""
+"""Estimates what workers gain if each takes steps at its own pace. This module imports no torch."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 
 class Speeds(NamedTuple):
+    """A summary of how much the workers differ in speed."""
+
     ratio: float = 1.0
     """The speed of the fastest worker over that of the slowest."""
     gain: float = 1.0
@@ -18,7 +20,11 @@ EQUAL = Speeds()
 
 
 def speeds_of(seconds_by_rank: Sequence[float]) -> Speeds:
-    """Compares the times that the ranks take for a step."""
+    """Compares the times that the ranks take for a step.
+
+    For example, times of 1 s and 3 s give a ratio of 3 and a gain of 2: in 3 s, the two ranks take 4 steps at their own
+    pace, and 2 if the fast one waits.
+    """
     if min(seconds_by_rank) <= 0:
         return EQUAL
     relative = [max(seconds_by_rank) / each for each in seconds_by_rank]
