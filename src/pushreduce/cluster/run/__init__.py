@@ -1,4 +1,4 @@
-"""`pushreduce run`. One agent on each host starts the script, carries its messages, and restarts it on other hosts.
+"""`pushreduce run`. An agent on each host starts the script, carries its messages, and restarts it if hosts change.
 
 | Module | Subject |
 | --- | --- |

@@ -25,7 +25,7 @@ from pushreduce.cluster.run.script import Script
 from pushreduce.cluster.run.terminal import Terminal
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 from pushreduce.communication.encrypted.switchboard import Worker
-from pushreduce.communication.interface.agent_messages import Failed, Interruption, RendezvousInfo
+from pushreduce.communication.interface.agent_messages import Failed, Interruption, Ready, RendezvousInfo
 from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.health import outage
 from pushreduce.communication.runtime.job import job_facts
@@ -34,26 +34,38 @@ from pushreduce.settings.section import BAD_INPUT
 
 _POLL_SECONDS = 0.1
 _SECONDS_TO_LOOK_AROUND = 2.0
+"""The time that a new agent gives the other hosts to answer, before it acts on who is there."""
 _SECONDS_TO_RECONNECT = 8.0
+"""The time for which a member may be disconnected before it counts as lost."""
 _OUTAGE_SECONDS_IF_RESUMABLE = 10
-"""A host without power looks like an outage, so the others go on without it, and take it in again if it answers."""
+"""The default time for which the network waits for a silent host, if the script can resume.
+
+It is short, because a host without power looks like an outage. The others go on without that host, and take it in again
+if it answers.
+"""
 _SECONDS_TO_TELL_OTHERS = 5.0
+"""The longest time for which a failed agent stays, so that the others can read its error."""
 _SECONDS_TO_EXPLAIN = 10.0
+"""The time after which a ready host tells the user that it is waiting for the others."""
 _SECONDS_TO_FORGIVE = 3600.0
+"""The time after which a crash or a loss no longer counts against a host."""
 _SECONDS_TO_FIND_JOB = 12.0
-"""A host that has left a running job looks for it this long when it returns."""
+"""The time for which a host that has left a running job looks for that job when it is started again."""
 _SECONDS_TO_STOP_ALL = 6.0
-"""A user who stops a job goes from one terminal to the next in this time."""
+"""The time that a user who stops the whole job is given to go from one terminal to the next."""
 _MAX_ERROR_LENGTH = 20_000
+_THIS_HOST = ""
+"""The key under which an agent counts the crashes of its own script, beside the identities of other hosts."""
 _CANNOT_RESUME = (
     "the script cannot resume: start all hosts again, with --script-resumes if it loads its own checkpoints"
 )
 
 Statuses = Mapping[str, Status]
+"""The statuses of the other hosts that can be reached, by the names of their agents."""
 
 
 class _ExitError(Exception):
-    """This host's part in the job is over.
+    """Ends this host's part in the job. `Agent.run` catches it, reports it, and returns its exit code.
 
     Args:
         ends_job: Whether the hosts that depend on this one end too.
@@ -67,12 +79,12 @@ class _ExitError(Exception):
 
 
 class _SignalledError(_ExitError):
-    """This host leaves because of a signal."""
+    """Ends this host's part in the job because of a signal, such as Ctrl-C."""
 
 
 @dataclass
 class _Stop:
-    """What an agent has learnt about why its worker group stops. The ranks save in the meantime, so it may grow."""
+    """The reasons for which a worker group stops. The agent may learn of more while the ranks are saving."""
 
     reason: str = ""
     """The first reason for a restart or for leaving, as the user was told."""
@@ -83,35 +95,61 @@ class _Stop:
 
     @property
     def is_due(self) -> bool:
+        """Whether the script has to be interrupted."""
         return bool(self.reason) or self.error is not None
 
 
 def _refusal(cause: str, *, ends_job: bool = False) -> _ExitError:
+    """Returns the error with which this host refuses to go on. With `ends_job`, the other hosts end too."""
     return _ExitError(Failed(f"error: {cause}", BAD_INPUT, is_printed=False), ends_job=ends_job)
 
 
 class Agent:
-    """Runs one host's part of the job. The constructor listens on this host's port, or raises UsageError."""
+    """Runs one host's part of the job. The constructor listens on this host's port, or raises UsageError.
+
+    The agents coordinate through their statuses: each publishes its own with `_publish`, and polls the others' with
+    `_ticks`. A status names the host's phase (see `rendezvous.Phase`), and each phase belongs to one method:
+
+    | Phase | Method | What the agent does |
+    | --- | --- | --- |
+    | waiting | `_await_hosts` | It waits until enough hosts can be reached. |
+    | loading, ready | `_rendezvous` | It waits for the script to load, and agrees with others on a worker group. |
+    | training, stopping | `_train` | It watches the group, and interrupts the script if a host joins or is lost. |
+    | finished | `_finish` | It stays while other members need it, and cleans up. |
+    | failed | `_report` | It shows the error, and stays until the others have heard of it. |
+
+    After an interruption, the script starts again, and the host is back at loading. Every end other than a finished
+    script is raised as an `_ExitError`.
+
+    A newcomer is a host that has not yet been in a worker group. The first host of a group decides whether to restart
+    for a newcomer. It is also the one that reports: its script logs to W&B and uploads the model.
+    """
 
     def __init__(self, options: Options, terminal: Terminal | None = None) -> None:
         self._options = options
         self._terminal = terminal or Terminal()
-        self._network = network = EncryptedNetwork(options.hosts)
-        identity = host_facts.digest(
-            ascii([socket.gethostname(), uuid.getnode(), network.entry, os.getcwd()]).encode()
-        )
-        self._folder = folder = JobFolder(options.folder)
+        network = EncryptedNetwork(options.hosts)
+        self._network = network
+        host_description = [socket.gethostname(), uuid.getnode(), network.entry, os.getcwd()]
+        identity = host_facts.digest(ascii(host_description).encode())
+        folder = JobFolder(options.folder)
+        self._folder = folder
         self._own = Status(
-            Member(network.name, "0", network.label, options.num_ranks),
+            Member(network.name, attempt_id="0", label=network.label, num_ranks=options.num_ranks),
             identity,
             options=options.of_script,
             state_folder=os.path.relpath(folder.path) if folder.has_states else "",
             finished_note=os.path.relpath(folder.finished_note) if folder.finished_note.exists() else "",
         )
+        """The status of this host, which only `_publish` changes."""
         self._signals: list[int] = []
-        self._seen: dict[str, tuple[Status, float]] = {}
-        """The last status of each host, and when it was last present."""
+        """The signals received so far. The first lets the script save, and a second ends it at once."""
+        self._seen: dict[str, Status] = {}
+        """The last status of every other host that has ever been reached, by the name of its agent."""
+        self._seen_at: dict[str, float] = {}
+        """The time at which each of those hosts was last present."""
         self._failures: defaultdict[str, list[float]] = defaultdict(list)
+        """The times at which each other host was lost, by its identity, and at which this host's script crashed."""
         self._partners: set[str] = set()
         """The identities of all hosts with which this one has trained."""
         self._missing_voters: list[quorum.Voter] = []
@@ -137,13 +175,19 @@ class Agent:
         return 0
 
     def _publish(self, **changes: Any) -> None:
-        if (status := replace(self._own, **changes)) != self._own or status.phase == "waiting":
+        """Changes fields of this host's status, and sends it to the terminal and the other hosts."""
+        status = replace(self._own, **changes)
+        # The first status must go out even if it equals the one from the constructor.
+        if status != self._own or status.phase == "waiting":
             self._own = status
             self._terminal.show_status(status)
             self._network.publish(status, is_running=status.num_rounds > 0)
 
     def _ticks(self, script: Script | None = None) -> Iterator[Statuses]:
-        """Yields the other hosts' statuses whenever something may have changed."""
+        """Yields the other hosts' statuses without end: whenever there is news, and at least every `_POLL_SECONDS`.
+
+        Each tick first updates `script` and the terminal. It raises `_ExitError` if the network refuses to go on.
+        """
         network = self._network
         while True:
             network.news.clear()
@@ -151,13 +195,16 @@ class Agent:
                 script.update()
             self._terminal.update(network, script.utilisation if script else None)
             others = network.statuses()
-            self._seen.update({name: (each, time.monotonic()) for name, each in others.items()})
+            for name, status in others.items():
+                self._seen[name] = status
+                self._seen_at[name] = time.monotonic()
             yield others
             if network.refusal and self._own.phase != "failed":
                 raise _refusal(network.refusal)
             network.news.wait(_POLL_SECONDS)
 
     def _say(self, line: str) -> None:
+        """Shows a line unless it repeats the last one, so that a loop may say it on every tick."""
         if line != self._last_line:
             self._last_line = line
             self._terminal.say(line)
@@ -166,7 +213,8 @@ class Agent:
 
     def _await_hosts(self) -> None:
         """Waits for enough hosts. The script starts afterwards, because it must know whether it reports."""
-        network, began_at = self._network, time.monotonic()
+        network = self._network
+        began_at = time.monotonic()
         self._publish(position=self._position())
         if self._terminal.is_joint_start:
             return
@@ -187,15 +235,23 @@ class Agent:
                 return
 
     def _position(self) -> int:
-        """Returns this host's index in the list. Behind a mapped port, it learns that only from a caller."""
-        return [*self._network.listed, ""].index(self._network.entry)
+        """Returns this host's index in the user's list of hosts, or the list's length if it has no known entry.
+
+        A host behind a mapped port learns its entry only when another host connects to it.
+        """
+        entry = self._network.entry
+        return self._network.listed.index(entry) if entry else len(self._network.listed)
 
     def _refuse_finished_job(self, others: Statuses) -> None:
+        """Raises `_ExitError` if one host would resume a job that another has already finished."""
         if reason := rendezvous.finished_before([self._own, *others.values()]):
             raise _refusal(reason, ends_job=True)
 
     def _look_for_job_that_was_left(self, seconds: float) -> None:
-        """Gives up after a while, because the others have probably finished. The next start waits for them."""
+        """Says that this host is looking for the job that it left, and raises `_ExitError` if `seconds` is too long.
+
+        The others have then probably finished. The note about leaving is removed, so the next start waits as usual.
+        """
         self._say("looking for the hosts that went on when this one left")
         if seconds > _SECONDS_TO_FIND_JOB:
             self._folder.remove_notes()
@@ -205,6 +261,7 @@ class Agent:
             )
 
     def _lacks_hosts(self, others: Statuses) -> bool:
+        """Returns whether too few hosts can be reached for the job to begin, and tells the user if so."""
         hosts = rendezvous.active([self._own, *others.values()])
         if len(hosts) >= self._options.min_hosts or rendezvous.has_begun(hosts):
             return False
@@ -216,6 +273,7 @@ class Agent:
         return True
 
     def _advice_for_waiting(self) -> str:
+        """Returns the sentences that tell the user what to do about the missing hosts."""
         if not self._own.state_folder:
             return f"Run the same command on the others, and open {self._port_to_open()}"
         return (
@@ -224,6 +282,7 @@ class Agent:
         )
 
     def _port_to_open(self) -> str:
+        """Returns the words after "open" in that advice. They name this host's port if it is in the user's list."""
         network = self._network
         if network.entry:
             return f"port {network.port} here"
@@ -243,6 +302,7 @@ class Agent:
             return script.has_finished
 
     def _will_report(self) -> bool:
+        """Predicts whether this host will be first in its group. If that is wrong, the script has to start again."""
         if self._terminal.is_joint_start and self._own.phase == "waiting":
             return self._own.position == 0
         others = rendezvous.active(self._network.statuses().values())
@@ -265,15 +325,11 @@ class Agent:
             if (ready := script.ready) is None:
                 continue
             if self._own.phase == "loading":
-                is_told = self._options.script_resumes and ready.resumption == "none"
-                facts = {**self._facts(), **ready.facts}
-                self._publish(
-                    phase="ready", facts=facts, resumption="checkpoints" if is_told else ready.resumption
-                )
+                self._publish_ready(ready)
             if not is_newcomer:
                 self._compare_with(others, has_begun=has_begun)
             wanted = self._proposal(others)
-            if wanted and (wanted[0] == self._own.member) != self._own.reports:
+            if wanted and self._is_first_in(wanted) != self._own.reports:
                 self._say("the script starts again, because another host reports now")
                 break
             self._publish(group=wanted)
@@ -284,8 +340,18 @@ class Agent:
                 self._say("this host is ready, and waits for the others")
         return False
 
+    def _publish_ready(self, ready: Ready) -> None:
+        """Enters the phase "ready", with the facts that the hosts compare and the script's way of resuming."""
+        resumption = ready.resumption
+        if resumption == "none" and self._options.script_resumes:
+            resumption = "checkpoints"
+        self._publish(phase="ready", facts={**self._facts(), **ready.facts}, resumption=resumption)
+
     def _proposal(self, others: Statuses) -> WorkerGroup:
-        """Returns the group that this host wants. It is empty until the newcomers that it refuses have left."""
+        """Returns the worker group that this host proposes, or () while it has to wait.
+
+        It refuses a newcomer that has been lost too often, and proposes nothing until that newcomer has left.
+        """
         for each in others.values():
             is_newcomer = not each.num_rounds and each.phase == "ready"
             if is_newcomer and (reason := rendezvous.unreliability(self._recent_failures(each.identity))):
@@ -293,11 +359,16 @@ class Agent:
                 return ()
         return rendezvous.proposal(self._own, others.values(), self._options.min_hosts)
 
+    def _is_first_in(self, group: WorkerGroup) -> bool:
+        return group[0] == self._own.member
+
     def _refuse(self, other: Status, reason: str) -> None:
+        """Tells the user and another host why that host is left out."""
         self._say(f"{other.member.label} is left out, because {reason}")
         self._publish(refusals={**self._own.refusals, other.member.attempt_id: reason})
 
     def _facts(self) -> dict[str, str]:
+        """Returns the agent's share of what must be equal on all hosts: pushreduce's code and `run`'s options."""
         options = self._options
         return {
             job_facts.PUSHREDUCE: host_facts.digest(ascii(sorted(host_facts.code().items())).encode()),
@@ -309,6 +380,7 @@ class Agent:
         }
 
     def _compare_with(self, others: Statuses, *, has_begun: bool) -> None:
+        """Ends the job if another ready host has different facts. A newcomer cannot end a job that has begun."""
         for each in others.values():
             if each.phase == "ready" and (each.num_rounds or not has_begun):
                 pair = sorted([self._own, each], key=lambda status: status.precedence)
@@ -316,12 +388,14 @@ class Agent:
                     raise _refusal(found, ends_job=True)
 
     def _end_with_failed_host(self, others: Statuses) -> None:
+        """Raises the error of another host that has failed, unless that is a newcomer to a job that has begun."""
         has_begun = rendezvous.has_begun([self._own, *others.values()])
         for each in others.values():
             if each.phase == "failed" and (each.num_rounds or not has_begun):
                 raise _failure_of(each)
 
     def _leave_if_unwanted(self, others: Statuses) -> None:
+        """Raises `_ExitError` if another host has refused this one, or has finished before this one could join."""
         for each in others.values():
             if reason := each.refusals.get(self._own.member.attempt_id):
                 raise _refusal(f"this host is left out, because {reason}")
@@ -332,7 +406,7 @@ class Agent:
 
     def _enter_group(self, script: Script, group: WorkerGroup) -> None:
         """Completes a rendezvous. The right to upload is settled before the script goes on."""
-        known = [self._network.last_status(name) or status for name, (status, _) in self._seen.items()]
+        known = [self._network.last_status(name) or status for name, status in self._seen.items()]
         members = rendezvous.statuses_of(group, [self._own, *known])
         self._partners.update(each.identity for each in members)
         self._folder.remove_notes()
@@ -346,7 +420,8 @@ class Agent:
             electorate=electorate,
             is_apart=bool(self._missing_voters),
         )
-        if (warning := rendezvous.differing_options(members)) not in ("", self._warning_of_options):
+        warning = rendezvous.differing_options(members)
+        if warning and warning != self._warning_of_options:
             self._warning_of_options = warning
             self._say(warning)
         self._assign_ranks(script, group)
@@ -357,7 +432,11 @@ class Agent:
         return listed([each.label for each in self._missing_voters], "and")
 
     def _assign_ranks(self, script: Script, group: WorkerGroup) -> None:
-        if self._own.resumption == "none":
+        """Numbers the group's processes, and tells those on this host their ranks, which lets them train.
+
+        For example, if the members have 2 and 3 processes, the first has ranks 0 and 1, and the second 2, 3 and 4.
+        """
+        if self._own.resumption == "none":  # A lost host would end the job, so an outage gets more time.
             self._network.patience_seconds = outage.given_seconds() or outage.DEFAULT_SECONDS
         labels = dict(zip((each.name for each in group), rendezvous.labels_of(group), strict=True))
         workers = [
@@ -369,13 +448,21 @@ class Agent:
         for rank, worker in enumerate(workers):
             if worker.host == self._network.name:
                 script.assign(worker.local_rank, RendezvousInfo(run_id, rank, hosts))
-        ranks = f", with {len(workers)} processes" * (len(workers) > len(group))
-        self._say(f"training on {listed(labels.values(), 'and')}{' alone' * (len(group) == 1)}{ranks}")
+        line = f"training on {listed(labels.values(), 'and')}"
+        if len(group) == 1:
+            line += " alone"
+        if len(workers) > len(group):
+            line += f", with {len(workers)} processes"
+        self._say(line)
 
     # -- during training -------------------------------------------------------------------------------------------
 
     def _train(self, script: Script) -> None:
-        """Watches the worker group, and returns when the script has finished or has stopped for a restart."""
+        """Watches the worker group, and returns when the script has finished, or has stopped for a restart or a signal.
+
+        Once there is a reason to stop, it interrupts the script and waits until the ranks have saved. It then raises
+        `_ExitError` if a member has failed, or if the script cannot resume or has crashed too often.
+        """
         stop = _Stop()
         for others in self._ticks(script):
             if script.has_finished:
@@ -399,7 +486,8 @@ class Agent:
         """Adds any new error, lost rank or reason to `stop`, and tells the other hosts."""
         if stop.error is None:
             # After an interruption, an exit code is no error.
-            stop.error = self._error(script.reported_failure if stop.reason else script.failure)
+            own_failure = script.reported_failure if stop.reason else script.failure
+            stop.error = self._error_in_group(own_failure)
             if stop.error is not None:
                 self._publish_failure(stop.error.failed)
         lost_rank = self._own_crash(script) or self._lost_member(others)
@@ -413,26 +501,28 @@ class Agent:
             self._say(stop.reason)
 
     def _count_lost_members(self) -> None:
-        """Notes a failure for each member that has gone without a goodbye."""
+        """Notes a failure for each member that has disappeared without announcing it."""
         gone = list(filter(self._is_gone, self._own.group))
-        if 2 * len(gone) > len(self._own.group):  # It is this host whose link has failed.
+        # If most members are gone, it is probably this host's own link that has failed.
+        if 2 * len(gone) > len(self._own.group):
             return
         for member in gone:
             if member.name in self._seen and not self._network.has_departed(member.name):
-                status, _ = self._seen[member.name]
+                status = self._seen[member.name]
                 self._failures[status.identity].append(time.monotonic())
 
-    def _error(self, own: Failed | None) -> _ExitError | None:
+    def _error_in_group(self, own: Failed | None) -> _ExitError | None:
+        """Returns the error for this host's failure `own`, or else for another member's, or None if none has failed."""
         if own is not None:
             return _ExitError(own, ends_job=True)
-        members = (self._seen[each.name][0] for each in self._own.group if each.name in self._seen)
+        members = (self._seen[each.name] for each in self._own.group if each.name in self._seen)
         return next((_failure_of(each) for each in members if each.phase == "failed"), None)
 
     def _is_gone(self, member: Member) -> bool:
         """Returns whether a member is out of reach for good. A closed connection gets time to be made again."""
         if member == self._own.member or member.name in self._network.statuses():
             return False
-        _, seen_at = self._seen.get(member.name, (None, 0.0))
+        seen_at = self._seen_at.get(member.name, 0.0)
         return self._network.has_departed(member.name) or time.monotonic() > seen_at + _SECONDS_TO_RECONNECT
 
     def _own_crash(self, script: Script) -> str:
@@ -450,20 +540,30 @@ class Agent:
         for member, label in zip(group, rendezvous.labels_of(group), strict=True):
             if self._is_gone(member):
                 return f"{label} is lost"
-            its = others.get(member.name)
-            if its and (its.member != member or (its.phase != "ready" and its.group != group)):
+            status = others.get(member.name)
+            if status is None:  # It may still reconnect.
+                continue
+            has_restarted = status.member != member
+            # A member that is still ready may not have seen yet that the group is agreed.
+            has_other_group = status.phase != "ready" and status.group != group
+            if has_restarted or has_other_group:
                 return f"{label} has left the worker group"
         return ""
 
     def _planned_stop(self, script: Script, others: Statuses) -> str:
-        """Returns a line that says why the group should stop although all its members may answer, or ""."""
+        """Returns a line that says why the group should stop in good order, or "".
+
+        The reasons are a signal, a member that is stopping, and a host that may join. It raises `_ExitError` if this
+        group has to give way to another one after a partition.
+        """
         group = self._own.group
         if self._signals:
             return "stopping. A second signal ends the script at once"
         for member, label in zip(group, rendezvous.labels_of(group), strict=True):
-            if (its := others.get(member.name)) and its.phase == "stopping" and its.group == group:
+            status = others.get(member.name)
+            if status and status.phase == "stopping" and status.group == group:
                 return self._lost_member(others) or f"{label} has stopped its script"
-        if group[0] != self._own.member:
+        if not self._is_first_in(group):  # Only the first host decides about newcomers.
             return ""
         for each in others.values():
             if rendezvous.has_to_leave(self._own, each):
@@ -473,6 +573,7 @@ class Agent:
         return ""
 
     def _admits(self, newcomer: Status, script: Script) -> bool:
+        """Returns whether the group should restart to take in a newcomer. If not, it tells the newcomer why, once."""
         if newcomer.member.attempt_id in self._own.refusals:
             return False
         num_failures = self._recent_failures(newcomer.identity)
@@ -484,11 +585,13 @@ class Agent:
         return not reason
 
     def _recent_failures(self, identity: str) -> int:
+        """Returns how often a host has failed in the last `_SECONDS_TO_FORGIVE`."""
         return sum(time.monotonic() < each + _SECONDS_TO_FORGIVE for each in self._failures[identity])
 
     def _count_crash(self) -> None:
-        self._failures[""].append(time.monotonic())
-        if self._recent_failures("") >= MAX_FAILURES:
+        """Notes a crash of this host's script, and raises `_ExitError` if there have been too many recently."""
+        self._failures[_THIS_HOST].append(time.monotonic())
+        if self._recent_failures(_THIS_HOST) >= MAX_FAILURES:
             raise _refusal(
                 f"the script has been killed or has crashed {MAX_FAILURES} times on this host, which leaves the job: "
                 "check whether it has run out of memory"
@@ -497,6 +600,7 @@ class Agent:
     # -- the end ---------------------------------------------------------------------------------------------------
 
     def _leave_if_signalled(self) -> None:
+        """Raises `_SignalledError` if a signal has arrived. Its message says whether the job goes on or can resume."""
         if not self._signals:
             return
         self._await_stop_of_others()
@@ -505,10 +609,11 @@ class Agent:
             line += f". The job goes on with {listed(others, 'and')}. Until it has finished, the same command resumes"
         elif self._folder.has_states:
             line += ". The same command resumes"
-        raise _SignalledError(Failed(line, 128 + self._signals[0], is_printed=False), ends_job=False)
+        exit_code = 128 + self._signals[0]  # Shells report a signal in the same way.
+        raise _SignalledError(Failed(line, exit_code, is_printed=False), ends_job=False)
 
     def _await_stop_of_others(self) -> None:
-        """Waits briefly, so that a host can tell a stop of the whole job from its own. A second signal ends that."""
+        """Waits briefly to learn whether the user is stopping the other hosts too. A second signal ends the wait."""
         if not self._hosts_that_go_on():
             return
         self._publish(is_leaving=True)
@@ -528,7 +633,10 @@ class Agent:
         ]
 
     def _finish(self, script: Script) -> None:
-        """Waits while other members may need this host's messages or its relay, and deletes the states."""
+        """Announces that the script has finished, waits for the other members, and deletes the saved states.
+
+        The agent stays because the others may still need its messages, or reach each other only through this host.
+        """
         lacks_upload = script.upload_ban.has_stopped_upload
         self._publish(phase="finished", lacks_upload=lacks_upload)
         group = self._own.group
@@ -539,14 +647,16 @@ class Agent:
         for others in self._ticks():
             if self._signals or all(each.group != group for each in rendezvous.active(others.values())):
                 break
-        members = rendezvous.statuses_of(group, [self._own, *(status for status, _ in self._seen.values())])
+        members = rendezvous.statuses_of(group, [self._own, *self._seen.values()])
         # A script that only uploads has no other copy of its model, and the members may share one folder.
         if not any(each.lacks_upload for each in members):
             self._folder.remove_states()
+        # An absent host may still have a state, from which it must not resume the finished job unnoticed.
         if len(group) < max(len(self._partners), len(self._network.listed)):
             self._folder.add_note(self._folder.finished_note)
 
     def _finished_apart(self, *, lacks_upload: bool) -> str:
+        """Returns the last line of a group that was not allowed to upload, with advice if an upload was left out."""
         line = f"finished apart from {self._absent_hosts()}, where the job may have gone on too"
         if not lacks_upload:
             return line
@@ -556,10 +666,12 @@ class Agent:
         return f"{line}upload the files that the script has saved here, as with `hf upload`"
 
     def _publish_failure(self, failed: Failed) -> None:
+        """Enters the phase "failed", and sends the end of the error's text to the other hosts."""
         text = failed.message[-_MAX_ERROR_LENGTH:].encode(errors="replace").decode()
         self._publish(phase="failed", error=text, exit_code=failed.exit_code)
 
     def _report(self, error: _ExitError) -> None:
+        """Shows why this host ends, and tells the others either that it leaves or that the job has failed."""
         if isinstance(error, _SignalledError):
             self._terminal.show_stop(error.failed.message)
         else:
@@ -577,6 +689,7 @@ class Agent:
 
 
 def _failure_of(other: Status) -> _ExitError:
+    """Returns the error that ends this host because another has failed. It names the host that reported it first."""
     is_named = " (reported by " in other.error
     text = other.error if is_named else f"{other.error} (reported by {other.member.label})"
     return _ExitError(Failed(text, other.exit_code or 1, is_printed=False), ends_job=True, is_own=False)

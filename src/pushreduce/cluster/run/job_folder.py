@@ -8,17 +8,22 @@ from pathlib import Path
 
 
 class JobFolder:
-    """The notes are empty files beside the folder. They only improve messages, so a read-only disk may lack them."""
+    """The folder with a command's saved states, and the notes beside it.
+
+    A note is an empty file that tells the next start how this one has ended. The job works without notes, so a failure
+    to write one, as on a read-only disk, is ignored.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.left_note = path.with_suffix(".left")
-        """It says that this host has left while others went on."""
+        """The note that this host has left the job while others went on."""
         self.finished_note = path.with_suffix(".finished")
-        """It says that this host has finished the job without a host that may still have a state."""
+        """The note that this host has finished the job in the absence of a host that may still have a state."""
 
     @property
     def has_states(self) -> bool:
+        """Whether the folder holds anything but hidden files."""
         return any(self.path.glob("[!.]*"))
 
     def add_note(self, note: Path) -> None:
@@ -32,6 +37,7 @@ class JobFolder:
                 note.unlink()
 
     def remove_states(self) -> None:
+        """Deletes the folder, and `.pushreduce/` too if that is then empty."""
         shutil.rmtree(self.path, ignore_errors=True)  # Hosts may share it.
         with suppress(OSError):  # Other commands may have their folders there.
             self.path.parent.rmdir()

@@ -20,52 +20,69 @@ from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.communication.runtime.job import job_facts
 
 _SECONDS_TO_LIST_GPUS = 60
-_OF_OPTIONS = (".yaml", ".yml", ".toml", ".json", ".sh")
-_MAX_BYTES_OF_OPTIONS = 1 << 20
+_CONFIG_SUFFIXES = (".yaml", ".yml", ".toml", ".json", ".sh")
+_MAX_CONFIG_BYTES = 1 << 20
+"""The size above which a file in the command is taken for data, and not for a configuration file."""
 _OPTION = re.compile(
     r"(?:(?P<long>--[A-Za-z][\w.-]*)(?:=|$)|(?P<short>-[A-Za-z]{1,3})(?:=|$)|(?P<letter>-[A-Za-z]))(?P<value>.*)",
     re.ASCII | re.DOTALL,
 )
+"""The pattern of an option and any value in the same word, as in `--lr`, `--lr=0.1`, `-lr=0.1` and `-j4`."""
 _SECRET_OPTION = re.compile("token|key|secret|password", re.IGNORECASE)
 _ASSIGNMENT = re.compile(r"\+*(?P<name>[A-Za-z_][\w.]*)=[^=]", re.ASCII)
-"""Hydra and LLaMA-Factory take options in this form."""
+"""The pattern of an option in the form `name=value`, which Hydra and LLaMA-Factory use."""
 _LAUNCHERS = ("torchrun", "mpirun", "mpiexec", "horovodrun", "deepspeed", "srun")
 
 
 @dataclass(frozen=True)
 class Options:
+    """The parsed command line of `pushreduce run`, and the digests by which commands are compared."""
+
     hosts: str | Place
+    """The user's list of hosts, or this host's place in the job if a launcher knows the network."""
     words: Sequence[str]
     """The command of one rank."""
     arguments: Sequence[str]
-    """Its words after the script."""
+    """The script's own arguments, which are the end of `words`."""
     typed: str
-    """The user's words before that command."""
+    """The words that the user has typed before the script's command, for messages."""
     gpus: Sequence[str]
+    """The values of CUDA_VISIBLE_DEVICES that each select one of this host's GPUs."""
     num_ranks: int
+    """The number of processes to start on this host."""
     min_hosts: int
+    """The number of hosts that must be present for the job to begin."""
     script_resumes: bool
+    """Whether the user has said that the script loads its own checkpoints after a restart."""
     seed: int
     algorithm: str | None
+    """The algorithm that the user has named, if any."""
     settings: dict[str, Any]
+    """The algorithm's settings, from --setting."""
     is_ddp: bool = False
+    """Whether the script is written for DDP, and not for one GPU."""
     job_id: str = ""
-    """See `Assignment`."""
+    """A name that a launcher keeps until the job has finished, however often it starts the agents."""
 
     @cached_property
     def folder(self) -> Path:
-        """Where the command keeps its states. Other options must not resume from them, even if they are in a file."""
+        """The folder in which the command keeps the states from which it resumes.
+
+        Its name is a digest of the command, the seed and the configuration files, so that a job with other options does
+        not resume from these states.
+        """
         contents = [content for _, content in self._files_of_options]
         return Path(".pushreduce", digest(ascii([self.words, self.seed, contents]).encode())).absolute()
 
     @property
     def command_id(self) -> str:
         """A digest of the script's words, without the path at which this host has found its program."""
-        return digest(ascii([os.path.basename(self.words[0]).rstrip("0123456789."), self.words[1:]]).encode())
+        program = os.path.basename(self.words[0]).rstrip("0123456789.")  # python3.12 counts as python.
+        return digest(ascii([program, self.words[1:]]).encode())
 
     @property
     def command_facts(self) -> dict[str, str]:
-        """What else the name of `folder` depends on, by the words that name it in a message."""
+        """The inputs to the name of `folder` that `command_id` leaves out, by the words that name them in a message."""
         files = {f"the file {name}": digest(content) for name, content in self._files_of_options}
         return {**files, "the path of the program": ascii(self.words[0]), job_facts.SEED: str(self.seed)}
 
@@ -82,21 +99,34 @@ class Options:
     @cached_property
     def _files_of_options(self) -> list[tuple[str, bytes]]:
         """The name and the content of each configuration file in the command, as it was at the start."""
-        names = (each.rpartition("=")[2] for each in self.words)
-        files = [Path(each) for each in names if each.endswith(_OF_OPTIONS) and os.path.isfile(each)]
-        small = [each for each in files if each.stat().st_size <= _MAX_BYTES_OF_OPTIONS]
-        return [(ascii(str(each))[1:-1], each.read_bytes()) for each in small]
+        names = (each.split("=")[-1] for each in self.words)  # A word may be `--config=a.yaml`.
+        files = [Path(each) for each in names if each.endswith(_CONFIG_SUFFIXES) and os.path.isfile(each)]
+        small = [each for each in files if each.stat().st_size <= _MAX_CONFIG_BYTES]
+        return [(_escaped(str(each)), each.read_bytes()) for each in small]
+
+
+def _escaped(text: str) -> str:
+    """Returns the text as `ascii` escapes it, without the quotes around it."""
+    return ascii(text)[1:-1]
 
 
 def _values_by_option(words: Sequence[str]) -> dict[str, list[str]]:
-    """Groups a script's words by the names of their options. A value must not pass for a name, as it may be secret."""
+    """Groups a script's arguments by the names of their options.
+
+    For example, `data --lr=0.1 --fp16` gives `{"argument 1": ["data"], "--lr": ["0.1"], "--fp16": []}`.
+
+    The names are shown in messages, so a secret must not be taken for one. The word after an option such as `--token`
+    therefore counts as its value even if it begins with a single dash.
+    """
     values: dict[str, list[str]] = {}
     option = ""
     for index, word in enumerate(words):
         is_awaited_secret = _SECRET_OPTION.search(option) and not values[option] and not word.startswith("--")
         if not is_awaited_secret and (found := _OPTION.fullmatch(word)):
             option = found["long"] or found["short"] or found["letter"]
-            values.setdefault(option, []).extend(filter(None, [found["value"]]))
+            values.setdefault(option, [])
+            if found["value"]:
+                values[option].append(found["value"])
         elif option:
             values[option].append(word)
         elif found := _ASSIGNMENT.match(word):
@@ -107,6 +137,7 @@ def _values_by_option(words: Sequence[str]) -> dict[str, list[str]]:
 
 
 def is_launcher(program: str) -> bool:
+    """Returns whether a program starts several ranks itself, as torchrun does."""
     return os.path.basename(program) in _LAUNCHERS
 
 
@@ -143,6 +174,5 @@ def visible_gpus() -> list[str]:
         )
     except subprocess.TimeoutExpired:
         raise UsageError("nvidia-smi does not answer: name the GPUs in CUDA_VISIBLE_DEVICES") from None
-    return [
-        str(index) for index in range(sum(line.startswith("GPU ") for line in listing.stdout.splitlines()))
-    ]
+    num_gpus = sum(line.startswith("GPU ") for line in listing.stdout.splitlines())
+    return [str(index) for index in range(num_gpus)]

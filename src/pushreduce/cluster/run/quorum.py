@@ -3,6 +3,9 @@
 The voters are the hosts of the last group that could upload. A new group may upload if it has more than half of them,
 or exactly half including the first. Voters that have announced their leaving do not count. Two sides of a partition
 cannot both meet that condition.
+
+For example, if the voters A, B, C and D split into A, B and C, D, only the side of A may upload. If they split into A
+and B, C, D, only the three may.
 """
 
 from __future__ import annotations
@@ -28,12 +31,12 @@ class Electorate(Struct, frozen=True, array_like=True):
     """The hosts of a worker group that could upload, in its order. There are none before the first rendezvous."""
 
     number: Count = 0
-    """It grows with each such group."""
+    """The serial number of the electorate, by which hosts tell which of two is the later one."""
     voters: tuple[Voter, ...] = ()
 
 
 def missing_voters(electorate: Electorate, group: Sequence[Voter], leavers: Collection[str]) -> list[Voter]:
-    """Returns the absent voters if they might upload themselves, and none if `group` may.
+    """Returns the absent voters because of which `group` must not upload, or an empty list if it may upload.
 
     Args:
         leavers: the names of the agents that have announced that they leave the job.

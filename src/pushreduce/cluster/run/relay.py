@@ -18,11 +18,13 @@ import termios
 import tty
 from contextlib import suppress
 
-_STDIN, _STDOUT, _STDERR = 0, 1, 2
+_STDIN = 0
+_STDOUT = 1
+_STDERR = 2
 _CHUNK_BYTES = 1 << 16
 _WINDOW_SIZE_BYTES = 8
 _SECONDS_TO_DRAIN = 1.0
-"""The relay may have to stay longer, for a child of the script that is still uploading."""
+"""The longest wait for a relay to end. It may live on, for a child of the script that is still uploading."""
 
 
 class Outputs:
@@ -38,7 +40,10 @@ class Outputs:
             self.stderr = self._in_front_of(_STDERR)
 
     def _in_front_of(self, target: int) -> int:
-        """Returns a descriptor that leads to `target`. It is a terminal if that is one, for progress bars' sake."""
+        """Returns a new descriptor whose output reaches `target`, through a relay unless that is a regular file.
+
+        If `target` is a terminal, the descriptor is one too, so that the script still draws its progress bars.
+        """
         if stat.S_ISREG(os.fstat(target).st_mode):
             return os.dup(target)
         if os.isatty(target):
@@ -68,21 +73,24 @@ class Outputs:
 
 
 def _copy_window_size(source: int, target: int) -> None:
+    """Gives the terminal `target` as many rows and columns as the terminal `source` has."""
     with suppress(OSError):  # They may be pipes, or the terminal may have been closed.
-        fcntl.ioctl(
-            target, termios.TIOCSWINSZ, fcntl.ioctl(source, termios.TIOCGWINSZ, bytes(_WINDOW_SIZE_BYTES))
-        )
+        window_size = fcntl.ioctl(source, termios.TIOCGWINSZ, bytes(_WINDOW_SIZE_BYTES))
+        fcntl.ioctl(target, termios.TIOCSWINSZ, window_size)
 
 
 def _write(data: bytes) -> None:
+    """Writes all of `data` to the standard output, and waits while that is full."""
     while data:
         try:
-            data = data[os.write(_STDOUT, data) :]
+            num_written = os.write(_STDOUT, data)
+            data = data[num_written:]
         except BlockingIOError:  # Another program that shares the output has made it non-blocking.
             select.select([], [_STDOUT], [])
 
 
 def _relay() -> None:
+    """Copies the standard input to the standard output until the input ends. This is the relay's main function."""
     # A machine's shutdown signals every process, and the script saves then.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)

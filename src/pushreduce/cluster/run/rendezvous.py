@@ -20,9 +20,11 @@ from pushreduce.communication.runtime.job import job_facts
 from pushreduce.settings.error_text import listed, numbered
 
 MAX_RANKS = 64
+"""The most processes that one host may have."""
 MAX_FAILURES = 3
+"""The number of crashes or losses within an hour after which a host is left out."""
 _SECONDS_TO_REGROUP = 10.0
-"""What a restart takes beyond the script's start-up: saving, fetching, and `auto`'s measurements."""
+"""The time that a restart takes beyond the script's start-up, for saving, fetching, and `auto`'s measurements."""
 
 Phase = Literal["waiting", "loading", "ready", "training", "stopping", "finished", "failed"]
 """The state of a host's agent.
@@ -59,14 +61,14 @@ WorkerGroup = tuple[Member, ...]
 
 
 class Status(Struct, frozen=True):
-    """What a host's agent publishes to all others."""
+    """The state of one host, which its agent publishes to all others."""
 
     member: Member
     identity: Name
     """A name for the host that, unlike the member's, stays the same if its command is started again."""
     phase: Phase = "waiting"
     position: Count = 0
-    """The host's index in the user's list. Other hosts come last."""
+    """The host's index in the user's list. Hosts that are not listed come last."""
     num_rounds: Count = 0
     """The number of rendezvous that the host has completed. If there are none, it is a newcomer."""
     reports: bool = False
@@ -74,10 +76,11 @@ class Status(Struct, frozen=True):
     is_leaving: bool = False
     """Whether the host has said that it will not take part in another round, as after a signal."""
     facts: dict[str, str] = {}
-    """What must be the same on all hosts. See `job_facts`."""
+    """The values that must be the same on all hosts, by the words that name them in a message. See `job_facts`."""
     options: dict[str, str] = {}
-    """A digest of the value of each option of the script. These may differ."""
+    """A digest of the value of each option of the script. A difference between hosts only causes a warning."""
     resumption: Resumption = "none"
+    """How the script continues after a restart: not at all, from its checkpoints, or from a state saved on demand."""
     group: WorkerGroup = ()
     """The worker group that a ready host proposes, or with which the host trains."""
     refusals: dict[Name, str] = {}
@@ -93,12 +96,18 @@ class Status(Struct, frozen=True):
     finished_note: str = ""
     """The file which says that the host has finished the command's job without some other host, if it exists."""
     error: str = ""
+    """The error's text, if the host has failed."""
     exit_code: Annotated[int, Meta(ge=0, le=255)] = 0
 
     @property
     def precedence(self) -> tuple[bool, bool, int, int, str]:
-        """The key that sorts a group. Rank 0 should be the host that reports and has all the trainer's checkpoints."""
-        return not self.num_rounds, not self.reports, -self.num_rounds, self.position, self.member.name
+        """The key by which the members of a group are sorted, smallest first.
+
+        Rank 0 should be on the host that reports and has all the trainer's checkpoints. Newcomers therefore come last.
+        Otherwise, a host that reports comes first, then those with more rounds, and then the user's list decides.
+        """
+        is_newcomer = self.num_rounds == 0
+        return is_newcomer, not self.reports, -self.num_rounds, self.position, self.member.name
 
 
 def active(statuses: Collection[Status]) -> list[Status]:
@@ -107,11 +116,16 @@ def active(statuses: Collection[Status]) -> list[Status]:
 
 
 def has_begun(statuses: Collection[Status]) -> bool:
+    """Returns whether the job has begun, which means that one of these hosts has completed a rendezvous."""
     return any(each.num_rounds for each in statuses)
 
 
 def proposal(own: Status, others: Collection[Status], min_hosts: int) -> WorkerGroup:
-    """Returns the group that a ready host wants, or none while it has to wait."""
+    """Returns the worker group that a ready host proposes, or () while it has to wait.
+
+    The first round needs all active hosts, and at least `min_hosts`. A later round needs those that have trained, and
+    takes in ready newcomers too if the script can hand over its state. All members must have the same facts.
+    """
     hosts = active([own, *others])
     is_first_round = not has_begun(hosts)
     # Hosts that have trained do not wait while a newcomer loads its model.
@@ -127,16 +141,17 @@ def proposal(own: Status, others: Collection[Status], min_hosts: int) -> WorkerG
 
 
 def agreed_group(own: Status, others: Mapping[str, Status]) -> WorkerGroup:
-    """Returns the group with which a ready host now trains, if any."""
+    """Returns the group with which a ready host now trains, or () if there is no agreement yet.
+
+    That is a group which includes this host and in which another already trains, or else this host's proposal once all
+    its members propose the same.
+    """
     for each in others.values():
         if each.phase == "training" and own.member in each.group:
             return each.group
     partners = (others.get(each.name) for each in own.group if each != own.member)
-    return (
-        own.group
-        if all(each and each.phase == "ready" and each.group == own.group for each in partners)
-        else ()
-    )
+    all_agree = all(each and each.phase == "ready" and each.group == own.group for each in partners)
+    return own.group if all_agree else ()
 
 
 def statuses_of(group: WorkerGroup, known: Collection[Status]) -> list[Status]:
@@ -146,7 +161,10 @@ def statuses_of(group: WorkerGroup, known: Collection[Status]) -> list[Status]:
 
 
 def election(group: WorkerGroup, known: Collection[Status]) -> tuple[Electorate, list[Voter]]:
-    """Returns the electorate of the next round, and the absent voters because of which a new group must not upload.
+    """Decides by the rule in `quorum` whether a new group may upload.
+
+    If it may, the result is the group as the new electorate, and an empty list. Otherwise, it is the previous
+    electorate, and the voters that the group lacks. If a member has already found that it may, that result is adopted.
 
     Args:
         known: the last status of every host that this one has seen, including its own.
@@ -187,15 +205,16 @@ def finished_before(statuses: Collection[Status]) -> str:
     late = next((each for each in statuses if each.state_folder and not each.finished_note), None)
     if finished is None or late is None or has_begun(statuses):
         return ""
-    labels = labels_of([finished.member, late.member])
+    finished_host, late_host = labels_of([finished.member, late.member])
     return (
-        f"{labels[0]} has finished this job without {labels[1]}: take the model from {labels[0]}. To train again and "
-        f"replace it, delete {late.state_folder} on {labels[1]}. To resume that state instead, delete "
-        f"{finished.finished_note} on {labels[0]}"
+        f"{finished_host} has finished this job without {late_host}: take the model from {finished_host}. "
+        f"To train again and replace it, delete {late.state_folder} on {late_host}. "
+        f"To resume that state instead, delete {finished.finished_note} on {finished_host}"
     )
 
 
 def unreliability(num_failures: int) -> str:
+    """Returns the reason to leave out a host that has recently been lost this often, or "" if it may join."""
     if num_failures < MAX_FAILURES:
         return ""
     return f"it has been lost {num_failures} times within an hour: repair it or its link"
@@ -204,7 +223,16 @@ def unreliability(num_failures: int) -> str:
 def obstacle(
     own: Status, newcomer: Status, num_failures: int, seconds_left: float, start_up_seconds: float
 ) -> str:
-    """Returns why a group that trains does not restart for a newcomer, or "". All ranks count as equally fast."""
+    """Returns why a group that is training should not restart for a newcomer, or "" if it should.
+
+    The newcomer must save more time than the restart costs, where all ranks count as equally fast. For example, one
+    rank that joins three with 400 s left saves 100 s.
+
+    Args:
+        num_failures: how often the newcomer has recently been lost.
+        seconds_left: the time that the job would still take without the newcomer.
+        start_up_seconds: the time that the script needs to become ready.
+    """
     if found := difference(own, newcomer):
         return found
     if own.resumption != "on demand":
@@ -216,7 +244,8 @@ def obstacle(
         return found
     num_new = newcomer.member.num_ranks
     saved_seconds = seconds_left * num_new / (num_new + sum(each.num_ranks for each in own.group))
-    if saved_seconds < (cost := start_up_seconds + _SECONDS_TO_REGROUP):
+    cost = start_up_seconds + _SECONDS_TO_REGROUP
+    if saved_seconds < cost:
         return (
             f"it would save about {saved_seconds:.0f} s, and a restart takes {cost:.0f} s: take the model from another "
             "host when the job has ended"
@@ -228,16 +257,21 @@ def wants_to_join(other: Status, group: WorkerGroup) -> bool:
     """Returns whether a host waits to join `group`, or leads another that has trained apart during an outage."""
     if other.phase in ("training", "stopping"):
         are_apart = {each.name for each in group}.isdisjoint(each.name for each in other.group)
-        return are_apart and other.group[:1] == (other.member,)
+        leads_its_group = bool(other.group) and other.group[0] == other.member
+        return are_apart and leads_its_group
     return other.phase == "ready" and other.member not in group
 
 
 def has_to_leave(own: Status, other: Status) -> bool:
-    """Returns whether this host's group must end. Of two that will not join, the one that may upload goes on."""
+    """Returns whether this host's group must give way to that of `other`, after each has refused to merge.
+
+    The group that may upload goes on. If that does not decide it, the larger one does, and then `precedence` decides.
+    """
     is_mutual = own.member.attempt_id in other.refusals and other.member.attempt_id in own.refusals
     first = min(own, other, key=lambda each: (each.is_apart, -len(each.group), each.precedence))
     return is_mutual and first is other
 
 
 def labels_of(members: Sequence[Member]) -> list[str]:
+    """Returns the members' names for messages. Equal ones are numbered, as in "vm" and "vm (2)"."""
     return numbered([each.label for each in members])

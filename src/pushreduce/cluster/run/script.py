@@ -38,12 +38,19 @@ from pushreduce.integrations.attached import UNATTACHED, with_startup_folder
 from pushreduce.integrations.ddp.request import Position, Request
 from pushreduce.settings.section import BAD_INPUT
 
-_OF_LAUNCHERS = (
-    *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
-    *("PMI_SIZE", "OMPI_COMM_WORLD_SIZE"),
+_LAUNCHER_VARIABLES = (
+    "RANK",
+    "WORLD_SIZE",
+    "LOCAL_RANK",
+    "LOCAL_WORLD_SIZE",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+    "PMI_SIZE",
+    "OMPI_COMM_WORLD_SIZE",
 )
-"""A platform may have set them, but the script must see one process."""
+"""The variables that the script does not inherit. If a platform has set them, it would expect other processes."""
 _SECONDS_FOR_LAST_WORDS = 0.2
+"""The time that a process's last message is given to arrive after the process has exited."""
 _SECOND_PROCESS = (
     "error: the command trains in more than one process: give pushreduce run one for a single GPU"
 )
@@ -54,51 +61,78 @@ _WITHOUT_GROUP = (
 
 @dataclass
 class _Rank:
+    """One process of the script, and what it has told the agent.
+
+    A process sends `Ready` when it connects. It later sends `Ending` if the script has returned, `Stopped` if it was
+    interrupted and has saved, or `Failed` after an error.
+    """
+
     process: subprocess.Popen[bytes]
     ready: Ready | None = None
+    """The process's `Ready` message, or None if it has not connected yet."""
     utilisation: Utilisation | None = None
     is_ending: bool = False
+    """Whether the process has sent `Ending`, so that a positive exit code is the script's own and no crash."""
     has_stopped: bool = False
+    """Whether the process has sent `Stopped` or `Failed`, and so has nothing left to save."""
     exited_at: float = math.inf
+    """The time at which the agent first saw that the process had exited."""
 
     @property
     def exit_code(self) -> int | None:
-        """It is None for a moment longer, during which the process's last message arrives."""
-        return (
-            self.process.returncode if time.monotonic() > self.exited_at + _SECONDS_FOR_LAST_WORDS else None
-        )
+        """The process's exit code, or None while it runs or its last message may still arrive."""
+        if time.monotonic() > self.exited_at + _SECONDS_FOR_LAST_WORDS:
+            return self.process.returncode
+        return None
 
     @property
     def has_crashed(self) -> bool:
-        """A wrapper such as `accelerate launch` turns its child's death by a signal into an ordinary exit code."""
+        """Whether a signal has killed the process, or it has connected and then exited with an error without `Ending`.
+
+        The second case is for wrappers such as `accelerate launch`, which turn their child's death by a signal into an
+        ordinary exit code.
+        """
         code = self.exit_code or 0
         return code < 0 or (code > 0 and self.ready is not None and not self.is_ending)
 
 
 class Script:
-    """The processes of the script. `update` notes what they have said or done.
+    """The processes of one start of the script on this host.
 
     A script for one GPU starts at once, and waits for the rendezvous when it begins to train. One for DDP reads its
     rank in its first lines, and so starts only when `assign` gives it that.
+
+    The agent calls `update` regularly, and reads the properties. Once the script is `ready` and the hosts have formed a
+    group, it calls `assign` for each process. It calls `close` after any of these outcomes:
+
+    - `has_finished`: all processes have exited with code 0.
+    - `failure`: the script has an error, which another start would only repeat.
+    - `has_crashed`: a process has been killed, so another start may succeed.
+    - `has_stopped`: the processes have saved what they can after `interrupt`.
     """
 
     def __init__(self, options: Options, network: EncryptedNetwork, socket: str, *, reports: bool) -> None:
         self.switchboard = Switchboard(network, socket)
         self.seconds_left = math.inf
+        """The script's latest estimate of the remaining training time."""
         self.start_up_seconds = 0.0
+        """The time from the start until the latest process became ready."""
         self.reported_failure: Failed | None = None
+        """The error that the processes' messages have shown, if any. Unlike `failure`, it ignores exit codes."""
         self._started_at = time.monotonic()
         self._interruption: Interruption | None = None
         self._was_terminated = False
+        """Whether a process has stopped although the agent had not interrupted it."""
         self.upload_ban = UploadBan(socket)
         self.upload_ban.lift()
         self._outputs = Outputs()
         self._options = options
         self._socket = socket
         self._ranks: list[_Rank] = []
-        for local_rank in () if options.is_ddp else range(options.num_ranks):
-            variables = _for_one_gpu(options, socket, local_rank, reports=reports and local_rank == 0)
-            self._start(variables)
+        if not options.is_ddp:
+            for local_rank in range(options.num_ranks):
+                variables = _for_one_gpu(options, socket, local_rank, reports=reports and local_rank == 0)
+                self._start(variables)
 
     def assign(self, local_rank: int, info: RendezvousInfo) -> None:
         """Gives a process its rank. Call it for the local ranks in their order."""
@@ -107,6 +141,7 @@ class Script:
             self._start(_for_ddp(self._options, self._socket, Position.among(info.hosts, info.rank)))
 
     def _start(self, variables: dict[str, str]) -> None:
+        """Starts the next local rank. Only the first gets the standard input and, except under DDP, the output."""
         is_first = not self._ranks
         # In a session of its own, it does not get a Ctrl-C before it has saved its state.
         process = subprocess.Popen(
@@ -120,6 +155,7 @@ class Script:
         self._ranks.append(_Rank(process))
 
     def update(self) -> None:
+        """Notes which processes have exited, and handles the messages that have arrived from them."""
         for rank in self._ranks:
             if rank.process.poll() is not None:
                 rank.exited_at = min(rank.exited_at, time.monotonic())
@@ -128,6 +164,7 @@ class Script:
             self._note(self._ranks[local_rank], message)
 
     def _note(self, rank: _Rank, message: FromRank) -> None:
+        """Records what one message from a process says."""
         match message:
             case Ready() if rank.ready is not None:
                 self.reported_failure = Failed(_SECOND_PROCESS, BAD_INPUT, is_printed=False)
@@ -141,7 +178,8 @@ class Script:
             case Ending():
                 rank.is_ending = True
             case Stopped():
-                self._was_terminated |= self._interruption is None
+                if self._interruption is None:
+                    self._was_terminated = True
                 rank.has_stopped = True
             case Failed():
                 rank.has_stopped = True
@@ -149,9 +187,12 @@ class Script:
 
     @property
     def ready(self) -> Ready | None:
-        """The first rank's message, once all wait for the rendezvous."""
+        """The first process's `Ready` message once all have sent theirs, or else None.
+
+        A DDP script counts as ready at once, because it starts only after the rendezvous.
+        """
         if self._options.is_ddp:
-            return Ready({}, "none")
+            return Ready(facts={}, resumption="none")
         return self._ranks[0].ready if all(each.ready for each in self._ranks) else None
 
     @property
@@ -164,6 +205,7 @@ class Script:
 
     @property
     def seconds_ready(self) -> float:
+        """The time since the script became ready."""
         return time.monotonic() - self._started_at - self.start_up_seconds
 
     @property
@@ -178,7 +220,7 @@ class Script:
                 return Failed(
                     f"error: the script has ended with code {rank.exit_code}: see its output{hint}",
                     rank.exit_code,
-                    False,
+                    is_printed=False,
                 )
             if rank.exit_code == 0 and rank.ready is None:
                 cause = _WITHOUT_GROUP if self._options.is_ddp else UNATTACHED
@@ -187,6 +229,7 @@ class Script:
 
     @property
     def has_crashed(self) -> bool:
+        """Whether some process has crashed, or has been stopped by someone other than the agent."""
         return self._was_terminated or any(each.has_crashed for each in self._ranks)
 
     @property
@@ -205,13 +248,17 @@ class Script:
         return all(each.has_stopped or each.exit_code is not None or not each.ready for each in self._ranks)
 
     def interrupt(self, interruption: Interruption) -> None:
+        """Asks all processes to save and stop, unless they have just been sent the same request."""
         if interruption != self._interruption:
             self._interruption = interruption
             for local_rank in range(len(self._ranks)):
                 self.switchboard.tell(local_rank, interruption)
 
     def close(self) -> None:
-        """Kills the processes, with their children. Those of a finished script may still be uploading."""
+        """Kills the processes with their children, and closes the socket and the outputs.
+
+        The children of a process that has exited with code 0 are spared, because they may still be uploading.
+        """
         for rank in self._ranks:
             if rank.process.poll() != 0:
                 with suppress(ProcessLookupError):
@@ -222,10 +269,10 @@ class Script:
 
 
 def _for_one_gpu(options: Options, socket: str, local_rank: int, *, reports: bool) -> dict[str, str]:
-    """Returns the variables of a process that takes itself for the only one."""
+    """Returns the environment of a process that sees at most one GPU, and believes that it trains alone."""
     gpu = options.gpus[local_rank % len(options.gpus)] if options.gpus else ""
     variables = _common_variables(options, socket, local_rank, gpu, reports=reports)
-    # A script may number its labels in the order of a set.
+    # A script may number its labels in the order of a set, which must then be the same on all ranks.
     variables.setdefault("PYTHONHASHSEED", str(options.seed))
     if gpu:
         variables["CUDA_VISIBLE_DEVICES"] = gpu
@@ -244,6 +291,11 @@ def _for_ddp(options: Options, socket: str, position: Position) -> dict[str, str
 def _common_variables(
     options: Options, socket: str, local_rank: int, gpu: str, *, reports: bool
 ) -> dict[str, str]:
+    """Returns the environment that both kinds of script need.
+
+    It is the agent's own, without the job's secret and any launcher's variables. It adds the process's `Assignment`,
+    and the start-up folder through which Python loads pushreduce into the script.
+    """
     assignment = Assignment(
         socket,
         local_rank,
@@ -259,7 +311,9 @@ def _common_variables(
         options.job_id,
     )
     variables = {
-        name: value for name, value in os.environ.items() if name not in (SECRET_VARIABLE, *_OF_LAUNCHERS)
+        name: value
+        for name, value in os.environ.items()
+        if name not in (SECRET_VARIABLE, *_LAUNCHER_VARIABLES)
     }
     variables[AGENT_VARIABLE] = msgspec.json.encode(assignment).decode()
     if options.num_ranks > 1:

@@ -1,4 +1,4 @@
-"""Where an agent's messages go."""
+"""Shows an agent's messages to the user."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ class Terminal:
     starts_all_hosts = False
     """Whether the terminal starts every host of the job, so that the user needs no advice on that."""
     is_joint_start = False
-    """Whether all hosts start now and wait for each other. The first reports then, so scripts can start at once."""
+    """Whether all hosts are being started together, and wait for each other.
+
+    The first host in the list is then known to be the one that reports, so the scripts can start at once.
+    """
 
     def say(self, line: str) -> None:
         """Shows an event of the job."""
@@ -35,7 +38,7 @@ class Terminal:
             _print(failed.message)
 
     def show_status(self, status: Status) -> None:
-        """Takes the host's status whenever it has changed."""
+        """Receives the host's status whenever it has changed. Only a subclass shows it."""
 
     def update(self, network: EncryptedNetwork, utilisation: Utilisation | None) -> None:
         """Does the terminal's periodic work. The agent calls it several times a second."""

@@ -21,7 +21,11 @@ _LOCAL_RANK_VARIABLES = (
 
 
 def become_script(words: Sequence[str], algorithm: str, settings: dict[str, Any]) -> NoReturn:
-    """Replaces this process by the script, which so inherits the connection to the launcher."""
+    """Replaces this process by the script, which thereby inherits the connection to the launcher.
+
+    The script gets the variables that torchrun would set, whichever launcher has started it. A MASTER_ADDR or
+    MASTER_PORT that is already set is kept.
+    """
     job = launch.this_launch()
     variables = with_startup_folder(os.environ)
     given = {name: variables[name] for name in _ADDRESS_VARIABLES if name in variables}
@@ -35,7 +39,11 @@ def become_script(words: Sequence[str], algorithm: str, settings: dict[str, Any]
 
 
 def position_in(job: launch.Launch, environment: Mapping[str, str]) -> Position:
-    """Returns a rank's position. MPI does not number the hosts, so they are taken to be of this host's size."""
+    """Returns this rank's position in the job, in torchrun's terms.
+
+    MPI does not number the hosts, so all are taken to have as many ranks as this one. For example, with 4 ranks on this
+    host, rank 6 of 8 is on host 1 of 2. Its local rank is 2, unless the launcher names another.
+    """
     given = (environment[name] for name in _LOCAL_RANK_VARIABLES if name in environment)
     local_size = job.num_local_ranks
     if not job.has_local_size:
