@@ -15,7 +15,10 @@ COLLECTIVES = (
     "all_reduce reduce broadcast all_gather all_gather_into_tensor all_gather_single gather scatter reduce_scatter "
     "reduce_scatter_tensor reduce_scatter_single all_to_all all_to_all_single barrier monitored_barrier"
 ).split()
-"""The calls for objects are built from these. Some of the names exist only in some versions of torch."""
+"""The names of the collectives of `torch.distributed` that may be patched.
+
+The calls for objects are built from these. Some of the names exist only in some versions of torch.
+"""
 
 TARGETS = (
     "sys:exit",

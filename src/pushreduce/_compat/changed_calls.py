@@ -192,7 +192,7 @@ CALLED_IN_STEPS = {
     "training.reporting.metrics:MetricsRecord.step",
     "workloads.batches:SampleStream.request",
 }
-"""These keys of the tables take effect only once a program has used an old import path, name or signature.
+"""The keys of the tables that take effect only once a program has used an old import path, name or signature.
 
 Without one of those, no program of the releases that had the old call could get hold of the object.
 """

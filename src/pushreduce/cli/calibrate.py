@@ -70,7 +70,7 @@ class _Options(Section):
     step_seconds: float | None = None
     """The mean compute time of a step. If it is given, no step is measured."""
     step_jitter: float | None = None
-    """Its standard deviation relative to the mean. (default: 0)"""
+    """The standard deviation of a step's compute time, relative to the mean. (default: 0)"""
 
     INTERVALS: ClassVar[dict[str, str]] = {
         "budget_seconds": f"[{SMALLEST_BUDGET_SECONDS:g}, 1e6]",

@@ -72,9 +72,9 @@ class _Options(Section):
     max_workers: int = MAX_RANKS
     """The largest number of ranks to predict."""
     optimizer: Literal["sgd", "adam", "adamw", "muon"] = "sgd"
-    """It has no effect, because auto's choice is the same for all of these."""
+    """The optimizer. It has no effect, because auto's choice is the same for all of these."""
     learning_rate: float = 1e-3
-    """It has no effect, because auto's choice is the same for all rates."""
+    """The learning rate. It has no effect, because auto's choice is the same for all rates."""
     shards: Literal["iid", "dirichlet"] = "iid"
     """Whether the workers' data are IID, or non-IID with few classes each."""
     tolerance: float = field(default=TOLERANCE, metadata={"metavar": "POINTS"})
@@ -183,7 +183,10 @@ def cluster_model(arguments: argparse.Namespace) -> ClusterModel:
 
 
 def _warn_of_round_trips_in_overheads(model: ClusterModel, path: Path) -> None:
-    """Earlier releases fitted round trips as overheads. Between nearby hosts, counting them twice changes little."""
+    """Warns if the overheads of a cluster with distant hosts seem to include round trips.
+
+    Earlier releases fitted round trips as overheads. Between nearby hosts, counting them twice changes little.
+    """
     if DISTANT_LATENCY_SECONDS < model.latency_seconds <= model.average_overhead_seconds_per_doubling:
         print(
             f"warning: the overheads in {path} seem to include round trips, which the plan adds itself, so its times "

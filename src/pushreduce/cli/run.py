@@ -45,7 +45,10 @@ from pushreduce.settings.section import option
 _LIMITS = {"min_hosts": (1, MAX_HOSTS), "processes": (1, MAX_RANKS), "seed": (0, 2**32 - 1)}
 _MAX_COPY_GB = 2
 _PORTS_OF_SERVICES = (21, 22, 23, 25, 53)
-"""A firewall may leave only one of these open. Any other number up to `MAX_RANKS` counts processes."""
+"""The small numbers that are taken as ports when they follow a host's name.
+
+A firewall may leave only one of these open. Any other number up to `MAX_RANKS` counts processes.
+"""
 
 
 def build_parser() -> Parser:

@@ -111,7 +111,10 @@ def _parse(arguments: list[str]) -> tuple[Settings, ClusterModel]:
 
 
 def _batches_per_step(settings: Settings) -> float:
-    """A cluster's step time is that of one rank's batch, but an emulated step is that of a whole global batch."""
+    """Returns how many of one rank's batches make up an emulated step.
+
+    A cluster's step time is that of one rank's batch, but an emulated step is that of a whole global batch.
+    """
     if (global_batch_size := settings.optimizer.global_batch_size) is None:
         return 1.0
     if settings.data.batch_size_per_rank is None:

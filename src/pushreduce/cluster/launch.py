@@ -33,7 +33,10 @@ from pushreduce.settings.atomic_file import write_atomically
 
 _ANSWERS_WITHIN_SECONDS = 60.0
 _MAX_HOST_LIST_LENGTH = 100_000
-"""Linux limits one argument of a program to 128 KiB."""
+"""The length of the longest list of hosts that is passed as an argument.
+
+Linux limits one argument of a program to 128 KiB.
+"""
 # These variables belong to this host or this shell, not to the job.
 _NOT_FORWARDED = re.compile(
     r"(_|PWD|OLDPWD|SHLVL|HOME|HOSTNAME|HOST|USER|LOGNAME|MAIL|TERM|DISPLAY|LS_COLORS|TMPDIR|BASH_FUNC_.*"

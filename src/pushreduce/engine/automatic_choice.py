@@ -102,7 +102,7 @@ class AutomaticChoice:
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
         self._count_pass: Callable[[], None] | None = None
         self._passes_by_step: list[int] = []
-        """The last entry is that of the coming step."""
+        """The number of synchronising backward passes in each step. The last entry is that of the coming step."""
         self.chosen = _as_data(self._choose())
         self.is_final, self._has_begun = joins, False
         self._num_timed = 0
@@ -222,7 +222,10 @@ class AutomaticChoice:
         clock.begin_step()
 
     def _num_steps_to_time(self) -> int:
-        """Steps that wait long for the link are cut short, if a review can correct a choice from too few."""
+        """Returns how many steps to time before the choice is made.
+
+        They are fewer if they wait long for the link, provided that a review can correct the choice later.
+        """
         step = None if self.shares is None else self._choose().step
         return _NUM_COSTLY_STEPS if step and step.waiting > _COSTLY_WAIT_SECONDS else NUM_TIMED_STEPS
 

@@ -32,7 +32,7 @@ class HostWeights(ABC):
     """One rank's side. All ranks of the host call each method together, except for `adopt` and `check_parameters`."""
 
     updater: LocalUpdater | None = None
-    """It runs the script's optimizer, if the leader's algorithm does not do that itself."""
+    """The updater that runs the script's optimizer, if the leader's algorithm does not do that itself."""
 
     def allocate(self, worker: Algorithm, host: HostGroup) -> None:
         """Takes the memory that this rank needs. It must be called first, and may fail on a single rank."""
@@ -90,7 +90,7 @@ class HostWeights(ABC):
 
 
 class ReplicatedWeights(HostWeights):
-    """Every rank has the whole model, and only the leader runs its optimizer.
+    """A host's weights if every rank has the whole model. Only the leader runs its optimizer.
 
     A rank that is in `finish()` while others on its host still train contributes nothing and receives their updates.
     """
@@ -179,7 +179,10 @@ class ReplicatedWeights(HostWeights):
                 self._worker.parameters.restore(own)
 
     def gradients_in_exchange(self) -> list[torch.Tensor]:
-        """A leader's gradients stay views of the sum until they are None."""
+        """Returns the gradients that share their memory with the sum of the host's exchange.
+
+        A leader's gradients stay views of the sum until they are None.
+        """
         if self._exchange is None:
             return []
         address = self._exchange.total.untyped_storage().data_ptr()

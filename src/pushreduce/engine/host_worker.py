@@ -274,7 +274,7 @@ class HostWorker(Algorithm):
             self._inner.refuse_unreported_non_finite()
 
     def withdraw_stop(self) -> None:
-        """See `Algorithm.withdraw_stop`."""
+        """Cancels every rank's `request_stop`, also in the inner algorithm. See `Algorithm.withdraw_stop`."""
         super().withdraw_stop()
         if self._inner is not None:
             self._inner.withdraw_stop()

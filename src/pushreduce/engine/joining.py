@@ -47,7 +47,10 @@ def refuse_second(coordinator: Coordinator, *, is_rebuilt: bool) -> None:
 
 
 def warn_of_same_data(worker: GuardedWorker) -> None:
-    """Call it after a step. A sampler that goes by the rank gives every host the same batches."""
+    """Warns at the start of a job with `join` if the hosts do not share out their data.
+
+    Call it after a step. A sampler that goes by the rank gives every host the same batches.
+    """
     leader = worker.live_leader
     if leader is not None and not worker.has_sampler and leader.stats.messages <= 1:
         warnings.warn(

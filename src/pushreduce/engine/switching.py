@@ -15,7 +15,7 @@ _SECOND_MOMENTS = frozenset(
     {"exp_avg_sq", "max_exp_avg_sq", "square_avg", "sum", "variance", "row_var", "col_var"}
     | {"exp_avg_sq_row", "exp_avg_sq_col", "state2", "absmax2"}
 )
-"""Their names in the optimizers of torch, and in those of Transformers and bitsandbytes."""
+"""The state keys of second moments in the optimizers of torch, Transformers and bitsandbytes."""
 
 
 def share_state(communicator: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:

@@ -52,7 +52,10 @@ class TrialSteps:
             return seconds_of(next(self.passes))
 
         def is_long(pass_seconds: float) -> bool:
-            """A long pass dominates the step, and a CPU needs no update to show its peak memory."""
+            """Returns whether a pass on a CPU is so long that it can stand for a whole step.
+
+            A long pass dominates the step, and a CPU needs no update to show its peak memory.
+            """
             # The ranks that share a model must make equally many passes, whatever their clocks say.
             return device.type == "cpu" and pass_seconds > LONG_PASS_SECONDS and not is_sharded(model)
 

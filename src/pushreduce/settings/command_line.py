@@ -27,9 +27,9 @@ from pushreduce.settings.spelling import meant_name, meant_value, number_advice,
 T = TypeVar("T")
 
 HOSTFILE_VARIABLE = "PUSHREDUCE_LAUNCH_HOSTFILE"
-"""With it, `pushreduce launch` tells the ranks which hostfile belongs in the command that resumes their run."""
+"""The variable in which `pushreduce launch` tells the ranks the hostfile for the command that resumes their run."""
 HOST_LIST_OPTIONS = ("-H", "-host", "--host", "-hosts", "--hosts", "-hostlist")
-"""With these, horovodrun and both kinds of mpirun take a list of hosts."""
+"""The options with which horovodrun and both kinds of mpirun take a list of hosts."""
 _METAVARS = {int: "N", float: "X", str: "TEXT", Path: "PATH"}
 
 
@@ -212,10 +212,10 @@ def add_settings(
 
 
 def add_options(parser: Parser, defaults: Any) -> None:
-    """Like `add_settings`, but for a command's own options, which no file can set.
+    """Adds a command's own options, which no file can set, with one for each field of `defaults`.
 
-    The parsed arguments therefore include the defaults, and there is no `None` or `--no-...` to undo a value. A field's
-    metadata holds further arguments of `add_argument`.
+    Unlike with `add_settings`, the parsed arguments include the defaults, and there is no `None` or `--no-...` to undo
+    a value. A field's metadata holds further arguments of `add_argument`.
     """
     annotations = types_of(type(defaults))
     for item in fields(defaults):

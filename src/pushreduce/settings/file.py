@@ -69,7 +69,7 @@ def load_values(dataclass: type, path: Path, *, kind: str, migrate: Migration | 
 
 
 def values_from_yaml(dataclass: type, text: str, *, source: str, migrate: Migration | None = None) -> Any:
-    """Like `load_values`, but takes the file's text."""
+    """Returns the unchecked content of a YAML text, as `load_values` does for a file."""
     with _naming(source):
         return _content(dataclass, text, migrate)
 
@@ -134,7 +134,7 @@ def _naming(source: str) -> Iterator[None]:
 
 
 def dataclass_from_values(dataclass: type[T], values: dict[str, Any]) -> T:
-    """Like `dataclass_from_yaml`, but takes Python values, whose types must be right. A tuple may stand for a list.
+    """Builds a dataclass from Python values, whose types must be right. A tuple may stand for a list.
 
     Raises:
         SettingsError: for the reasons of `dataclass_from_yaml`.

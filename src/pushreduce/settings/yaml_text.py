@@ -108,7 +108,10 @@ class _Loader(yaml.SafeLoader):
         return super().construct_mapping(node, deep)
 
     def scan_to_next_token(self) -> None:
-        """Also skips tabs that are not indentation, as YAML allows, and explains two mistakes of pasted text."""
+        """Skips to the next token, also over tabs that are not indentation, as YAML allows.
+
+        It explains two mistakes of pasted text: indentation by tabs or no-break spaces, and a Markdown fence.
+        """
         super().scan_to_next_token()
         while self.peek() in "\t\xa0":
             start = self.get_mark()

@@ -36,7 +36,7 @@ _LARGE_BYTES, _MOST_MODEL_ERROR = 1 << 20, 0.16
 _LARGEST_UNCERTAINTY = 9.9  # This caps the relative uncertainty, which is huge for values near 0.
 _INSTANT_LINK_BITS_PER_SECOND = 1e30
 _NUM_SUMS_OF_A_NEGOTIATION = 2
-"""Horovod negotiates an all-reduce that it has seen before with two small all-reduces of bit vectors."""
+"""The number of small all-reduces of bit vectors with which Horovod negotiates one that it has seen before."""
 _SMALLEST_SLOWNESS = 0.05
 _STANDARD_ERRORS_OF_SLOWNESS = 4.0
 

@@ -25,7 +25,10 @@ from pushreduce.compression.formats import format_named
 from pushreduce.compression.matrices import times
 
 _NUM_MATRICES, _SIDE = 16, 1024
-"""The tensors have 64 MiB each, which exceeds the caches."""
+"""The number of square matrices in a timed tensor, and the length of their sides.
+
+The tensors have 64 MiB each, which exceeds the caches.
+"""
 _NUM_ENCODED = 1 << 22
 _FORMATS = {
     "half_precision": "bfloat16",

@@ -26,9 +26,10 @@ from pushreduce.simulation.calibration import Kind, Sample
 AVERAGE_BYTES = (8, 1 << 20, 1 << 22, 1 << 24, 1 << 26)
 MESSAGE_BYTES = (8, 1 << 20, 1 << 22, 1 << 24)
 PUT_BYTES = (64, 1 << 20, 1 << 22, 1 << 24)
-"""Medium sizes are left out, because a traffic shaper lets short bursts exceed its rate and MPI switches protocols.
+"""The message sizes at which a put is timed.
 
-With all-reduces of 16 to 256 KiB in the fit, the predicted times for model-sized ones were 4 to 18 % too short.
+Medium sizes are left out, because a traffic shaper lets short bursts exceed its rate and MPI switches protocols. With
+all-reduces of 16 to 256 KiB in the fit, the predicted times for model-sized ones were 4 to 18 % too short.
 """
 IN_HOST_BYTES = (8, 1 << 14, 1 << 17, 1 << 20, 1 << 22)
 _NUM_WARM_UP_STEPS = 2

@@ -33,7 +33,10 @@ class Part(NamedTuple):
     """Each rank's share of the batch's rows."""
     num_rows: int
     micro_batches: list[Request]
-    """A part without rows has one that must not be used, because a loader would otherwise search far ahead."""
+    """The requests for the part's micro-batches.
+
+    A part without rows has one that must not be used, because a loader would otherwise search far ahead.
+    """
 
 
 class PartsOrder(ABC):
@@ -89,7 +92,7 @@ class PartsOrder(ABC):
             index, number = index - len(micro_batches), number + 1
 
     def state_at(self, position: int) -> dict[str, Any]:
-        """A rank's own state means nothing with other ranks."""
+        """Returns an empty state, because a rank's own would mean nothing with other ranks."""
         return {}
 
     def resume(self, state: dict[str, Any]) -> int:
@@ -195,7 +198,10 @@ class DividedOrder(PartsOrder):
         self.shares.continue_with(algorithm)
 
     def draw_equally_far(self) -> None:
-        """All ranks call it before the algorithm is replaced, because the next may divide a batch differently."""
+        """Draws batches until this rank has drawn as far ahead as any other.
+
+        All ranks call it before the algorithm is replaced, because the next may divide a batch differently.
+        """
         depth = max(self._ranks.allgather(len(self._parts)))
         while len(self._parts) < depth:
             self._parts.append(self._draw())

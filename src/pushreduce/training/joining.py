@@ -28,7 +28,10 @@ _OF_HOST = {
     "accumulation_steps",
     "max_lr_scaling",
 }
-"""Hosts may differ in these. The model may be a path, so its layers and frozen weights are compared instead."""
+"""The settings in which hosts may differ.
+
+The model may be a path, so its layers and frozen weights are compared instead.
+"""
 _CHART_SECONDS = 5.0
 
 

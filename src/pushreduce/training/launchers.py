@@ -25,7 +25,7 @@ _MPIRUN = {"mpirun", "mpiexec", "mpiexec.hydra", "prterun", "orterun"}
 _OF_HOROVODRUN = re.compile(r" (-l -np .* --map-by slot|--allow-run-as-root --tag-output) ")
 """horovodrun replaces itself by mpirun, with these options for MPICH and for Open MPI."""
 _ONLY_OF_MPIRUN = {"-np", "-ppn", "-bind-to", "--bind-to", "-genvlist", "-wdir"}
-"""If one of these follows the list of hosts, the program's command has not begun."""
+"""Options that only mpirun has. If one of these follows the list of hosts, the program's command has not begun."""
 _HOSTS_OF_HOROVODRUN = re.compile(r" -np \d+ +(?:-ppn (\d+) +-hosts|-H) (\S+)")
 _MAY_HOLD_SECRET = re.compile(
     r"(-x|--?g?env|env)$|(?!--(nnodes|nproc|node|master|local|max|rdzv[-_](id|backend|endpoint))[\w-]*=|\w+_timeout=).*="

@@ -89,7 +89,7 @@ class TrainingLoop(Run):
         self.stop_signal = stop_signal
         self._clock_started = 0.0
         self.later_choices: LaterChoices | None = None
-        """The caller sets it if `auto` may choose again."""
+        """The object that reviews the choice of algorithm. The caller sets it if `auto` may choose again."""
         if settings.resume:
             with self.account.during("resume"):
                 self.resumed_from_samples = self._restore_run_state()
@@ -105,7 +105,10 @@ class TrainingLoop(Run):
         self._live_hosts = LiveHosts(live, self._must_stop) if (live := self._worker.live) else None
         self._generation, self._may_skip_milestone = 0, not settings.resume
         self._samples_before_drain = 0
-        """With --join, a drain leaves out the steps that have yet to be sent, but the schedule must not go back."""
+        """The largest sample count before a drain, which is a lower limit for the schedule.
+
+        With --join, a drain leaves out the steps that have yet to be sent, but the schedule must not go back.
+        """
         self.speed_up = SpeedUp(communicator)
         self._own: torch.Tensor | None = None
         """This worker's parameters from before a drain, until the evaluation that compares them with the consensus."""
@@ -195,7 +198,10 @@ class TrainingLoop(Run):
         return steps
 
     def _choose_again_if_due(self) -> None:
-        """All ranks call it while the algorithm is drained."""
+        """Lets `auto` review its choice, and replaces the algorithm if it makes a new one.
+
+        All ranks call it while the algorithm is drained.
+        """
         order = self.divided_order
         if self.later_choices is None or order is None:
             return
@@ -251,7 +257,10 @@ class TrainingLoop(Run):
         return self._samples_so_far() < self.milestones.next
 
     def _samples_so_far(self) -> int:
-        """Ranks that divide each batch need the same count. All-reduce SGD has it, also if the batches differ."""
+        """Returns the number of samples that all ranks together have trained on.
+
+        Ranks that divide each batch need the same count. All-reduce SGD has it, also if the batches differ.
+        """
         order = self.divided_order
         if order is None or (order.source.is_exact and not self.algorithm.forecasts):
             return self.algorithm.progress.samples

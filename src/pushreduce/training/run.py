@@ -134,11 +134,11 @@ class Run:
             torch.seed()  # Every host has a rank 0.
         channels_last = settings.training.channels_last
         self.shared_order: SharedOrder | None = None
-        """It is None if each rank trains on its own shard."""
+        """The order of the batches that the ranks share out, or None if each rank trains on its own shard."""
         self.divided_order: DividedOrder | None = None
-        """It is None unless the ranks divide each batch, and all take every step."""
+        """The same object as `parts` if the ranks divide each batch and all take every step, and otherwise None."""
         self.parts: PartsOrder | None = None
-        """It is None without --global-batch-size."""
+        """The order of this rank's parts of the global batches, or None without --global-batch-size."""
         if (batch_size := settings.optimizer.global_batch_size) is not None and self.algorithm.has_own_pace:
             self.parts = assigned = AssignedOrder(workload, self._worker, batch_size)
             self.shared_order, batches = assigned.units, assigned.batches
@@ -218,7 +218,7 @@ class Run:
 
     @property
     def num_workers(self) -> int:
-        """With --join, it counts every host that has taken part, and is right on rank 0 only."""
+        """The number of workers. With --join, it counts every host that has taken part, and is right on rank 0 only."""
         leader = self._worker.live_leader
         return len(leader.ledger.labels) if leader else self.algorithm.progress.size
 

@@ -147,7 +147,10 @@ class ShardedRankModel(RankModel):
         self.module.train(was_training)
 
     def samples(self, batch: Batch | None, num_samples: int) -> Samples | None:
-        """All ranks of the first host compute the same outputs, so that they generate equally many tokens."""
+        """Returns sample outputs for rank 0's batch on that rank, and None on the others.
+
+        All ranks of the first host compute the same outputs, so that they generate equally many tokens.
+        """
         rank = self._algorithm.communicator.rank
         if self._algorithm.worker_of_rank[rank] > 0:
             return None

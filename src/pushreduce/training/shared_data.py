@@ -42,7 +42,7 @@ class SharedOrder:
         return self._order.request(self._origin + place * self._order.stride)
 
     def state_at(self, position: int) -> dict[str, Any]:
-        """A rank's own state means nothing without the others'. See `gather_state`."""
+        """Returns an empty state, because a rank's own means nothing without the others'. See `gather_state`."""
         return {}
 
     def resume(self, state: dict[str, Any]) -> int:

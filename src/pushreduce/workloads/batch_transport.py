@@ -19,7 +19,10 @@ from pushreduce import torch_private
 
 _SHARED_MEMORY = "/dev/shm"
 _SPARE_BATCHES = 32
-"""Other loaders may look at the free space at the same time, and older releases of torch crash if it runs out."""
+"""The number of batches for which shared memory must have room before one is put there.
+
+Other loaders may look at the free space at the same time, and older releases of torch crash if it runs out.
+"""
 
 
 def for_sending(loaded: Any) -> Any:

@@ -16,7 +16,10 @@ from pushreduce.workloads.components.fingerprint import fingerprint
 from pushreduce.workloads.workload_spec import Metric
 
 _GOLDEN_RATIO = (1 + 5**0.5) / 2
-"""The fractions of its multiples are spread evenly. Unlike a random order, they are the same in every NumPy."""
+"""The number whose multiples decide which rows a rank gets.
+
+The fractions of its multiples are spread evenly. Unlike a random order, they are the same in every NumPy.
+"""
 
 
 class ImageSamples(NamedTuple):
@@ -46,7 +49,7 @@ class WholeStream(NamedTuple):
 
     batches: TrainBatches
     samples_per_batch: float
-    """It is a mean if the batches differ."""
+    """The number of samples in a batch, or their mean number if the batches differ."""
 
 
 class Workload(ABC):

@@ -58,7 +58,10 @@ def current_rate(optimizer: torch.optim.Optimizer) -> float:
 
 
 def _largest_group(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """A group that a rate of 0 holds still says nothing about training, so it counts only if all groups are such."""
+    """Returns the parameter group with the most elements.
+
+    A group with a rate of 0 says nothing about training, so it counts only if all groups have that rate.
+    """
     groups = optimizer.param_groups
     training = [group for group in groups if any(group.get(key) for key in ("lr", "initial_lr", "max_lr"))]
     return max(training or groups, key=lambda group: sum(each.numel() for each in group["params"]))

@@ -76,5 +76,8 @@ stacks = property(_stacks)
 
 
 def average_async(self: Any, communicator: Communicator, name: str, compressed: Any = None) -> Any:
-    """The old name of `CountedMessage.start`. It is a function of its own, so that it can take an old keyword."""
+    """Calls `CountedMessage.start`, whose old name this is.
+
+    It is a function of its own, so that it can take an old keyword.
+    """
     return self.start(communicator, name, compressed)

@@ -13,7 +13,10 @@ def _is_origin(value: object) -> bool:
 
 
 def post_init(current: Callable[..., None], self: PipeSGDSettings, *values: Any) -> None:
-    """`values` are those of all InitVars, to which a subclass may have added some."""
+    """Calls the current `__post_init__` with only the origin of `damped_rank`.
+
+    `values` are those of all InitVars, to which a subclass may have added some.
+    """
     current(self, next(filter(_is_origin, values), vars(self).get("_rank_origin")))
 
 

@@ -59,7 +59,10 @@ def find_caveat(variant: Variant) -> Caveat | None:
 
 
 def _epochs_factor(self: Measurement) -> float:
-    """The multiple of the baseline's epochs that reaches the same accuracy. A measured gain is treated as noise."""
+    """Returns the multiple of the baseline's epochs that reaches the same accuracy.
+
+    A measured gain is treated as noise.
+    """
     return float(EPOCHS_PER_POINT ** max(0.0, -self.points))
 
 

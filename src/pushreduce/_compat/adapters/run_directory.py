@@ -14,7 +14,10 @@ from pushreduce.training.settings.run import Settings
 def create(
     current: Callable[..., RunDirectory], cls: type, settings: Settings, communicator: Communicator
 ) -> RunDirectory:
-    """Programs that use the old `Settings` class never call `save_settings`, so this does it for them."""
+    """Creates the run directory, and saves a new run's settings if they are of the old `Settings` class.
+
+    Programs that use that class never call `save_settings`.
+    """
     directory = current(cls, settings, communicator)
     if isinstance(settings, old.Settings) and not settings.resume:
         agree_with_root(communicator, lambda: directory.save_settings(settings))

@@ -80,7 +80,10 @@ def draw(current: Callable[..., None], predictions: Sequence[Prediction], png: P
 
 
 def build_rule(current: Callable[..., Rule], settings: OptimizerSettings) -> Rule:
-    """All parameters had the same weight decay, so the decay of one weight can be broadcast to any model."""
+    """Builds the update rule for an old call, which passes no parameters.
+
+    All parameters had the same weight decay, so the decay of one weight can be broadcast to any model.
+    """
     import torch
 
     return current(settings, [torch.empty(1, 1)])

@@ -138,7 +138,10 @@ def init_run_view(
 
 
 def _accept_old_records(view: Any) -> None:
-    """A view that was constructed in the old way may be given records that its caller has built by hand."""
+    """Makes a view convert records of format 1 before it shows them.
+
+    A view that was constructed in the old way may be given records that its caller has built by hand.
+    """
 
     def migrating(show: Callable[..., None]) -> Callable[..., None]:
         return lambda record, *args, **kwargs: show(record_from_format_1(record), *args, **kwargs)

@@ -123,7 +123,7 @@ class ADPSGD(AsyncAlgorithm):
             yield from self._exchanges.complete()
 
     def _settle(self) -> Waits[None]:
-        """On a passive worker, applies the changes that other workers have made to m in the meantime."""
+        """Applies the changes that other workers have made to m in the meantime, if this worker is passive."""
         if self._is_passive:
             self._exchanges.start()
             yield from self._exchanges.complete()

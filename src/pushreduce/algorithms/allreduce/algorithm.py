@@ -525,7 +525,11 @@ class AllReduceSGD(Algorithm):
             self._statistics.leave(local)
 
     def _when_to_copy_buffers(self) -> int:
-        """After the update, a broadcast waits for a GPU. But a step's hooks must see each rank's own buffers."""
+        """Returns when to broadcast the buffers: `_BEFORE_UPDATE`, `_AFTER_UPDATE`, or 0 for not at all.
+
+        Before is faster, because a broadcast after the update waits for a GPU. But if the script has step hooks, they
+        must see each rank's own buffers.
+        """
         if not (self.copies_buffers and self._buffers.have_changed()):
             return 0
         has_hooks = any(map(torch_private.has_scripts_step_hooks, parts_of(self.optimizer)))

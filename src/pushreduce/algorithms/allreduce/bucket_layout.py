@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 _LARGEST_BYTES = 25 << 20  # This is the default of PyTorch DDP.
 _SMALLEST_BYTES = 64 << 10
 MIN_BUCKETS = 4
-"""A smaller model is still split into about this many buckets, because a single one would overlap with nothing."""
+"""The approximate number of buckets of a small model. A single bucket would overlap with nothing."""
 _FIRST_SHARE = 1 / 8
-"""The first bucket is smaller than the others, so that the link starts early."""
+"""The size of the first bucket relative to a full one. It is small, so that the link starts early."""
 
 
 def split_into_buckets(

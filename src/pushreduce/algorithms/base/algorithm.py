@@ -29,7 +29,7 @@ from pushreduce.settings.format_version import Content, Migrations, check_format
 
 T = TypeVar("T")
 _STATISTICS_MOMENTUM = 0.1
-"""It is BatchNorm's default."""
+"""The momentum of the running average `statistics_weight`. It is BatchNorm's default."""
 _IN_CONSENSUS = "the consensus model has replaced this worker's model: leave consensus() first"
 
 WEIGHTED = -1

@@ -56,7 +56,7 @@ class BatchQueue:
         self.end = _NUM_ASSIGNED_AT_FIRST * size
         self.numbers = deque(range(rank, self.end, size))
         self._lowest: float = 0
-        """This rank has moved past all lower numbers, so it must not be given one."""
+        """The lowest batch number that this rank may still be given, because it has moved past all lower ones."""
         self.num_steps = self._num_drawn = 0  # The second is since the last step.
         self._drawn_by_step: deque[int] = deque([1], maxlen=_NUM_RECENT_STEPS)
 

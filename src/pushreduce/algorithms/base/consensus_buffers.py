@@ -73,7 +73,11 @@ def _running_mean_names(model: nn.Module) -> list[str]:
 
 
 def _copy_from_busy_rank(communicator: Communicator, buffers: list[torch.Tensor], weight: float) -> None:
-    """That is rank 0, unless it has had no part of the recent batches, so that its buffers are outdated."""
+    """Gives all ranks the buffers of one rank that has trained recently. It is collective.
+
+    That is rank 0, unless it has had no part of the recent batches, so that its buffers are outdated. Then it is the
+    rank with the largest `weight`.
+    """
     weights = communicator.allgather(weight) if buffers else [1.0]
     if weights[0] >= _IDLE_WEIGHT:
         broadcast_tensors(communicator, buffers, "consensus.others")

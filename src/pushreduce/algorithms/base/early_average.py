@@ -38,7 +38,10 @@ class EarlyAverage(ABC):
         """Stops copying buffers that the model has declared rank-local since the algorithm was created."""
 
     def after_accumulating(self, index: int) -> None:
-        """Call it when a backward pass that `average_gradients` will follow has added to a parameter's `.grad`."""
+        """Notes that a backward pass has added to the `.grad` of parameter `index`.
+
+        Call it in a pass that `average_gradients` will follow.
+        """
 
     @abstractmethod
     def average_gradients(self) -> None:
@@ -46,8 +49,8 @@ class EarlyAverage(ABC):
 
     @abstractmethod
     def after_finish(self) -> None:
-        """Call it after putting back the gradients that were taken out of `.grad` for a `finish()`."""
+        """Notes that the caller has put back the gradients that it took out of `.grad` for a `finish()`."""
 
     @abstractmethod
     def before_accumulating(self) -> bool:
-        """Call it before a backward pass adds to `.grad`. Returns whether it has taken the mean out of `.grad`."""
+        """Prepares for a backward pass that adds to `.grad`. Returns whether it has taken the mean out of `.grad`."""

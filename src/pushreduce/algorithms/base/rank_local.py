@@ -18,7 +18,7 @@ from pushreduce import torch_private
 
 IGNORED = "_ddp_params_and_buffers_to_ignore"
 trained_outside = WeakKeyDictionary[nn.Module, set[torch.Tensor]]()
-"""By the unwrapped model."""
+"""The tensors that a script trains outside its model, keyed by the unwrapped model."""
 _unmatched_buffers = WeakKeyDictionary[nn.Module, set[str]]()
 
 

@@ -22,7 +22,9 @@ class Quantity:
     title: str
     """The title for display. TensorBoard truncates it after about thirty characters."""
     kind: Literal["counter", "distribution", "gauge"]
-    """A counter is a running total (int), a distribution a running histogram of integers, and a gauge the latest float.
+    """The kind of value.
+
+    A counter is a running total (int), a distribution a running histogram of integers, and a gauge the latest float.
     """
     axis: str = ""
     """The meaning of a distribution's integers, or the unit of a counter or gauge."""

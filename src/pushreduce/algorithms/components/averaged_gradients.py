@@ -227,5 +227,5 @@ class AveragedGradients:
         self._payload.read(num_samples, message.mean_values, message.mean_counters)
 
     def withdraw(self) -> None:
-        """See `Contributions.withdraw`."""
+        """Clears `.grad` on a rank without samples. See `Contributions.withdraw`."""
         self._payload.contributions.withdraw()

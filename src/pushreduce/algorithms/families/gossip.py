@@ -23,7 +23,7 @@ class Gossip(LooselyCoupled):
     _round = -1
     """k, the last round that has been started."""
     _push_sum: PushSum | None = None
-    """The subclass creates it if there are several workers."""
+    """This worker's PushSum state, which the subclass creates if there are several workers."""
 
     @abstractmethod
     def _take_round(self, num_samples: int) -> Waits[None]:
@@ -121,9 +121,10 @@ class Gossip(LooselyCoupled):
             self._push_sum.restore(x, weight, self._sending_round_of(self._round))
 
     def begin_at(self, samples: int) -> None:
-        """See `Algorithm.begin_at`. It is used when a run resumes on a different number of ranks.
+        """Restarts from the model's current parameters, as if `samples` samples had been seen.
 
-        Rounds are counted from 0 again, because the earlier ones belong to a different graph.
+        It is used when a run resumes on a different number of ranks. Rounds are counted from 0 again, because the
+        earlier ones belong to a different graph.
         """
         super().begin_at(samples)
         if self._push_sum:

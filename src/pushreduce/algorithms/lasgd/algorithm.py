@@ -139,7 +139,11 @@ class LASGD(WeightAveraging):
         self._reset_common()  # A resumed run knows only the weights, which may have fewer bits.
 
     def _checksum_after_drain(self, *, is_stepping: bool) -> int:
-        """Compressed messages start from the present weights, because the caller may have loaded others."""
+        """Returns the checksum of the weights that all ranks must have in common after a drain.
+
+        If a residual is kept, those are the weights from which compressed messages start. They are first reset to the
+        present weights if the caller has loaded others.
+        """
         if not self._keeps_residual:
             return super()._checksum_after_drain(is_stepping=is_stepping)
         flat, compressed = self.parameters, self._fragments[0].compressed

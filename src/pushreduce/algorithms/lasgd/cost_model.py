@@ -85,7 +85,10 @@ def _program(tau_max: int) -> EncodedProgram:
 
 
 def _variant(name: str, options: str, tau_max: int, demand: float) -> Variant:
-    """The arithmetic is x += z - s and the snapshot. Compression adds that of `compression/differences.py`."""
+    """Returns the cost model of LASGD with the given `tau_max`.
+
+    The arithmetic is x += z - s and the snapshot. Compression adds that of `compression/differences.py`.
+    """
     work = Work(passes=2 * ADD + COPY, overlap=1.0, max_steps=tau_max or math.inf)
     return compressible(
         name, options, _program(tau_max), demand=demand, work=work, added_passes=3 * ADD + COPY

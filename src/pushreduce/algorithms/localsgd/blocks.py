@@ -24,7 +24,7 @@ class Blocks(CountedRounds):
     settings: LocalSGDSettings
     _num_averaged_steps = _first_round = 0
     _num_local_steps = 0
-    """They are counted from the last `finish()`, after which `_first_round` was next."""
+    """The number of local steps since the last `finish()`, after which `_first_round` was the next round."""
 
     @property
     def _is_warming_up(self) -> bool:

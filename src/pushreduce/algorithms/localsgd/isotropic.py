@@ -12,8 +12,10 @@ from __future__ import annotations
 import torch
 
 _COEFFICIENTS = ((3.4445, -4.7750, 2.0315),) * 5 + ((15 / 8, -10 / 8, 3 / 8),) * 2
-"""Each step maps a singular value s to a s + b s^3 + c s^5. Muon's steps raise small values quickly, to between 0.68
-and 1.2, and the last two converge to 1.
+"""The coefficients (a, b, c) of each Newton-Schulz step.
+
+Each step maps a singular value s to a s + b s^3 + c s^5. Muon's steps raise small values quickly, to between 0.68 and
+1.2, and the last two converge to 1.
 """
 
 

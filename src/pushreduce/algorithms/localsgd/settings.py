@@ -16,7 +16,7 @@ class LocalSGDSettings(WireSettings):
     local_steps: int = 8
     """H, the number of local steps between two averages of the same weights."""
     averaged_steps: int = 0
-    """These steps average gradients instead of weights (post-local SGD)."""
+    """The number of initial steps that average gradients instead of weights (post-local SGD)."""
     outer: Literal["none", "slowmo", "nesterov", "isoloco", "sparseloco", "whitened", "scaled"] = "none"
     """The outer optimizer. "none" adopts the mean, "slowmo" takes a step with momentum (SlowMo), and "nesterov" takes
     one with Nesterov momentum (DiLoCo). "isoloco" first makes the singular values of each hidden matrix's change equal.

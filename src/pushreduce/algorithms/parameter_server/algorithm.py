@@ -76,7 +76,10 @@ class ParameterServer(AsyncAlgorithm):
 
     @property
     def awaited(self) -> int | None:
-        """With a staleness bound, a step waits until it hears how far the slowest worker is."""
+        """What a step may wait for: 0 with a staleness bound, and otherwise None.
+
+        With a bound, a step waits until it hears how far the slowest worker is.
+        """
         return None if self.settings.staleness_bound is None else 0
 
     def can_assist(self, awaited: int) -> bool:

@@ -51,7 +51,7 @@ Slot = GradientPayload | LowRankPayload | ElementwisePayload | ForecastPayload
 class _InFlight:
     handle: Handle
     num_samples: int
-    """This rank's b."""
+    """b, the number of samples in this rank's gradient."""
     learning_rate: float
     """The learning rate that this rank sent, which is 0 in `finish()`."""
 

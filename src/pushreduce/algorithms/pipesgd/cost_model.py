@@ -68,11 +68,20 @@ def pipesgd(
 # The gradients are scaled into the message, checked, and divided afterwards. The previous round is still in flight.
 _WORK = Work(passes=2 * COPY + READ, operations_per_parameter=3, is_serial=False, overlap=1.0)
 _DAMPING_PASSES = COPY + ADD
-"""Damping saves the weights and subtracts them. It also takes three products, of which the last adds the correction."""
+"""The passes over memory that damping adds.
+
+Damping saves the weights and subtracts them. It also takes three products, of which the last adds the correction.
+"""
 _LOOK_AHEAD_PASSES = 2 * ADD
-"""Look-ahead changes the weights and their offset before and after the update, in pieces that stay in the cache."""
+"""The passes over memory that look-ahead adds.
+
+Look-ahead changes the weights and their offset before and after the update, in pieces that stay in the cache.
+"""
 _FORECAST_PASSES = 10 * COPY + ADD + 2 * READ
-"""The weights and Adam's two moments are saved, updated and restored. The forecast is saved and compared."""
+"""The passes over memory that a forecast adds.
+
+The weights and Adam's two moments are saved, updated and restored. The forecast is saved and compared.
+"""
 _ADDED_PASSES = ADD - COPY  # A gradient is added to the residual instead of being copied.
 
 

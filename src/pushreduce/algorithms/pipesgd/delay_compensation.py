@@ -19,7 +19,10 @@ from pushreduce.compression.matrices import (
 )
 
 _DIRECTIONS_PER_DAMPED = 4
-"""Without this limit, a small matrix such as a classifier's head would have few undamped directions left."""
+"""The smallest number of directions that a matrix must have for each damped one.
+
+Without this limit, a small matrix such as a classifier's head would have few undamped directions left.
+"""
 
 
 class Damping:

@@ -17,7 +17,10 @@ from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.compression.error_feedback import views_of
 
 _KNOWN_MODULES = ("torch.optim.", "bitsandbytes.", "transformers.", "pushreduce.")
-"""A step of their optimizers changes only the parameters and the entries of `state`, for each parameter by itself."""
+"""The packages whose optimizers are known to suit a forecast.
+
+A step of their optimizers changes only the parameters and the entries of `state`, for each parameter by itself.
+"""
 _NUM_PORTIONS = 4
 """The provisional step runs on a portion of the parameters at a time, because it needs a copy of their state."""
 _MIN_PORTION_ELEMENTS = 1 << 22

@@ -29,7 +29,10 @@ from pushreduce.compression.formats import format_named
 from pushreduce.compression.setting import Compression
 
 _RETURNED_SHARE = 0.25
-"""It is c. A smaller share delays the rounded part of a gradient by too many steps."""
+"""c, the share of the residual that each message gets.
+
+A smaller share delays the rounded part of a gradient by too many steps.
+"""
 
 
 class Rounding:
@@ -39,7 +42,7 @@ class Rounding:
         self.format = format_named(compression.name)
         self.residual = algorithm.parameters.new_payload().zero_()
         self.mean_weight = 0.0
-        """That of the last round that was applied."""
+        """The mean of the ranks' weights w in the last round that was applied."""
         parameters = algorithm.parameters.parameters
         views = views_of(self.residual, parameters)
         self.feedback = ErrorFeedback(dict(enumerate(parameters)), dict(enumerate(views)))

@@ -35,7 +35,7 @@ class LowRankPayload:
         self.contributions = Contributions(self._parameters, algorithm.optimizer)
         self.num_elements = self._projection.num_elements + self.contributions.num_elements
         self.bases = shared.first_bases
-        """See `Projection`."""
+        """This slot's low-rank bases. See `Projection`."""
 
     def write(
         self, num_samples: float, payload: torch.Tensor, contributions: torch.Tensor | None = None

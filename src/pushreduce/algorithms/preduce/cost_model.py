@@ -193,7 +193,10 @@ def _program(group_size: int, group_steps: int) -> Program:
 
 
 def _work(group_steps: int) -> Work:
-    """A member copies its snapshot twice and the mean once, checks the mean, and adds its difference."""
+    """Returns the cost of a member's arithmetic for one average.
+
+    A member copies its snapshot twice and the mean once, checks the mean, and adds its difference.
+    """
     return Work(passes=3 * COPY + READ + 2 * ADD, num_peers=1, max_steps=group_steps, overlap=1.0)
 
 

@@ -35,7 +35,7 @@ class SGPSettings(WireSettings):
     two_peer_rounds: int = 0
     """The number of initial sending rounds of a directed exponential graph that have 2 peers instead of 1."""
     average_rounds: int = 0
-    """These steps average gradients over all ranks and send no PushSum messages."""
+    """The number of initial steps that average gradients over all ranks and send no PushSum messages."""
     momentum_correction: float = 0.0
     """The fraction of gossip's change to the weights that is also applied to the momentum. The paper uses 0."""
     biased: bool = False

@@ -317,7 +317,10 @@ class StreamingLocalSGD:
         return memory[: fragment.length], used_at
 
     def _release(self, memory: torch.Tensor | None) -> None:
-        """Call it on the stream that has used the memory last."""
+        """Keeps `memory` for reuse, unless there are enough spare buffers.
+
+        Call it on the stream that has used the memory last.
+        """
         if memory is not None and len(self._spare) < self._num_spare:
             self._spare.append((memory.as_strided((self._length,), (1,)), self.staging.mark()))
 

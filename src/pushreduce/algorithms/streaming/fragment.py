@@ -41,7 +41,7 @@ class Offer(NamedTuple):
     total: HostCopy | None = None
     """A number that is finite if the snapshot is. Only workers that may come and go have it."""
     rules: Sequence[StepRule] = ()
-    """Those of the fragment's parameters, if the mean is to be scaled."""
+    """The step rule of each of the fragment's parameters, if the mean is to be scaled."""
 
 
 class Gain(NamedTuple):
@@ -57,7 +57,7 @@ class Gain(NamedTuple):
 
 class _Group(NamedTuple):
     elements: slice
-    """Its place in the fragment."""
+    """The group's range of elements within the fragment."""
     layout: dict[int, torch.Tensor]
     step: OuterStep
     is_large: bool

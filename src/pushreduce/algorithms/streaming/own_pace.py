@@ -121,7 +121,10 @@ class OwnPace:
         return handle
 
     def _reserve_steps(self) -> float:
-        """All workers keep batches for the same time, so that they reach the end of an epoch together."""
+        """Returns for how many steps this worker should keep batches in reserve.
+
+        All workers keep batches for the same time, so that they reach the end of an epoch together.
+        """
         seconds = _MIN_RESERVE_ROUNDS * self._delay_steps * self._slowest_seconds
         if not (seconds and self._step_seconds):
             return _MIN_RESERVE_ROUNDS * self._delay_steps

@@ -29,9 +29,15 @@ from pushreduce.algorithms.components.combined_optimizer import parts_of
 
 NUM_STATISTICS = 4
 _NOISE_OF_ADAM = 8.0
-"""Its divisor comes from single gradients, while momentum and the local steps smooth its change."""
+"""The noise factor K of Adam.
+
+Its divisor comes from single gradients, while momentum and the local steps smooth its change.
+"""
 _DOMINANT_EPS = 0.01
-"""With an `eps` that is larger than the gradients, an optimizer divides by a constant, as SGD does."""
+"""The `eps` from which an optimizer is treated like SGD.
+
+With an `eps` that is larger than the gradients, an optimizer divides by a constant, as SGD does.
+"""
 _KEPT_BY_TWO_BITS = 0.8
 """Rounding the messages and then their mean to 2 bits leaves this share of the signal, and of its squared length."""
 
@@ -40,7 +46,7 @@ class StepRule(NamedTuple):
     """What the scaling must know about the inner optimizer's step for one parameter."""
 
     noise_factor: float = 0.0
-    """It is K."""
+    """K, which says how much more noise is in the optimizer's divisor than in its change."""
     decay: float = 0.0
     """The share of the weights that a step takes away whatever the gradient is. That part must not be scaled."""
 

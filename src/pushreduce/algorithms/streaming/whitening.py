@@ -33,14 +33,20 @@ _SHIFTS = (1 / 2, 1 / 14)
 _BATCH_ELEMENTS = 1 << 22
 """Blocks are whitened together up to this size, which bounds the memory of the intermediate results."""
 _MAX_INVERTED, _FEW_ROWS = 16, 16
-"""On CUDA, torch gives a larger batch of taller matrices to MAGMA, and first waits for the whole device."""
+"""The largest batch of matrices that is inverted at once, and the number of rows up to which there is no limit.
+
+On CUDA, torch gives a larger batch of taller matrices to MAGMA, and first waits for the whole device.
+"""
 _NUM_SAMPLED = 1024
 _COSINES, _STEPS_OF_COSINES = (0.88, 0.96), 4
 """The floor rises from 0 to its limit between these cosines, for changes of that many steps. Momentum alone gives 0.7.
 Longer changes are less alike, so their cosine is first raised to the square root of that number over their steps.
 """
 _FIRST_SHARE, _FIRST_STEPS = 0.75, 24
-"""The first change gets this share. It fades out over as many further steps, which may have reached the minimum."""
+"""The least share of the gain that the first change gets, and the number of steps up to which that holds.
+
+It fades out over as many further steps, which may have reached the minimum.
+"""
 _SMALL_STEP = 3.5e-5
 """Weights that move this far in a step get half of the floor. That is about what Adam does at a rate of 1e-4."""
 
@@ -103,7 +109,10 @@ def _whitened(blocks: torch.Tensor) -> torch.Tensor:
 
 
 def _whiten_by_rows(tall: torch.Tensor, momentum: torch.Tensor, staging: Staging) -> None:
-    """Every block of a tall matrix spans all its rows, so one pass over them adds up B B^T, and another applies it."""
+    """Whitens a tall matrix in place, a few rows at a time.
+
+    Every block of a tall matrix spans all its rows, so one pass over them adds up B B^T, and another applies it.
+    """
     by_piece = [[each @ each.mT for each in _blocks(rows.T)] for (rows,) in staging.pieces(tall)]
     factors = []
     for gram in (torch.stack(each).sum(0) for each in zip(*by_piece, strict=True)):

@@ -18,7 +18,10 @@ from pushreduce.cluster.check.trial import PARTS, Outcome
 from pushreduce.communication.runtime import consistency
 
 _MAX_CLOCK_DIFFERENCE_SECONDS = 1.0
-"""With a larger offset, the logs of the hosts are out of order. NTP keeps it within milliseconds."""
+"""The largest offset between the hosts' clocks that is not reported.
+
+With a larger offset, the logs of the hosts are out of order. NTP keeps it within milliseconds.
+"""
 _LEAST_FREE = {
     ".": (1 << 30, "checkpoints need more; remove old runs, or start from another directory"),
     "/tmp": (100 << 20, "MPI needs more; remove old files"),

@@ -30,7 +30,10 @@ _BITS_PER_CPU_SECOND = 400e6
 _MIN_WIREFILTER_MS = 2.0
 """wirefilter counts whole milliseconds in each direction."""
 _NETEM_PACKETS = 10_000_000
-"""netem's limit includes the packets in flight. The links' own queues are the only place where packets are dropped."""
+"""The limit of netem's queue, which is meant never to be reached.
+
+netem's limit includes the packets in flight. The links' own queues are the only place where packets are dropped.
+"""
 _TAP_PACKETS = 30_000
 """The packets that may wait for wirefilter to get a CPU."""
 _KEEP_ORDER = """

@@ -66,7 +66,7 @@ class Cluster:
     time_stretch: float = 1.0
     """The factor by which links and emulated computation are slowed down."""
     has_fair_links: bool = False
-    """See `link_commands.fair_link_commands`."""
+    """Whether links are shared evenly and have almost no backlog. See `link_commands.fair_link_commands`."""
     private_disks: str | None = None
     """The absolute path at which each host sees a directory of its own, or None if the hosts share all files."""
     delay_ms: float = 0.0

@@ -30,7 +30,10 @@ from pushreduce.settings.section import BAD_INPUT
 
 _MAX_ERROR_LENGTH = 20_000
 _SECONDS_TO_SAVE = 600.0
-"""A script that takes longer to stop is killed, because nobody may be there to send a second signal."""
+"""The time that a script gets to save and stop.
+
+A script that takes longer to stop is killed, because nobody may be there to send a second signal.
+"""
 
 
 class _DistantTerminal(Terminal):

@@ -40,7 +40,10 @@ class _Line:
 
 
 class Display:
-    """Any thread may call these methods. They ignore a closed output, so that the hosts can still be stopped."""
+    """Shows the script's output and the state of each host to the user.
+
+    Any thread may call these methods. They ignore a closed output, so that the hosts can still be stopped.
+    """
 
     def __init__(self, labels: Sequence[str]) -> None:
         self._lines = {each: _Line() for each in labels}

@@ -25,7 +25,7 @@ from pushreduce.settings.error_text import listed
 _PACKAGE = Path(__file__).parents[2]
 _OF_TERMINAL = ("packaging", "pathspec", "rich")
 _OF_AGENT = ("grpcio", "cryptography")
-"""Only the agent imports these, so it can have other versions than the script."""
+"""The packages that only the agent imports, so that it can have other versions of them than the script."""
 _MISSING_MODULE = re.compile(
     r"No module named '?(\w+)'?$|the optional package (\w+) is not installed", re.MULTILINE
 )

@@ -69,7 +69,7 @@ class Report(Struct, frozen=True):
     error: Failed | None = None
     """Why else the agent has ended early, if the cause is on its own host."""
     exit_code: int | None = None
-    """It stays None if the agent is killed."""
+    """The agent's exit code, once it has ended. It stays None if the agent is killed."""
 
 
 class Poll(Struct, frozen=True):

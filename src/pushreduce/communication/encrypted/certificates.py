@@ -16,14 +16,17 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 HOST_NAME = "host.invalid"
-"""All hosts have this name in TLS, because an address may be another one outside."""
+"""The name of every host in TLS. An address would not do, because a host may have another one from outside."""
 _AUTHORITY_NAME = "job"
 _KEY_BYTES = 31
-"""Any number of this size is below the order of the curve."""
+"""The size of the private key that is derived from the secret.
+
+Any number of this size is below the order of the curve.
+"""
 
 
 class Certificates(NamedTuple):
-    """Each is in the PEM format."""
+    """The certificate of the job's authority, and a host's private key and own certificate, in the PEM format."""
 
     authority: bytes
     key: bytes

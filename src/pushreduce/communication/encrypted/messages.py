@@ -14,7 +14,10 @@ MAX_CONTROL_BYTES = 1 << 20
 HEARTBEAT, GOODBYE = b"\0", b"\1"
 
 Lane = Literal["control", "rounds", "model"]
-"""Each has a TCP connection of its own, so that short messages do not queue behind long ones."""
+"""A kind of traffic between two hosts.
+
+Each has a TCP connection of its own, so that short messages do not queue behind long ones.
+"""
 Ip = Annotated[str, Meta(pattern=r"\A[0-9a-f:.]{2,45}\Z")]
 Port = Annotated[int, Meta(ge=1, lt=1 << 16)]
 

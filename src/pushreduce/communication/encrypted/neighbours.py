@@ -37,13 +37,24 @@ from pushreduce.communication.interface.peer_messages import BadMessageError, de
 MAX_WAITING_BYTES = 8 << 30
 _LANES: tuple[Lane, ...] = get_args(Lane)
 _CALL_SECONDS, _RETRY_SECONDS, _RARE_RETRY_SECONDS, _RESOLVE_SECONDS = 10.0, 0.5, 60.0, (3.0, 60.0)
-_GAPS_OF_PATIENCE, _LONGEST_GAP, _SECONDS_TO_FORGET_GAP = 3, 3.0, 60.0
-"""A host may be silent for this many of its longest recent gaps, since transfers fill the queues of a slow link."""
+_GAPS_OF_PATIENCE = 3
+"""A host's slack, as a multiple of the longest recent gap between its messages.
+
+A host may be silent for that long, because transfers fill the queues of a slow link.
+"""
+_LONGEST_GAP = 3.0
+_SECONDS_TO_FORGET_GAP = 60.0
 _STUCK_SECONDS = 5.0
-"""A link that is silent for longer is replaced, because a new one recovers from an outage sooner."""
+"""The silence after which a link is replaced, not counting its host's slack.
+
+A new link recovers from an outage sooner.
+"""
 _SECONDS_TO_CALL_AGAIN = 1.0
 _MIN_PATIENCE_SECONDS = 5.0
-"""A host sends no heartbeat while its script holds the GIL, as it does to parse a large file."""
+"""The lower limit on the time for which a silent host is waited for.
+
+A host sends no heartbeat while its script holds the GIL, as it does to parse a large file.
+"""
 _FAILURES = ConnectionError, asyncio.TimeoutError, BadMessageError
 
 
@@ -69,7 +80,10 @@ class Link:
         }
 
     def send(self, lane: Lane, message: bytes | Frame, is_wanted: Callable[[], bool] = lambda: True) -> None:
-        """A frame is encoded only when its turn comes, so that a round's messages are not all copied first."""
+        """Queues a message on a lane, and ends the link if too many bytes are waiting.
+
+        A frame is encoded only when its turn comes, so that a round's messages are not all copied first.
+        """
         size = len(message) if isinstance(message, bytes) else message.num_bytes
         self._queues[lane].put_nowait((message, size, is_wanted))
         self.waiting_bytes += size
@@ -89,7 +103,7 @@ class _Host:
     """A neighbour. It outlasts its links for a while."""
 
     links: list[Link] = field(default_factory=list)
-    """The first one is used, and stays after its end until there is another."""
+    """The links to this neighbour. The first one is used, and stays after its end until there is another."""
     gap: float = 0.5
     heard_at: float = field(default_factory=time.monotonic)
     has_hung_up: bool = False
@@ -169,7 +183,10 @@ class Neighbours:
                 self._spawn(self._keep_calling(each, each.label))
 
     def _resolve(self, entry: Address) -> None:
-        """A name may be unknown at first, and may stand for another address later."""
+        """Looks up the IP addresses of a listed host periodically, until this object is closed.
+
+        A name may be unknown at first, and may stand for another address later.
+        """
         while not self._is_closed.is_set():
             if ips := addresses.resolve_all(entry.host):
                 self._ips[entry] = ips
@@ -270,7 +287,10 @@ class Neighbours:
                 link.has_ended.set()
 
     def _admits(self, peer: Hello, address: Address, *, is_caller: bool = False) -> bool:
-        """Only values that both hosts have are compared, because a newer torch may give an optimizer further ones."""
+        """Returns whether `peer` may become a neighbour, and records how its job differs from this host's.
+
+        Only values that both hosts have are compared, because a newer torch may give an optimizer further ones.
+        """
         own = self.own.job
         subject = next((name for name, each in own.items() if peer.job.get(name, each) != each), None)
         if subject is not None and (peer.is_running or not is_caller):

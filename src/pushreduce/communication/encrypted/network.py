@@ -38,13 +38,16 @@ from pushreduce.communication.interface.host_network import HostNetwork, Mesh, S
 from pushreduce.communication.interface.peer_messages import BadMessageError, decode, encode
 
 _BEAT_SECONDS, _HOSTS_PER_BEAT = 0.25, 8
-"""With more neighbours, the heartbeats get rarer."""
+"""The interval between heartbeats, and the number of neighbours beyond which it grows in proportion."""
 _SECONDS_TO_LOOK_AROUND, _STALE_SECONDS, _SUSPENDED_SECONDS = 3.0, 10.0, 1.0
 _CLOCK_WITH_SLEEP = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""It runs on while the machine is suspended, which the monotonic clock does only on macOS."""
+"""The clock that reveals that the machine was suspended.
+
+It runs on during that time, which the monotonic clock does only on macOS.
+"""
 _NUM_CANCELLATIONS = 20
 _SHORT_BYTES = 1 << 16
-"""A closed mesh still sends messages up to this size, because the others may need them to finish their round."""
+"""The size up to which a closed mesh still sends its messages. The other hosts may need them to finish their round."""
 
 
 class _Route(NamedTuple):
@@ -53,7 +56,7 @@ class _Route(NamedTuple):
 
 
 class EncryptedNetwork(HostNetwork):
-    """Only the event loop changes its state.
+    """A `HostNetwork` over gRPC with TLS. Only the event loop changes its state.
 
     Args:
         hosts: the user's list, or the place that a launcher has given this host. See also `call`.
@@ -87,7 +90,7 @@ class EncryptedNetwork(HostNetwork):
         self._meshes: dict[str, _Mesh] = {}
         self._channels: dict[tuple[str, Lane], Channel] = {}
         self.deliver: Callable[[str, bytes], None] = lambda *_: None
-        """It gets the address and the data of each letter, on the event loop."""
+        """The callback that gets the address and the data of each letter. It runs on the event loop."""
         self._failed: deque[str] = deque(maxlen=16)
         self._is_update_due = self._is_closed = False
         self._background: threading.Thread | None = None
@@ -175,7 +178,10 @@ class EncryptedNetwork(HostNetwork):
                 self._judge_differences()
 
     def _judge_differences(self) -> None:
-        """Only a host that is certainly the odd one out gives up. A certificate does not show whether a host runs."""
+        """Sets `difference` if another host has recently differed from this one, and `refusal` if this one must go.
+
+        Only a host that is certainly the odd one out gives up. A certificate does not show whether a host runs.
+        """
         recent = (
             each
             for each in self._neighbours.differences.values()
@@ -218,7 +224,10 @@ class EncryptedNetwork(HostNetwork):
             self._update_soon()
 
     def _has_open(self, name: str, token: str) -> bool:
-        """A card may be on its way here, so a host counts as having a mesh open until it has said otherwise."""
+        """Returns whether host `name` may still have the mesh `token` open.
+
+        A card may be on its way here, so a host counts as having a mesh open until it has said otherwise.
+        """
         return name not in self._cards or token not in self._cards[name][0].failed_meshes
 
     def _update_soon(self) -> None:
@@ -310,7 +319,7 @@ def _addresses_to_try(other: Neighbour, own: Neighbour) -> list[Address]:
 
 
 class _Mesh(Mesh):
-    """It is connected once the cards of all its hosts show it."""
+    """A `Mesh` over the encrypted links. It is connected once the cards of all its hosts show it."""
 
     def __init__(self, network: EncryptedNetwork, token: str, names: Sequence[str], lane: Lane) -> None:
         self._network, self.token, self._names, self._lane = network, token, names, lane

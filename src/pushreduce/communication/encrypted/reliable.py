@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pushreduce.communication.encrypted.messages import Letter, Receipt
 
 WINDOW_BYTES = 32 << 20
-"""It must exceed what a link carries in a round trip."""
+"""The number of unacknowledged bytes at which a sender waits. It must exceed what a link carries in a round trip."""
 _BYTES_PER_RECEIPT = 1 << 16
 _OVERHEAD_BYTES = 128
 

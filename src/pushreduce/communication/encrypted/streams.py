@@ -59,7 +59,7 @@ class OtherProtocolError(ConnectionError):
 
 @cache
 def event_loop() -> asyncio.AbstractEventLoop:
-    """gRPC supports only one loop in a process."""
+    """Returns the process's event loop, which runs in a background thread. gRPC supports only one loop in a process."""
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="hosts' messages", daemon=True).start()
     os.register_at_fork(after_in_child=gc.freeze)  # A child must not clean up its parent's connections.
@@ -142,7 +142,10 @@ class Endpoint:
 
 
 def _close_inherited(port: int, called: Collection[Address]) -> None:
-    """A data loader's process outlives a host that is killed. It must hold neither the port nor the links."""
+    """Closes the sockets of the port and of the links in a forked child.
+
+    A data loader's process outlives a host that is killed. It must hold neither the port nor the links.
+    """
     with open(os.devnull) as nothing:
         for descriptor in open_sockets().values():
             with suppress(OSError), borrowed(descriptor) as each:  # It may not be connected.

@@ -37,7 +37,7 @@ class Switchboard:
 
     def __init__(self, network: EncryptedNetwork, path: str) -> None:
         self.attempt_id = secrets.token_hex(6)
-        """It identifies this start of the script, so that its ranks get no messages for an earlier one."""
+        """A random ID of this start of the script, so that its ranks get no messages for an earlier one."""
         self.workers: Sequence[Worker] = ()
         """The workers of the whole worker group, in the order of their ranks."""
         self.inbox: deque[tuple[int, FromRank]] = deque()

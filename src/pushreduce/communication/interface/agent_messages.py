@@ -23,7 +23,7 @@ Resumption = Literal["none", "checkpoints", "on demand"]
 class Line(IntEnum):
     CONTROL = 0
     SHORT = 1
-    """Short messages to other ranks must not queue behind long ones."""
+    """The line for short messages to other ranks, which must not queue behind long ones."""
     LONG = 2
 
 
@@ -36,7 +36,7 @@ class Assignment(Struct, frozen=True):
     """Whether it is the one rank that reports to W&B, and that uploads unless its agent forbids that."""
     seed: int
     algorithm: str | None
-    """It is None if the user has named none."""
+    """The name of the algorithm, or None if the user has named none."""
     settings: dict[str, Any]
     folder: str
     """Where this command keeps the states from which it resumes."""
@@ -90,7 +90,7 @@ class RendezvousInfo(Struct, frozen=True, tag=True):
     """The result of a rendezvous, as one rank learns it."""
 
     run_id: str
-    """It identifies the worker group. Unlike torchelastic's, it changes with every restart."""
+    """The ID of the worker group. Unlike torchelastic's, it changes with every restart."""
     rank: int
     hosts: list[str]
     """The label of each rank's host."""

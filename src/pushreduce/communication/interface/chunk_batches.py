@@ -27,9 +27,12 @@ _NUM_BATCHES = 12
 """Fewer batches take fewer kernels, but more memory for intermediate results."""
 _MIN_ELEMENTS, _MAX_ELEMENTS = 1 << 24, 20 << 22
 _MAX_CHUNKS = 48
-"""This limits the host's memory for formats that compress little."""
+"""The largest number of chunks in a batch. It limits the host's memory for formats that compress little."""
 _MAX_SEPARATE_SENDERS = 2
-"""The parts of more senders are decoded in one call, which takes more memory."""
+"""The largest number of senders whose parts are decoded one by one.
+
+The parts of more senders are decoded in one call, which takes more memory.
+"""
 
 
 def batches(average: CompressedAverage, max_chunks: int | None = None) -> list[Batch]:

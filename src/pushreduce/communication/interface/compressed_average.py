@@ -33,7 +33,10 @@ from pushreduce.communication.interface.errors import CorruptMessageError
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat, scratch
 
 _MAX_CHUNK_ELEMENTS = 1 << 22
-"""The link is idle while the first chunk is encoded and the last one is decoded, so those must not take long."""
+"""The limit on the number of elements in a chunk.
+
+The link is idle while the first chunk is encoded and the last one is decoded, so those must not take long.
+"""
 _WORD_BYTES = 8
 """A payload is padded to a multiple of this size, and followed by a checksum of this size."""
 
@@ -146,7 +149,7 @@ class Chunk:
 
     outgoing: torch.Tensor
     incoming: torch.Tensor
-    """Both are uint8 tensors [size, message_bytes], which `use_memory` sets."""
+    """The received messages. Like `outgoing`, it is a uint8 tensor [size, message_bytes] that `use_memory` sets."""
 
     def __init__(self, average: CompressedAverage, elements: slice) -> None:
         self._average, self._format, self.start = average, average.wire_format, elements.start

@@ -106,7 +106,10 @@ class FlatParameters:
         self._is_borrowed = False  # Memory from `move_to` may be freed by its owner.
         self._source: Source | None = None
         self.last_read: torch.cuda.Event | None = None
-        """It marks the end of a side stream's reads. Whoever writes to buffers in host memory must wait for it."""
+        """The event that marks the end of a side stream's reads.
+
+        Whoever writes to buffers in host memory must wait for it.
+        """
         self._record_addresses()
 
     def _aligned_runs(self, dtype: torch.dtype) -> list[list[nn.Parameter]]:

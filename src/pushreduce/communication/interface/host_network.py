@@ -64,7 +64,7 @@ class HostNetwork(ABC):
     port = 0
     clock: Clock
     news: Signal
-    """It is set whenever `statuses()`, a mesh or a transfer has changed."""
+    """The signal that is set whenever `statuses()`, a mesh or a transfer has changed."""
     patience_seconds = 1.0
     """How long a host may be silent, beyond its usual delay, before `statuses` leaves it out."""
     is_relayed = False

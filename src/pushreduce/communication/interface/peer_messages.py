@@ -13,7 +13,7 @@ MAX_AMOUNT = 1e30
 
 Name = Annotated[str, Meta(pattern=r"\A[0-9a-f.]{1,32}\Z")]
 Label = Annotated[str, Meta(pattern=r"\A[ -~]{0,300}\Z")]
-"""It may be shown on a terminal."""
+"""A short text of printable ASCII characters, which is safe to show on a terminal."""
 Count = Annotated[int, Meta(ge=0, le=1 << 53)]
 Amount = Annotated[float, Meta(ge=0, le=MAX_AMOUNT)]
 

@@ -16,7 +16,10 @@ import torch
 from pushreduce.communication.interface import pinned_memory
 
 _PIECES_PER_MODEL, _MIN_ELEMENTS, _MAX_ELEMENTS = 48, 1 << 20, 1 << 26
-"""The arithmetic holds about eight pieces at once. At this size, only an embedding is larger than one piece."""
+"""The number of pieces into which an offloaded model is cut, and the limits on a piece's size.
+
+The arithmetic holds about eight pieces at once. At this size, only an embedding is larger than one piece.
+"""
 
 Mark = torch.cuda.Event | None
 """A place in the work of a GPU's stream."""

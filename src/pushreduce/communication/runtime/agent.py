@@ -87,7 +87,10 @@ class UploadBan:
 
 
 class AgentClient:
-    """It connects only when it has something to say, because any child process of the script may create one."""
+    """A rank's connection to its host's agent under `pushreduce run`.
+
+    It connects only when it has something to say, because any child process of the script may create one.
+    """
 
     def __init__(self) -> None:
         self.assignment = msgspec.json.decode(os.environ[AGENT_VARIABLE], type=Assignment)
@@ -154,7 +157,12 @@ class AgentClient:
                 os._exit(1)
 
     def stop_if_interrupted(self, *, only_for_good: bool = False) -> None:
-        """It does not raise, because the script's handlers might save or upload a model that is half trained."""
+        """Ends the process if the agent has interrupted it, after saving the last complete step if `save` is set.
+
+        Only the main thread may save, so any other returns in that case. With `only_for_good`, only a final
+        interruption counts. It does not raise, because the script's handlers might save or upload a model that is half
+        trained.
+        """
         if self._interruption is None or (only_for_good and not self._interruption.is_final):
             return
         if (save := self.save) is not None:

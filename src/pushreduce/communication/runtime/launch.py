@@ -37,7 +37,10 @@ BRIDGE = re.compile(r"(docker|br-|virbr|cni|flannel)")
 _SIZE_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", SIZE_OF_SRUN, SIZE_OF_GLOO)
 _LOCAL_SIZE_VARIABLES = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
 _LOCAL_RANK_VARIABLE = "MPI_LOCALRANKID"
-"""Only MPICH's variable is used, because Open MPI's local ranks do not follow the order of the global ranks."""
+"""The environment variable that holds the local rank.
+
+Only MPICH's variable is used, because Open MPI's local ranks do not follow the order of the global ranks.
+"""
 _RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID", "HOROVOD_RANK")
 
 

@@ -64,7 +64,7 @@ class AgentGroups:
         return AgentGroup(self, name, members)
 
     def nccl(self, name: str, members: Sequence[int], device: torch.device) -> None:
-        """NCCL would open ports of its own, without encryption."""
+        """Returns None instead of a group, because NCCL would open ports of its own, without encryption."""
 
     def _next_in(self, topic: str, sender: int, receiver: int) -> tuple[bytes, int]:
         stream = hashlib.blake2s(
@@ -95,7 +95,10 @@ class AgentGroups:
         return _Work(is_sent.wait)
 
     def receive(self, topic: str, source: int, tensor: torch.Tensor) -> _Work:
-        """The message may be shorter than the tensor, which is written only in `wait`."""
+        """Starts to receive the next message on `topic` from rank `source` into `tensor`.
+
+        The message may be shorter than the tensor, which is written only in `wait`.
+        """
         key = self._next_in(topic, source, self.rendezvous.rank)
 
         def complete() -> None:
@@ -130,7 +133,10 @@ class AgentGroups:
 
 
 class AgentGroup:
-    """It sends only from host memory, and has no collectives other than the broadcast."""
+    """A stand-in for a gloo process group, whose messages travel through the hosts' agents.
+
+    It sends only from host memory, and has no collectives other than the broadcast.
+    """
 
     is_point_to_point = True
 

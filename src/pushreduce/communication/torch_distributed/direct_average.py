@@ -17,7 +17,10 @@ from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.torch_distributed.groups import FOREVER
 
 MAX_RANKS = 16
-"""With more ranks, a message to each of them costs more than gloo's ring."""
+"""The largest number of ranks that average by direct messages.
+
+With more ranks, a message to each of them costs more than gloo's ring.
+"""
 SMALL_BYTES = 4096
 """Up to this size, every rank receives and sums the whole tensor, which saves the second stage."""
 _PARTS, _MEANS = 0, 1  # the tags of the two stages
@@ -35,7 +38,9 @@ class _Transfers:
 
 
 Stages = Iterator[Callable[[], _Transfers]]
-"""Each stage is a function that starts transfers, and the generator is resumed once those are complete. All ranks must
+"""A generator of the stages of one chunk's average.
+
+Each stage is a function that starts transfers, and the generator is resumed once those are complete. All ranks must
 start the stages of their chunks in the same order.
 """
 

@@ -34,7 +34,7 @@ _SECONDS_FOR_REPORT = 3.0
 
 _news = threading.Event()
 while_waiting: Callable[[], object] | None = None
-"""It is called between the polls of every wait, and may end the rank."""
+"""A hook that is called between the polls of every wait. It may end the rank."""
 
 
 def notify() -> None:

@@ -24,7 +24,10 @@ from pushreduce.communication.torch_distributed.host_sums import HostSums
 from pushreduce.communication.torch_distributed.links import ending_job_on_failure
 
 _SEGMENTS_IN_FLIGHT = 2
-"""One segment is prepared or finished while another one is being sent."""
+"""The number of segments that are in progress at once.
+
+One segment is prepared or finished while another one is being sent.
+"""
 _MAX_HOST_SUM_ELEMENTS = 1 << 24
 """The most elements that a host sums at a time, which bounds the float32 copy of a tensor in 16 bits."""
 _NO_TRANSFERS = partial(direct_average.together, [])
@@ -48,7 +51,7 @@ class Operation:
     computed: torch.cuda.Event | None = None
     """On a GPU, marks the end of the work that was queued before the operation."""
     may_use_nccl: bool = True
-    """It is the same on all ranks."""
+    """Whether the operation may go through NCCL. It is the same on all ranks."""
 
     def __post_init__(self) -> None:
         if self.is_on_gpu:

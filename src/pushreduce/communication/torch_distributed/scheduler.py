@@ -27,7 +27,10 @@ from pushreduce.communication.torch_distributed.operations import Operation, Run
 from pushreduce.communication.torch_distributed.ranks import Ranks
 
 _BATCHES_AHEAD = 2
-"""With a second batch queued, the link is not idle while the next order travels from rank 0."""
+"""The largest number of unfinished batches of one kind.
+
+With a second batch queued, the link is not idle while the next order travels from rank 0.
+"""
 
 
 class Scheduler:

@@ -65,7 +65,10 @@ class Quantised(BlockFormat):
     def _encode_blocks(
         self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor, num_values: int | None = None
     ) -> None:
-        """The elements after the first `num_values` are padding, which need not stay zero."""
+        """Quantises each row of `values` as one block, and writes the result to `codes` and `scales`.
+
+        The elements after the first `num_values` are padding, which need not stay zero.
+        """
         levels = scratch("levels", values.view(-1)).view_as(values)
         has_zero = self._find_zeros(values, levels, num_values or values.numel())
         if self._is_rotated:

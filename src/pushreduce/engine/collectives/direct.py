@@ -14,7 +14,10 @@ from pushreduce.communication.interface.side_channel import SideChannel
 from pushreduce.communication.runtime.waiting import waited_too_long
 
 _MAX_RANKS = 16
-"""With more ranks, a message to each of them costs more than a collective that uses a tree."""
+"""The largest number of ranks whose collectives use direct messages.
+
+With more ranks, a message to each of them costs more than a collective that uses a tree.
+"""
 
 
 class DirectMessages:

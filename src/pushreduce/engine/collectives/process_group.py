@@ -49,7 +49,10 @@ class ProcessGroupOverMPI(_Base):
         return BACKEND
 
     def shutdown(self) -> None:
-        """Torch calls it first when it destroys a group, and asks for the name only after it has forgotten that."""
+        """Caches the group's name while torch still knows it.
+
+        Torch calls it first when it destroys a group, and asks for the name only after it has forgotten that.
+        """
         self.group_name  # noqa: B018  # This fills the cache.
 
     def _get_backend(self, device: torch.device) -> ProcessGroupOverMPI:

@@ -102,7 +102,10 @@ class DeferredClipping(Guard):
         _in_use.discard(self)
 
     def _warn_if_changed(self, request: _Request) -> None:
-        """Each rank sees only its own norm, so an error could stop some ranks while the others wait for them."""
+        """Warns once if the gradients have changed since the script asked to clip them.
+
+        Each rank sees only its own norm, so an error could stop some ranks while the others wait for them.
+        """
         if self._has_warned or (self._num_suspected > 0 and not request.is_outdated()):
             return
         self._num_suspected += 1

@@ -75,7 +75,10 @@ class Conventions:
                 break
 
     def apply_to(self, algorithm: EarlyAverage) -> None:
-        """No other kind of algorithm copies buffers during training."""
+        """Tells an algorithm that averages early whether its steps copy rank 0's buffers.
+
+        No other kind of algorithm copies buffers during training.
+        """
         algorithm.copies_buffers = self._copies_buffers()
 
     def _copies_buffers(self) -> bool:

@@ -69,4 +69,4 @@ class WeightsGuard(Guard, ABC):
 
     @abstractmethod
     def consensus(self, averages: Sequence[object]) -> AbstractContextManager[None]:
-        """See `GuardedWorker.consensus`."""
+        """Returns a context in which the model is the consensus model. See `GuardedWorker.consensus`."""

@@ -25,7 +25,10 @@ _TIMES_THE_USUAL = 4.0
 """A change counts as a replacement above this multiple of the usual one. A clamp undoes at most one step."""
 _MEMORY = 0.9
 _WEIGHT_OF_ROW = 8.0
-"""This multiple of a step's largest change in any row is about the distance by which it moves the other sample."""
+"""The factor that makes the largest change in the `RowSample` comparable to a distance in the `ParameterSample`.
+
+For an ordinary step, the two are then about equal.
+"""
 _in_use: WeakSet[ReplacedWeights] = WeakSet()
 
 

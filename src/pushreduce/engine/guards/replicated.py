@@ -27,7 +27,10 @@ from pushreduce.engine.restoring import LoadedState
 
 
 class ReplicaGuard(WeightsGuard):
-    """A small write is part of the rank's local update, and a load or a large write restarts the algorithm."""
+    """Handles a script's writes to the weights if every rank has the whole model.
+
+    A small write is part of the rank's local update, and a load or a large write restarts the algorithm.
+    """
 
     def __init__(self, worker: ScriptWorker) -> None:
         self._worker = worker
@@ -165,7 +168,10 @@ class ReplicaGuard(WeightsGuard):
 
     @contextmanager
     def consensus(self, averages: Sequence[object]) -> Iterator[None]:
-        """It also covers the other workers of the same model, which hold its remaining parameters."""
+        """Returns a context in which the model is the consensus model.
+
+        It also covers the other workers of the same model, which hold its remaining parameters.
+        """
         worker, coordinator = self._worker, self._worker.coordinator
         workers = [each for each in worker.of_same_model() if not each.is_in_consensus]
         for each in workers:

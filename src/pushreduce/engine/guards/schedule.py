@@ -11,16 +11,22 @@ from pushreduce.engine.guards.worker import GuardedWorker
 
 
 class ScheduleCheck:
-    """A script may change its rates after it has read `global_samples`, and where all ranks are at the same point."""
+    """Warns if the learning rate seems to follow the count of steps, although each rank has its own pace.
+
+    A script may change its rates after it has read `global_samples`, and where all ranks are at the same point.
+    """
 
     def __init__(self, worker: GuardedWorker) -> None:
         self._worker = worker
         self._rates: list[object] | None = None
-        """Those after the last step, or None if they may change."""
+        """The learning rates after the last step, or None if they may change."""
         self._num_changes = 0
 
     def note_reading(self) -> None:
-        """A script that reads `global_samples` after it has changed the rates only logs it."""
+        """Notes that the script has read `global_samples`, and so may change the rates before the next step.
+
+        A reading after the rates have changed does not count, because the script then only logs the value.
+        """
         if self._rates is not None and self._rates == self._read():
             self._rates = None
 

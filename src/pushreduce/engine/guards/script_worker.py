@@ -54,7 +54,7 @@ class ScriptWorker(Worker):
         self.loaded: LoadedState | None = None
         self.drift: DriftCheck | None = None
         self.frozen_checksums: dict[torch.Tensor, int] = {}
-        """They show `consensus()` which frozen parameters this rank has changed."""
+        """The checksum of each frozen parameter, which shows `consensus()` whether this rank has changed it."""
         self.shared_averages: Sequence[object] = ()
         """The arguments of the `consensus()` that is in progress."""
         self.consensus_seconds = 0.0

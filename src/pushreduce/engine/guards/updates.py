@@ -143,7 +143,7 @@ class Updates(Guard):
 
 
 def warn_of_direct_step(optimizer: torch.optim.Optimizer) -> None:
-    """Call it from an optimizer's step hook."""
+    """Warns that the script has called the wrapped optimizer's `step()`. Call it from an optimizer's step hook."""
     warnings.warn(
         f"{type(optimizer).__name__}.step() was called directly, so this rank trains alone and exchanges "
         "nothing: call step() of the DistributedOptimizer that wraps it",

@@ -57,7 +57,7 @@ class Data(NamedTuple):
     """The batches that the hosts share out. They are numbered from 0 through all epochs."""
 
     description: str
-    """It says what a number stands for, and must be the same on all hosts."""
+    """A text that says what a batch's number stands for. It must be the same on all hosts."""
     end: int
     """The number of batches in the whole run."""
     first_after: Callable[[int], int]
@@ -65,7 +65,10 @@ class Data(NamedTuple):
     samples_before: int = 0
     """The samples of the completed epochs, for a script that has loaded only its weights."""
     checksums: Mapping[str, str] = MappingProxyType({})
-    """They are compared last, because any other difference between two hosts is easier to understand."""
+    """Named checksums of the data, which must be the same on all hosts.
+
+    They are compared last, because any other difference between two hosts is easier to understand.
+    """
 
 
 class ChangingRounds(Algorithm):

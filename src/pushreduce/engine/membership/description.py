@@ -21,7 +21,7 @@ from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 
 _OF_DEVICE = {"foreach", "fused", "capturable", "differentiable"}
-"""These arguments of an optimizer choose its kernels, and not its result."""
+"""The arguments of an optimizer that choose its kernels and not its result, so that hosts may differ in them."""
 _NUM_COMPARED_SAMPLES = 16
 
 
@@ -61,7 +61,10 @@ def shared_buffers(model: nn.Module) -> list[torch.Tensor]:
 
 
 def describe_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, str]:
-    """It goes by the constructor's arguments, because a schedule changes the values in the parameter groups."""
+    """Returns the optimizer's class and hyperparameters as texts that hosts can compare.
+
+    It goes by the constructor's arguments, because a schedule changes the values in the parameter groups.
+    """
     parts = parts_of(optimizer)
     found = {"the optimizer": " and ".join(type(each).__name__ for each in parts)}
     for number, part in enumerate(parts, 1):
@@ -134,7 +137,10 @@ def _summaries_of(value: Any, field: str) -> Iterator[tuple[str, str]]:
 
 
 def _summary_of(magnitudes: np.ndarray) -> str:
-    """It keeps few digits, because the last ones of a computed sample depend on the processor."""
+    """Returns a fingerprint of an array: its shape and a weighted sum.
+
+    It keeps few digits, because the last ones of a computed sample depend on the processor.
+    """
     weighted = np.nan_to_num(magnitudes.ravel(), posinf=0) @ np.linspace(1, 2, magnitudes.size)
     return f"{magnitudes.shape} {weighted:.2e}"
 

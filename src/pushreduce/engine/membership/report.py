@@ -20,9 +20,9 @@ class HostState(NamedTuple):
     label: str
     state: State
     samples_per_second: float
-    """Its speed while it does not wait."""
+    """The host's speed while it does not wait."""
     num_samples: int
-    """Its samples that the model contains."""
+    """The number of the host's samples that the model contains."""
     blocked_share: float
 
 

@@ -59,7 +59,10 @@ class _Followed:
         self._follows_step = False
 
     def _find_limits(self, extent: torch.Tensor, is_new: torch.Tensor) -> None:
-        """A clamp cuts the extent back to what it was. Unlike a reset, it also brings new entries to that value."""
+        """Updates `limits` with the bounds to which the script seems to have clamped the parameter.
+
+        A clamp cuts the extent back to what it was. Unlike a reset, it also brings new entries to that value.
+        """
         has_new = torch.stack([(is_new & (self.values == end)).any() for end in (-extent[0], extent[1])])
         is_clamped = has_new & (extent == self._extent) & (extent < self._extent_after_step)
         self.limits, self._extent = torch.where(is_clamped, extent, self.limits), extent

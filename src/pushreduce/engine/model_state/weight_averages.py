@@ -22,7 +22,7 @@ from pushreduce.algorithms.base.differing import is_plain
 from pushreduce.algorithms.base.rank_local import kept_apart_by_script
 
 _DEPTH = 2
-"""It reaches `callback.ema.shadow_params`."""
+"""The depth to which an object is searched for averages. It reaches `callback.ema.shadow_params`."""
 _NUM_COMPARED = 4096
 _MIN_COSINE = 0.5
 _AVERAGING_CLASS = re.compile(r"EMA|Ema(?![a-z])|SWA|Averaged|MovingAverage")
@@ -37,7 +37,10 @@ class _Averages(SimpleNamespace):
 
 
 class _Others(SimpleNamespace):
-    """Its other modules, lists and dictionaries. A copy of the weights among them is reported, but never changed."""
+    """The caller's modules, lists and dictionaries whose names do not say that they are averages.
+
+    A copy of the weights among them is reported, but never changed.
+    """
 
 
 def averages_of_caller() -> list[object]:

@@ -45,7 +45,10 @@ def install() -> None:
 
 
 def _create_state(original: Callable[..., Any], optimizer: Optimizer) -> None:
-    """Torch creates the state by a step at a rate of 0, which the algorithm must neither count nor delay."""
+    """Lets torch create the state of the wrapped optimizers directly, bypassing the algorithm.
+
+    Torch creates the state by a step at a rate of 0, which the algorithm must neither count nor delay.
+    """
     parameters = tuple(parameters_of(_unwrapped(optimizer)))
     versions = tuple(map(torch_private.version_of, parameters))
     with warnings.catch_warnings():
@@ -148,7 +151,10 @@ def _warn_of_rank_local(keys: list[str]) -> None:
 
 
 def _prefer_rank_0(planner: Any) -> None:
-    """Otherwise the ranks take turns, and Adam would divide one rank's first moment by another's second moment."""
+    """Makes the planner save rank 0's copy of each replicated tensor, if the ranks' copies may differ.
+
+    Otherwise the ranks take turns, and Adam would divide one rank's first moment by another's second moment.
+    """
     if not all(each.worker.algorithm.holds_shared_weights for each in list(plain_optimizer.keepers)):
         planner.dedup_save_to_lowest_rank = True
 
@@ -195,7 +201,10 @@ def _make_room(target: Any, stored: _Stored) -> None:
 
 
 def _warn_of_unread(target: dict[str, Any], stored: _Stored) -> None:
-    """Torch creates, and therefore reads, no state for a parameter of the optimizer that is still frozen."""
+    """Warns if the checkpoint has optimizer state for a parameter that has none in `target`.
+
+    Torch creates, and therefore reads, no state for a parameter of the optimizer that is still frozen.
+    """
     # A caller that reads the whole checkpoint has placeholders in place of the lists.
     lists = [
         group["params"] for group in target.get("param_groups", ()) if isinstance(group.get("params"), list)

@@ -84,7 +84,10 @@ def has_trained(optimizer: Optimizer) -> bool:
 
 
 def _are_one(first: Optimizer, second: Optimizer) -> bool:
-    """Wrappers have no common attribute for what they wrap, but all of them share its groups."""
+    """Returns whether two optimizers are the same, apart from any wrappers.
+
+    Wrappers have no common attribute for what they wrap, but all of them share its groups.
+    """
     return (
         bool(first.param_groups and second.param_groups) and first.param_groups[0] is second.param_groups[0]
     )

@@ -60,7 +60,7 @@ class Lockstep:
         )
         self._is_filling_in = False
         self.awaits_backward = False
-        """It is set by every forward pass that records a graph."""
+        """Whether a backward pass is expected. It is set by every forward pass that records a graph."""
         self._hooks = [each.register_forward_pre_hook(self._before_forward, prepend=True) for each in roots]
         # FSDP's own hooks on the outputs communicate, so these must be added first.
         self._hooks += [each.register_forward_hook(self._after_forward, prepend=True) for each in roots]

@@ -50,7 +50,10 @@ def check_frozen(model: nn.Module, communicator: Communicator) -> list[int]:
 
 
 def refuse_other_shards(module: nn.Module, state: Mapping[str, Any], prefix: str, *_: object) -> None:
-    """A hook that runs before a module loads a state. Torch would take any rank's shard that has the right shape."""
+    """Raises `UsageError` if a module is about to load another rank's shard.
+
+    It is a hook that runs before the module loads a state. Torch would take any shard that has the right shape.
+    """
     for name, own in module.named_parameters(prefix.removesuffix("."), recurse=False):
         if isinstance(own, DTensor) and isinstance(saved := state.get(name), DTensor):
             meshes = saved.device_mesh, own.device_mesh

@@ -256,7 +256,10 @@ class ShardedWeights(HostWeights):
 
     @contextmanager
     def averaged(self, of_leader: AbstractContextManager[None], follow: Call) -> Iterator[None]:
-        """If the shards are changed inside the context, they keep their new values."""
+        """Returns a context in which the shards hold the weights that the leader has inside `of_leader`.
+
+        If the shards are changed inside the context, they keep their new values.
+        """
         with ExitStack() as leaders_context:
 
             def leave() -> None:

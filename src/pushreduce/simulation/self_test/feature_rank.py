@@ -22,7 +22,10 @@ from pushreduce.simulation.self_test.features import FEATURES, NUM_RANKS, Featur
 from pushreduce.training.compute.autocast import autocast
 
 _NUM_INPUTS = 33
-"""An odd size would leave the following parameters unaligned in a flat buffer."""
+"""The number of the model's inputs.
+
+It is odd, which would leave the following parameters unaligned in a flat buffer without padding.
+"""
 _NUM_STEPS, _NUM_UNTIMED_STEPS = 24, 8
 _NUM_COMPARED = 1 << 12
 _LEARNT, _LEARNT_UNDER_JOIN = 0.5, 0.75
@@ -39,7 +42,10 @@ class _Size(NamedTuple):
 
 _EXACT = _Size(32, 2, 16, 2, dtype=torch.float64)
 _TIMED = {"cpu": _Size(256, 4, 2048), "cuda": _Size(2048, 24, 4096, num_passes=12)}
-"""On a GPU, that is 100 million weights and 49,152 samples per step."""
+"""The size of the timed model and its batches, by the type of device.
+
+On a GPU, that is 100 million weights and 49,152 samples per step.
+"""
 
 
 class _Block(nn.Linear):

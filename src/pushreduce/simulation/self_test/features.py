@@ -27,7 +27,10 @@ _OF_LAUNCHERS = tuple(
 )
 """Variables that begin like this describe the job that the command itself runs in."""
 _MAX_DIFFERENCE = 0.05
-"""The limit is a share of the distance that the weights have moved. A device may round a few values the other way."""
+"""The largest difference that passes, as a share of the distance that the weights have moved.
+
+A device may round a few values the other way.
+"""
 
 
 class Feature(NamedTuple):

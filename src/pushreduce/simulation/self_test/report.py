@@ -22,7 +22,7 @@ from pushreduce.training.device import choose_device
 _NUM_SIMULATED_RANKS, _SIMULATED_RANKS_PER_HOST = 4, 2
 _BACKEND_FACTS = ("horovod", "mpi4py", "mpi_library", "all_reduce")
 _JITTER = 3.0
-"""Messages are delayed at random by several steps, so that stale ones occur."""
+"""The jitter of the simulated cluster. Messages are delayed at random by several steps, so that stale ones occur."""
 
 
 def check_alone(checks: Sequence[Check], wanted_device: str, features: Sequence[Feature] = ()) -> bool:

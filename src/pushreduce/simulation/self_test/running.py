@@ -30,7 +30,10 @@ _BATCH_SIZE = 16
 _OPTIMIZER = OptimizerSettings(weight_decay=1e-3)
 _LEARNING_RATE = 0.1
 _NUM_STEPS = 18
-"""This is enough for two averages of an algorithm that communicates only after every eighth step."""
+"""The smallest number of steps that a worker takes in a check.
+
+This is enough for two averages of an algorithm that communicates only after every eighth step.
+"""
 _MEAN_PAUSE_SECONDS = 1e-4
 _SEED = 0
 _TOLERANCES = {"float64": 1e-9, "float32": 1e-3}
@@ -40,7 +43,7 @@ On a CPU with 2 to 16 ranks, correct runs differed by up to 3e-14 and 8e-6. Low-
 errors, and a GPU rounds differently, so the margin is wide. Finding small mistakes is left to float64.
 """
 _ROUNDINGS = 4
-"""Otherwise, the difference may be this many times the relative precision of a message."""
+"""The tolerance if messages are rounded differently than in the oracle, as a multiple of their relative precision."""
 
 
 class Regression:

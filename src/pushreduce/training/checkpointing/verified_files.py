@@ -127,7 +127,7 @@ def read_sealed_json(path: Path) -> tuple[dict[str, Any] | None, str | None]:
 
 
 def parse_sealed_json(text: bytes, path: Path) -> tuple[dict[str, Any] | None, str | None]:
-    """Like `read_sealed_json`, for the bytes of the file at `path`."""
+    """Parses the bytes of the sealed file at `path`, and returns what `read_sealed_json` would."""
     try:
         content = json.loads(text)
     except (ValueError, RecursionError):

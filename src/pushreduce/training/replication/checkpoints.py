@@ -94,7 +94,10 @@ class ReplicatedCheckpoints(Checkpoints):
         *,
         in_background: bool = False,
     ) -> Path:
-        """See `Checkpoints.save`. A leader that has no `consensus_state` fetches that of rank 0."""
+        """Saves a checkpoint as `Checkpoints.save` does, and decides whether the ranks' states are copied.
+
+        A leader that has no `consensus_state` fetches that of rank 0.
+        """
         self._has_own_consensus = consensus_state is not None
         self._labels[HAS_COPIES] = self.copies_rank_states(own_state)
         return super().save(step, own_state, consensus_state, facts, in_background=in_background)

@@ -20,7 +20,7 @@ from pushreduce.training.replication.disks import Disks
 logger = logging.getLogger(__name__)
 
 _FREE_BYTES = 1 << 22
-"""Measuring the link would send about as much."""
+"""The size up to which a copy always counts as cheap. Measuring the link would send about as much."""
 _FREE_SECONDS, _MAX_SHARE = 2.0, 0.05
 """A copy is cheap if it takes at most this long, or this share of the time since the previous checkpoint."""
 
@@ -36,11 +36,14 @@ class CopyPolicy:
     def __init__(self, mode: str, communicator: Communicator, disks: Disks, device: torch.device) -> None:
         self._mode, self._communicator, self._disks, self._device = mode, communicator, disks, device
         self.link: Link | None = None
-        """Set it on all ranks if the link has been measured already."""
+        """The measured link, or None. Set it on all ranks if the link has been measured already."""
         self.is_hurried = False
-        """Set it on all ranks if the run is stopping. Unfinished copies would be worse than none."""
+        """Whether the run is stopping, so that only a quick copy is made.
+
+        Set it on all ranks. Unfinished copies would be worse than none.
+        """
         self.are_states_alike = False
-        """Set it if all ranks have the same optimizer state, so that a copy protects next to nothing."""
+        """Whether all ranks have the same optimizer state, so that a copy protects next to nothing."""
         self._since = communicator.clock.now()
         self._has_explained = False
 

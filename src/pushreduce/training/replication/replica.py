@@ -43,7 +43,7 @@ class Replica:
             if communicator.rank in disks.leaders:
                 self.exchange = FileExchange(channel, directory)
         self.cancelled = self.exchange.cancelled if self.exchange else threading.Event()
-        """Set it to stop the copying of a checkpoint."""
+        """The event that stops the copying of a checkpoint when it is set."""
         self.records = Records(directory, communicator, disks, self.exchange, common_names)
 
     def join(self, checkpoints: Path, *, is_resumed: bool) -> None:

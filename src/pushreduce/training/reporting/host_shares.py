@@ -18,14 +18,14 @@ from pushreduce.training.reporting.pending_losses import StepFacts
 _MAX_LISTED = 8
 _NOTABLE_CHANGE = 0.2
 STATES = get_args(State)
-"""TensorBoard shows a state by its index."""
+"""The states that a host can be in. TensorBoard shows a state by its index."""
 
 
 class HostShare(TypedDict):
     host: int
-    """Its index in `environment.json`, which is the only result that names hosts."""
+    """The host's index in `environment.json`, which is the only result that names hosts."""
     samples_per_second: float
-    """Its speed while it does not wait."""
+    """The host's speed while it does not wait."""
     share_of_samples: float
     blocked_share: float
     """The share of its busiest rank's time that was spent waiting for other ranks."""

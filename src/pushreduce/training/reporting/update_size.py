@@ -22,7 +22,10 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 _MAX_SENT_ELEMENTS = 1 << 16
 """A larger update is estimated from this many random elements, because all of it could take minutes on a slow link."""
 _MIN_SENT_ELEMENTS, _MAX_SENT_SHARE = 1 << 14, 1 / 32
-"""A small model sends fewer, because that many would cost it as much as several compressed steps."""
+"""The smallest size of a random sample, and the share of a model's elements that is sent above that size.
+
+For a small model, `_MAX_SENT_ELEMENTS` would cost as much as several compressed steps.
+"""
 _NUM_RECENT_STEPS = 10
 
 

@@ -228,7 +228,10 @@ class Request:
 
 
 def _with_end_of(saved: SavedRun, settings: Settings) -> Settings:
-    """A step keeps the size that it had at the start, so that other numbers of ranks do not move the run's end."""
+    """Returns the settings of a resumed run, with `epochs` scaled in proportion to the new --max-steps.
+
+    A step keeps the size that it had at the start, so that other numbers of ranks do not move the run's end.
+    """
     before, num_steps = saved.load().training, settings.training.max_steps
     if num_steps is None:
         return settings

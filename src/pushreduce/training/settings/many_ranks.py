@@ -23,7 +23,10 @@ _ALSO_FIXED_BY = {
     "epochs": {"decay_epochs"},
     "warmup_epochs": {*_SCALING, "learning_rate", "warmup_steps"},
 }
-"""Adapting a setting would also change the learning rates that these others stand for."""
+"""For each adaptable setting, the other settings that keep it fixed if the user has chosen one of them.
+
+Adapting a setting would also change the learning rates that these others stand for.
+"""
 _OF_OWN_BATCHES = {
     *(
         "batch_size_per_rank",
@@ -35,7 +38,7 @@ _OF_OWN_BATCHES = {
     ),
     *("pace", "fsdp", "trace", "shard_proportions"),
 }
-"""These options describe a run in which each rank has its own batches."""
+"""The options that describe a run in which each rank has its own batches."""
 
 
 def with_limits(settings: Settings, stated: Collection[str], given: Mapping[str, Any]) -> Settings:

@@ -214,7 +214,10 @@ def load(path: Path) -> Settings:
 
 
 def load_without_plugin(path: Path) -> Settings:
-    """Like `load`, for a command that needs only the run's model. The default algorithm stands in for a plug-in."""
+    """Loads a settings file for a command that needs only the run's model.
+
+    Unlike in `load`, the default algorithm stands in for a plug-in.
+    """
 
     def migrate(content: Any) -> Any:
         content = migrate_settings(content)
@@ -228,7 +231,10 @@ def load_without_plugin(path: Path) -> Settings:
 
 
 def from_text(text: str, source: str) -> Settings:
-    """Like `load`, but takes the file's text. It can choose among the installed algorithms, but cannot name code."""
+    """Returns the settings in a YAML text, as `load` does for a file.
+
+    The text can choose among the installed algorithms, but cannot name code.
+    """
     content = settings_file.values_from_yaml(settings_class(), text, source=source, migrate=migrate_settings)
     name = content.get("algorithm") if isinstance(content, dict) else None
     if isinstance(name, str) and name not in algorithms.BUILT_IN:

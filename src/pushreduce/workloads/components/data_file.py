@@ -38,7 +38,10 @@ _NOT_TEXT = {
     rb"version https://git-lfs\.github\.com/spec/": "is only a Git LFS pointer: fetch its content with git lfs pull",
 }
 _MAX_NUL_FRACTION = 0.01
-"""Text may have a stray NUL character. UTF-16 without a byte-order mark has one at least in every space."""
+"""The largest share of NUL characters at the start of a text file.
+
+Text may have a stray NUL character. UTF-16 without a byte-order mark has one at least in every space.
+"""
 _MARK_ERRORS = "pushreduce.mark"
 codecs.register_error(_MARK_ERRORS, lambda error: (UNDECODABLE, error.end))  # type: ignore[attr-defined]
 

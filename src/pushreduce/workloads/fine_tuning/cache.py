@@ -21,7 +21,10 @@ _SCHEMA = pyarrow.schema(
     {"tokens": pyarrow.list_(pyarrow.int32()), "is_target": pyarrow.list_(pyarrow.bool_())}
 )
 _ROWS_AT_ONCE = 1000
-"""It is also the number of chats among which TRL looks for those that fill a sequence."""
+"""The number of examples that are written to the cache at once.
+
+It is also the number of chats among which TRL looks for those that fill a sequence.
+"""
 _FACTS = "facts.json"
 
 

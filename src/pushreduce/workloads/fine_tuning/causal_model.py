@@ -23,7 +23,7 @@ class CausalModel(nn.Module):
         super().__init__()
         self.inner = inner
         self.has_chunked_loss = False
-        """Set it only if `can_chunk_loss` is true."""
+        """Whether the loss is computed in chunks. Set it only if `can_chunk_loss` is true."""
         self.register_state_dict_post_hook(_leave_out_frozen)
         self.register_load_state_dict_post_hook(_accept_missing_frozen)
 

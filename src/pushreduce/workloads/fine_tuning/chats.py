@@ -44,14 +44,20 @@ _OTHER_PART = re.compile(
     r"(input_|output_)?(image|audio|video|file|document|inline)(_url|_?data)?|(tool|function)_?(use|call|result|response)"
     r"|\w*thinking|thought|reasoning_?(content)?|refusal"
 )
-"""Some programs give the kind of a message's part as its type, and others as its only key."""
+"""The pattern for the kinds of a message's parts that are not plain text.
+
+Some programs give the kind of a message's part as its type, and others as its only key.
+"""
 _MIN_REPEATED_CHARACTERS = 16
 MAX_CHAT_BYTES = 10**6
-"""A chat is tokenised whole, which takes about 150 times its size in memory."""
+"""The size of the largest chat that is accepted.
+
+A chat is tokenised whole, which takes about 150 times its size in memory.
+"""
 TOO_LONG = f"has more than {MAX_CHAT_BYTES / 1e6:g} MB, the limit for a chat: shorten it"
 _OF_ROW = {*_SYSTEM, *_TOOLS, "history", "chat_template_kwargs"}
 _SWITCHES = ("weight", "loss_weight", "train", "training", "loss")
-"""With one of these, a message says whether it is to be learnt."""
+"""The keys with which a message says whether it is to be learnt."""
 _PASSED_ON = ("name", "tool_call_id", *REASONING)
 _OF_MESSAGE = {*ROLE_KEYS, "tool_calls", "function_call", *_SWITCHES, *_PASSED_ON}
 _TRUTH = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
@@ -143,7 +149,7 @@ def _form_of(row: object, settings: FineTuningSettings, place: str, *, is_json: 
 
 
 def _in_lower_case(fields: dict[str, Any]) -> dict[str, Any]:
-    """It also replaces NaN by None."""
+    """Returns the fields with their names normalised by `plain`, and with NaN replaced by None."""
     return {
         plain(name): None if isinstance(value, float) and not is_filled(value) else value
         for name, value in fields.items()
@@ -252,7 +258,7 @@ def _other_kind(part: dict[str, Any]) -> str | None:
 
 
 def _with_data_written(turn: dict[str, Any]) -> dict[str, Any]:
-    """A message's content may be data too, if it has objects."""
+    """Returns the message with its content written as JSON, if that consists of objects that are data."""
     content = turn.get(key := _content_key(turn))
     items = content if isinstance(content, list) else [content]
     if key == "parts" or not (items and all(isinstance(each, dict) for each in items)):
@@ -261,7 +267,10 @@ def _with_data_written(turn: dict[str, Any]) -> dict[str, Any]:
 
 
 def _without_typed_parts(turn: dict[str, Any]) -> dict[str, Any]:
-    """LLaMA-Factory keeps a message's text, reasoning and calls in one list of parts, each with a type and a value."""
+    """Converts a message in LLaMA-Factory's format to the usual fields, and returns any other unchanged.
+
+    LLaMA-Factory keeps a message's text, reasoning and calls in one list of parts, each with a type and a value.
+    """
     parts = turn.get("content")
     if not (
         isinstance(parts, list)
@@ -366,7 +375,10 @@ def _message_of(turn: dict[str, Any], place: str) -> dict[str, Any]:
 
 
 def _typed_part(part: object) -> dict[str, Any]:
-    """Gemini's parts are named by their only key. One with a thought would be learnt as the response."""
+    """Returns a part of a Gemini message as {"text": ...}, or as {"type": ...} if it has more than text.
+
+    Gemini's parts are named by their key. The text of a thought is left out, or it would be learnt as the response.
+    """
     fields = part if isinstance(part, dict) else {"text": part}
     others = [name for name, value in fields.items() if name != "text" and value]
     return {"type": others[0]} if others else {"text": fields.get("text")}
@@ -388,7 +400,10 @@ def _text_of(content: object, place: str) -> str:
 
 
 def _call_of(call: Any, place: str) -> dict[str, Any]:
-    """OpenAI's files have the arguments as text, which most templates would quote a second time."""
+    """Returns a tool call in the form that chat templates take, with its arguments as a dictionary.
+
+    OpenAI's files have the arguments as text, which most templates would quote a second time.
+    """
     function = _function_of(call, place, "tool_calls")
     arguments = _parsed(function.get("arguments") or {})
     if not isinstance(arguments, dict):

@@ -64,7 +64,7 @@ class Examples:
     stop_token: int | None = None
     """The token that ends a response."""
     notes: list[str] = field(default_factory=list)
-    """They say which files serve for what."""
+    """Lines for the user that say which files serve for what."""
 
 
 def read_examples(path: Path, settings: FineTuningSettings, tokenizer: Any) -> Examples:
@@ -176,7 +176,10 @@ def _fill(write: _Write, splits: Splits, settings: FineTuningSettings, tokenizer
 
 
 def _open(folder: Path) -> tuple[TokenSequences, TokenSequences]:
-    """A split is a file of its own, or else a list of rows in the file that both share."""
+    """Opens the training and validation sequences in a folder of the cache.
+
+    A split is a file of its own, or else a list of rows in the file that both share.
+    """
     train, validation = (
         cache.read_sequences(own)
         if (own := folder / f"{split}.arrow").exists()

@@ -110,7 +110,10 @@ def form_by_content(row: Mapping[str, Any], is_chat: Callable[[Any], bool]) -> F
 
 
 def are_messages(value: object) -> bool:
-    """Other lists of objects are data, such as the entities that a model must learn to extract."""
+    """Returns whether `value` is a non-empty list of messages, each with a role and with content or a call.
+
+    Other lists of objects are data, such as the entities that a model must learn to extract.
+    """
 
     def is_message(each: object) -> bool:
         keys = set(map(plain, each)) if isinstance(each, dict) else set()

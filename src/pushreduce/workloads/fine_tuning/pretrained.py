@@ -169,7 +169,10 @@ class Pretrained:
         return adapted
 
     def _add_stop_token(self, model: Any) -> None:
-        """A base model knows only the end of a document, and not the token with which its template ends a turn."""
+        """Adds `stop_token` to the tokens at which the model stops generating.
+
+        A base model knows only the end of a document, and not the token with which its template ends a turn.
+        """
         config = getattr(model, "generation_config", None)
         if config is not None and self.stop_token is not None:
             known = config.eos_token_id if isinstance(config.eos_token_id, list) else [config.eos_token_id]
@@ -298,7 +301,10 @@ def _tokenizer_of(name: str) -> Any:
 
 
 def _unless_too_old(is_torchao_available: Callable[[], bool]) -> bool:
-    """Beside an old torchao, such as Colab's, peft 0.19 and 0.20 refuse even the models that do not use it."""
+    """Returns whether torchao is available, and False instead of an error if it is too old.
+
+    Beside an old torchao, such as Colab's, peft 0.19 and 0.20 refuse even the models that do not use it.
+    """
     try:
         return is_torchao_available()
     except ImportError:

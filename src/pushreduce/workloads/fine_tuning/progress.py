@@ -12,7 +12,10 @@ T = TypeVar("T")
 
 
 def shown(items: Iterable[T], unit: str) -> Iterable[T]:
-    """A log gets a line only now and then, and short work shows nothing."""
+    """Wraps `items` in a progress bar for tokenising.
+
+    A log gets a line only now and then, and short work shows nothing.
+    """
     seconds = 0.5 if sys.stderr.isatty() else 10.0
     return tqdm(
         items,

@@ -22,7 +22,7 @@ _NAME_OF_TEXT_SPLIT = re.compile(rf"(^|[/.])({'|'.join(_SPLIT_OF_WORD)})([/.]|$)
 _NAME_ON_HUB = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?::([\w.-]+))?(?:@([\w.-]+))?")
 _REMEDY = "give the file or folder with your text or chats, or a data set's name on the Hub, as {}"
 _METADATA = {"dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json"}
-"""The `datasets` library writes these beside the data."""
+"""The names of the files that the `datasets` library writes beside the data."""
 
 
 class Source(NamedTuple):

@@ -140,9 +140,10 @@ class ChatFormat:
         return str(self._apply(chat, messages, tokenize=False, add_generation_prompt=as_prompt))
 
     def _refuse_missing_text(self, chat: Chat, learnt: list[int]) -> None:
-        """Some templates drop text without an error, such as those of vision models, which take only lists of parts.
+        """Raises `ValueError` if the chat template leaves out a response that is to be learnt.
 
-        That depends on the order and the fields of the messages, so one chat of each such shape is checked.
+        Some templates drop text without an error, such as those of vision models, which take only lists of parts. That
+        depends on the order and the fields of the messages, so one chat of each such shape is checked.
         """
         shape = hash(
             (
@@ -221,7 +222,11 @@ class ChatFormat:
         return np.array(tokens, np.int32), is_response
 
     def _text_up_to_response(self, chat: Chat, messages: _Messages) -> str:
-        """Some templates show the system message only while the prompt is the last message, as it is in generation."""
+        """Returns the template's text for `messages`, the last of which is a response.
+
+        Some templates show the system message only while the prompt is the last message, as it is in generation. The
+        text is then put together from that prompt and the response.
+        """
         text, content = self._text_of(chat, messages), messages[-1]["content"].strip()
         system = messages[0]["content"].strip() if messages[0]["role"] == "system" else ""
         if system in text or not content or content not in text:
@@ -270,7 +275,11 @@ def _common_prefix_length(first: Any, second: Any) -> int:
 
 
 def _with_renamed_calls(message: dict[str, Any]) -> dict[str, Any]:
-    """A function's own name may also be in the list of tools or in the user's message."""
+    """Returns the message with a marker as the name of each function that it calls.
+
+    The marker shows whether a template writes the call. A function's own name may also be in the list of tools or in
+    the user's message.
+    """
     calls = [
         each | {"function": each["function"] | {"name": _STAND_IN}} for each in message.get("tool_calls", ())
     ]

@@ -33,7 +33,7 @@ from pushreduce.workloads.settings import DataSettings
 
 _NUM_SHOWN, _TEXT_PROMPT_TOKENS, _NEW_TOKENS = 2, 32, 32
 _MAX_VALIDATION_BATCH = 4
-"""`--evaluate` does not know the run's batch size."""
+"""The largest batch size for validation. It is small, because `--evaluate` does not know the run's batch size."""
 
 
 def partition_examples(

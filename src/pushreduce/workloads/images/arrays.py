@@ -53,7 +53,10 @@ class ImageArrays(ImageSplit):
         white: int = 255,
         crop_padding: int | None = None,
     ) -> None:
-        """If `crop_padding` is given, training images are randomly shifted by up to that many pixels and mirrored."""
+        """Wraps the arrays without copying the images.
+
+        If `crop_padding` is given, training images are randomly shifted by up to that many pixels and mirrored.
+        """
         assert images.dtype == np.uint8
         self.labels = labels.astype(np.int64)
         self._images = torch.from_numpy(images)

@@ -34,7 +34,7 @@ _RARER_IMAGE_EXTENSIONS = ("bmp", "gif", "jfif", "pgm", "ppm", "tif", "tiff")
 _METADATA = re.compile(r"(\./)?__[^/]*__($|/)")
 """Matches the members that the webdataset library reserves for metadata, such as __meta__."""
 _INDEX_VERSION = 3
-"""It is part of a cached index's name. Raise it when the rules for reading a shard change."""
+"""The version of a cached index, which goes into its name. Raise it when the rules for reading a shard change."""
 _NUM_THREADS = 8
 _MAX_CLASSES = 10**6  # The model has one output for every class up to the largest label.
 # The size in bytes of the tar header before each file's data. The header starts with the file's name.

@@ -45,7 +45,10 @@ def named_format(path: Path) -> str | None:
 
 
 def is_arrow(path: Path) -> bool:
-    """`select_files` leaves these out, because `datasets` keeps its cached results beside the data."""
+    """Returns whether `path` names an Arrow file.
+
+    `select_files` leaves these out, because `datasets` keeps its cached results beside the data.
+    """
     return path.suffix == ".arrow"
 
 

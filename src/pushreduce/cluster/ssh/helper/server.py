@@ -31,7 +31,10 @@ _MARK = ".complete"
 
 
 class Helper:
-    """Each public method is a request. A `part` is a subfolder of the job's folder, and paths are relative to it."""
+    """Carries out the requests of the user's terminal on one host.
+
+    Each public method is a request. A `part` is a subfolder of the job's folder, and paths are relative to it.
+    """
 
     def __init__(self, wire: Wire, folder: str) -> None:
         self._wire = wire

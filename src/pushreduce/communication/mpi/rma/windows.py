@@ -115,7 +115,10 @@ def _agree(
     error: type[ValueError],
     held: Sequence[MPI.Win | MPI.Info] = (),
 ) -> None:
-    """If any rank has a problem, frees `held` and raises the lowest such rank's problem on all ranks."""
+    """Frees `held` and raises `error` on all ranks if any rank has a problem.
+
+    The message is that of the lowest such rank.
+    """
     problems = np.empty(communicator.size, f"S{_MAX_PROBLEM_BYTES}")
     own = np.array([problem.encode()], problems.dtype)
     communicator.Allgather([own, MPI.BYTE], [problems, MPI.BYTE])

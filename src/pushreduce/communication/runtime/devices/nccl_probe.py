@@ -23,7 +23,10 @@ from pushreduce.communication.runtime.launch import one_line
 _SECONDS_TO_ANSWER, _SECONDS_TO_ABORT = 60.0, 10.0
 _PAUSE_SECONDS = 0.02
 _LENGTHS = (1, 1 << 18)
-"""NCCL picks its algorithm by the size, and makes the connections of each when it is first used."""
+"""The lengths of the tensors with which NCCL is probed.
+
+NCCL picks its algorithm by the size, and makes the connections of each when it is first used.
+"""
 _ERROR_HANDLING, _CLEAN_UP_ONLY = "TORCH_NCCL_ASYNC_ERROR_HANDLING", "2"
 _BETWEEN_HOSTS = "on rank {}: set NCCL_NET=Socket if the hosts share no InfiniBand network"
 _WITHIN_HOST = "on local rank {}: set NCCL_P2P_DISABLE=1 if /dev/shm is large enough"

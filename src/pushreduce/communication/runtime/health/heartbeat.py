@@ -34,7 +34,10 @@ SILENCE_SECONDS = 20.0
 """The silence after which a host counts as lost, in a job that a supervisor or its launcher can restart without it."""
 _PROBE_SECONDS = 2
 _MARGIN_SECONDS = 2 * _PROBE_SECONDS + 1
-"""A silence is longer than its outage, by the time since the last probe and until the next one."""
+"""The time that is added to the allowed silence if outages are tolerated.
+
+A silence is longer than its outage, by the time since the last probe and until the next one.
+"""
 _SECONDS_TO_CONNECT = 10.0
 _RANK_DIGITS = 8
 _LOOPBACK = "127.0.0.1"

@@ -20,7 +20,10 @@ from pushreduce.communication.runtime.sockets import Borrowed, borrowed, open_so
 
 _IDLE_SECONDS = 30
 _NUM_PROBES = 127
-"""This is Linux's maximum. The probes must not end a connection, because the heartbeat decides when a host is lost."""
+"""The number of unanswered keepalive probes that end a connection.
+
+This is Linux's maximum. The probes must not end a connection, because the heartbeat decides when a host is lost.
+"""
 _LONGEST_TIMEOUT_MILLISECONDS = 2**31 - 1
 _TCP_RTO_MAX_MS, _LONGEST_PAUSE_MILLISECONDS = 44, 4000
 

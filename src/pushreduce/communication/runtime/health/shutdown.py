@@ -35,7 +35,10 @@ SECONDS_TO_FORWARD = 0.5
 """The pause before an abort. MPICH's launcher drops any output that it has not read yet, such as the traceback."""
 _EXIT_PATIENCE_SECONDS = 3.0
 SECONDS_FOR_RANK_0 = 2.0
-"""Most usage errors are raised on all ranks. The others give rank 0 this long to report it, so that it appears once."""
+"""The time for which the other ranks let rank 0 report a usage error first.
+
+Most such errors are raised on all ranks, and should appear only once.
+"""
 _first_at_shut_down: list[Callable[[], object]] = []
 _before_shut_down: list[Callable[[], object]] = []
 _left_undone: list[Callable[[], str]] = []
@@ -65,7 +68,10 @@ def register_exit_handler() -> None:
 
 
 def _shut_down_after_success() -> None:
-    """After a failure, multiprocessing has yet to print the traceback, which must not wait for the other ranks."""
+    """Shuts down, unless the process is exiting with an error.
+
+    After a failure, multiprocessing has yet to print the traceback, which must not wait for the other ranks.
+    """
     error = sys.exc_info()[1]
     if error is None or (isinstance(error, SystemExit) and not error.code):
         _shut_down_at_exit()

@@ -41,7 +41,10 @@ A killed rank releases its memory before it closes its connection. A rank that r
 busy machine its connection may close first.
 """
 _RANKS_PER_POLL = 8
-"""With more ranks, the interval grows with their number. Otherwise 128 of them would keep a fifth of a core busy."""
+"""The number of a host's ranks up to which they poll at the shortest interval.
+
+With more ranks, the interval grows with their number. Otherwise 128 of them would keep a fifth of a core busy.
+"""
 _NOTICE_SECONDS, _OUTAGE_POLL_SECONDS = 10.0, 1.0
 """The silence after which an outage is reported, and the interval at which silences are read."""
 _LAST_ACK = struct.Struct("=56xI")

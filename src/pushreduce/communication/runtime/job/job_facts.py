@@ -18,7 +18,10 @@ MODEL_SETTING = "the model's "
 """The name of an entry in its configuration follows, or that of a layer's attribute."""
 PRECISION = f"{MODEL_SETTING}precision"
 HYPERPARAMETER = f"{MODEL_SETTING}hparams."
-"""Lightning keeps a script's options under this name, so they only get a warning."""
+"""The prefix of the facts that come from a model's `hparams`.
+
+Lightning keeps a script's options under this name, so they only get a warning.
+"""
 TRAINING_SET = "the training set"
 EVALUATION_SET = "the evaluation set"
 TRL = "TRL, which needs the same major version everywhere,"

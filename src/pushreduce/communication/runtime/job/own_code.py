@@ -22,7 +22,10 @@ _NEVER_OWN = (
     *"pushreduce torch numpy transformers accelerate peft trl datasets lightning pytorch_lightning".split(),
     *("sitecustomize", "usercustomize", "_remote_module_non_scriptable"),
 )
-"""Hosts may differ in these, even in a checkout of them. The last three belong to the installation or to torch."""
+"""The packages that never count as the script's own code.
+
+Hosts may differ in these, even in a checkout of them. The last three belong to the installation or to torch.
+"""
 _FOLDERS_OF_LIBRARIES = ("site-packages", "dist-packages", "unsloth_compiled_cache")
 _MAIN = ("__main__", "__mp_main__")
 

@@ -25,8 +25,10 @@ Targets = Callable[[int, int], Sequence[Target]]
 """Maps a rank and the number of its exchange to the vectors that the exchange changes, in request order."""
 
 _LOCKING_LATENCIES, _UNLOCKING_LATENCIES = 3, 4
-"""Taking and releasing a free lock are two round trips each (`mpi/rma/vector_windows.py`). A simulated run counts only
-the first message, and these are the remaining ones.
+"""The latencies that are added for taking and for releasing a lock.
+
+Taking and releasing a free lock are two round trips each (`mpi/rma/vector_windows.py`). A simulated run counts only the
+first message, and these are the remaining ones.
 """
 
 

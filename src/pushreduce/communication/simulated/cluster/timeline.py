@@ -121,11 +121,11 @@ class Variant:
     """Whether workers keep taking local steps for as long as an average takes, with no setting to bound their number.
     """
     work: Work = field(default_factory=Work)
-    """Its own arithmetic, which `program` leaves out."""
+    """The cost of the algorithm's own arithmetic, which `program` leaves out."""
     needs_locks: bool = False
     """Whether it changes locked vectors, which only the MPI backend has."""
     compression: str = "none"
-    """Its value of the setting `compression`, in the standard spelling."""
+    """The variant's value of the setting `compression`, in the standard spelling."""
     with_compression: Callable[[str], Variant | None] | None = None
     """Returns it with another value of that setting, or None if the algorithm refuses that value."""
 

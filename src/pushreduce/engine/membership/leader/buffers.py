@@ -12,7 +12,10 @@ from pushreduce.engine.membership.members import bytes_of, fill
 
 
 def read_buffers(model: nn.Module) -> bytes:
-    """They are joined on their device, because each copy to the host waits for a GPU."""
+    """Returns the bytes of the model's shared buffers, one after another.
+
+    They are joined on their device, because each copy to the host waits for a GPU.
+    """
     parts = [
         each.detach().contiguous().view(-1).view(torch.uint8)
         for each in shared_buffers(model)
