@@ -86,7 +86,7 @@ def _check_paths(settings: Settings) -> None:
         ):
             raise ValueError(HOLDS_A_RUN.format(os.path.abspath(run_dir)))
     except (ValueError, OSError) as error:
-        host = f"on {socket.gethostname()}, " * (launch.num_local_ranks < launch.num_ranks)
+        host = f"on {socket.gethostname()}, " if launch.num_local_ranks < launch.num_ranks else ""
         raise UsageError(host + in_one_line(error)) from error
 
 
@@ -95,8 +95,8 @@ def _say_started() -> None:
     launch = this_launch()
     has_own_terminal = launch.variable == SIZE_OF_TORCHRUN and os.environ.get("LOCAL_RANK", "0") == "0"
     if launch.rank == 0 or has_own_terminal:
-        ranks = f" on {launch.num_ranks} ranks" * (launch.num_ranks > 1)
-        elsewhere = ". The terminal of rank 0 shows the progress" * (launch.rank > 0)
+        ranks = f" on {launch.num_ranks} ranks" if launch.num_ranks > 1 else ""
+        elsewhere = ". The terminal of rank 0 shows the progress" if launch.rank > 0 else ""
         shutdown.say(f"starting{ranks}: loading PyTorch, the data and the model{elsewhere}")
 
 

@@ -146,6 +146,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         is_automatic = algorithm == algorithms.AUTO
 
         def choose() -> tuple[Any, ...]:
+            """Checks the arguments. Returns facts about the model, the settings, and then the other arguments."""
             if any(isinstance(each, DistributedOptimizer) for each in parts_of(wrapped)):
                 raise ValueError(
                     "the optimizer is a DistributedOptimizer already: pass a plain torch optimizer"
@@ -162,8 +163,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             )
             pace = "equal" if divide_batches and join is None else settings.get("pace", "equal")
             layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
+            is_on_gpu = any(each.device.type != "cpu" for each in parameters_of(wrapped))
             return (
-                (layout, any(each.device.type != "cpu" for each in parameters_of(wrapped))),
+                (layout, is_on_gpu),
                 {**settings, "pace": pace} if is_automatic else settings_of(algorithm, settings),
                 algorithm,
                 worker,
@@ -177,18 +179,21 @@ class DistributedOptimizer(torch.optim.Optimizer):
         loaded = plain_optimizer.take_waiting(wrapped)
         facts = agree(ranks, lambda: (choose(), outline_of(loaded), is_own(loaded, ranks)))
         chosen, outlines, are_own = zip(*facts, strict=True)
-        if any(each[1:] != chosen[0][1:] for each in chosen):
+        layouts, are_on_gpu = zip(*(model_facts for model_facts, *_ in chosen), strict=True)
+        arguments_by_rank = [arguments for _, *arguments in chosen]
+        if any(each != arguments_by_rank[0] for each in arguments_by_rank):
             raise UsageError(
                 "DistributedOptimizer's arguments differ between ranks: pass the same on all ranks"
             )
-        are_mixed = any(each[0][1] != chosen[0][0][1] for each in chosen)
+        agreed_settings, *_ = arguments_by_rank[0]
+        are_mixed = any(are_on_gpu) and not all(are_on_gpu)
         if are_mixed and not ranks.can_mix_devices:
             raise UsageError(
                 "the model is on a GPU on some ranks and on the CPU on others: use the same kind of device on all ranks"
             )
         ranks.mixes_devices |= are_mixed
         refuse_accidental_sharing(ranks, parameters_of(wrapped))
-        if any(each[0][0] != chosen[0][0][0] for each in chosen):
+        if any(each != layouts[0] for each in layouts):
             raise UsageError(
                 "the ranks' models or optimizers differ in their tensors' shapes, types or requires_grad, or in their "
                 "groups: build the same on all ranks"
@@ -206,7 +211,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 ranks,
                 model,
                 wrapped,
-                **chosen[0][1],
+                **agreed_settings,
                 joins=join is not None,
                 divides_batches=divide_batches,
                 job=self._first_job(ranks),
@@ -215,12 +220,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
             else None
         )
         self.leave_trainers_consensus: Callable[[], None] = lambda: None
-        """Set by a trainer that has entered `consensus()` for a script's hooks, which may go on training."""
+        """Leaves the `consensus()` that a trainer has entered for a script's hooks, which may go on training."""
         self.trainer_unscales = False
-        """Set by a trainer while it unscales the gradients itself, so that this optimizer does not claim to do so."""
+        """Whether a trainer is unscaling the gradients itself, so that this optimizer does not claim to do so."""
 
         def build(parameters: list[nn.Parameter]) -> Algorithm:
-            own, unit = chosen[0][1], worker
+            own = agreed_settings
+            unit = worker
             if join is not None:
                 joining.refuse_second(coordinator, is_rebuilt="_worker" in vars(self))
             if automatic is not None:

@@ -110,7 +110,7 @@ class Measurer:
                 "calibration needs at least two ranks: start two or more, as in mpirun -np 2 pushreduce calibrate"
             )
         placements = communicator.allgather((communicator.local_rank, communicator.local_size))
-        ranks_per_host = placements[0][1]
+        _, ranks_per_host = placements[0]
         for rank, (local_rank, local_size) in enumerate(placements):
             if local_size != ranks_per_host or local_rank != rank % ranks_per_host:
                 raise ValueError(

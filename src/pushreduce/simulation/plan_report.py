@@ -70,7 +70,7 @@ def report_plan(
     from pushreduce.simulation.plan_view import draw, to_csv, to_markdown
 
     num_megabytes = sum(parameter_bytes) / 1e6
-    ranks = f"{model.ranks_per_host} rank{'s'[: model.ranks_per_host > 1]} a host"
+    ranks = f"{model.ranks_per_host} rank{'s' if model.ranks_per_host > 1 else ''} a host"
     title = (
         f"{num_megabytes:.3g} MB of weights, {1e3 * model.step_seconds:.3g} ms of computation a step, "
         f"{model.link_bits_per_second / 1e9:.3g} Gbit/s, {2e3 * model.latency_seconds:.3g} ms round trip, {ranks}"

@@ -66,7 +66,7 @@ def adapt_to_ranks(settings: Settings, workload: Workload, num_ranks: int) -> tu
     described = [f"{option(name)} {each:g} (was {before[name]:g})" for name, each in changes.items()]
     return adapted, (
         f"adapted to {num_ranks} ranks, for {steps:.0f} steps"
-        + f" instead of {steps_before:.0f}" * (round(steps) != round(steps_before))
+        + (f" instead of {steps_before:.0f}" if round(steps) != round(steps_before) else "")
         + f": {listed(described, 'and')}. To keep a value, give it as an option"
     )
 

@@ -103,7 +103,8 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     logger.info(
         "training %s (%s parameters) on %s (%s training %s) until epoch %g",
         settings.data.model,
-        f"{num_parameters:,}" + " trainable" * (workload.is_pretrained and not workload.is_full_fine_tuning),
+        f"{num_parameters:,}"
+        + (" trainable" if workload.is_pretrained and not workload.is_full_fine_tuning else ""),
         settings.data.dataset,
         f"{workload.num_train_samples:,}",
         workload.sample_noun,
@@ -160,9 +161,8 @@ def _describe_step(run: Run) -> str:
     if run.parts is None:
         return f"{samples} per rank in each step"
     size = run.workload.batch_size_per_rank
-    return f"{samples} in each step{run.parts.description}" + f", at most {size} at once" * (
-        size < run.samples_per_step
-    )
+    at_once = f", at most {size} at once" if size < run.samples_per_step else ""
+    return f"{samples} in each step{run.parts.description}{at_once}"
 
 
 def _origin_of_rate(run: Run) -> str:
@@ -220,7 +220,8 @@ def emulated_host_notes(settings: Settings, by_rank: list[dict[str, Any]]) -> li
     slow = [
         f"{name} takes {factor:g}x as long to compute" for name, factor in slowness.items() if factor != 1
     ]
-    facts = ", ".join([f"time is stretched by {time_stretch:g}"] * (time_stretch != 1) + slow)
+    stretched = [f"time is stretched by {time_stretch:g}"] if time_stretch != 1 else []
+    facts = ", ".join(stretched + slow)
     if not facts:
         return []
     if settings.emulation.emulated_step_seconds == 0:
@@ -282,7 +283,7 @@ def conclude(settings: Settings, run: Run, *, ended: bool, start_command: str, *
     assert run.view is not None
     run.view.close(summary)
     resume = resume_command(start_command, run)
-    where = ", on every host with its own node rank" * ("--node-rank" in resume.replace("_", "-"))
+    where = ", on every host with its own node rank" if "--node-rank" in resume.replace("_", "-") else ""
     if not ended:
         logger.info(
             "the run stopped before its end and saved a checkpoint. To resume%s:\n  %s", where, resume

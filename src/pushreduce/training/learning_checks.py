@@ -23,10 +23,13 @@ def _step_warnings(run: Run) -> list[str]:
         return []
     remedy = f"raise {_length_option(run)}"
     if training.max_steps is None and run.parts is not None:
-        remedy += ", or lower --global-batch-size" * (run.global_batch_size > 1)
+        if run.global_batch_size > 1:
+            remedy += ", or lower --global-batch-size"
     elif training.max_steps is None:
-        remedy += ", or lower --batch-size-per-rank" * (run.workload.batch_size_per_rank > 1)
-        remedy += ", or use fewer ranks" * (run.communicator.size > 1)
+        if run.workload.batch_size_per_rank > 1:
+            remedy += ", or lower --batch-size-per-rank"
+        if run.communicator.size > 1:
+            remedy += ", or use fewer ranks"
     steps = f"{num_steps} steps" if num_steps > 1 else "one step"
     return [f"warning: the run takes only {steps}, which is probably too few to learn well: {remedy}"]
 

@@ -481,8 +481,9 @@ class Run:
                 listed(map(str, loaded.lost_ranks), "and"),
                 loaded.path,
                 " and the outer momentum"
-                * any(each.any() for each in self.algorithm.common_state().values()),
-                ", such as the residuals of compression" * bool(state["algorithm"].get("rests")),
+                if any(each.any() for each in self.algorithm.common_state().values())
+                else "",
+                ", such as the residuals of compression" if state["algorithm"].get("rests") else "",
             )
 
     def _restore_optimizer(self, state: dict[str, Any]) -> None:
@@ -557,7 +558,7 @@ class Run:
                 with atomic_directory(path, replace=True) as directory:
                     self.workload.export(self.algorithm.model, directory)
         except OSError as error:
-            problem = f"rank {rank} " * (rank > 0) + f"cannot save {path} ({error.strerror})"
+            problem = (f"rank {rank} " if rank > 0 else "") + f"cannot save {path} ({error.strerror})"
             if rank > 0 and self.settings.training.disk_failure == "warn":
                 return problem
             raise CheckpointError(f"{problem}: free some disk space, then rerun with --resume") from error

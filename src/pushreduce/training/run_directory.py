@@ -182,9 +182,11 @@ def _check_and_lock(
     looks = agree(communicator, look)
     held = [(identity, where) for identity, where in looks if identity is not None]
     if is_resumed and not held:
-        raise AgreedError(f"{looks[0][1]} holds no run to resume: correct --run-dir, or remove --resume")
+        _, first_place = looks[0]
+        raise AgreedError(f"{first_place} holds no run to resume: correct --run-dir, or remove --resume")
     if held and not is_resumed:
-        raise AgreedError(HOLDS_A_RUN.format(held[0][1]))
+        _, first_place = held[0]
+        raise AgreedError(HOLDS_A_RUN.format(first_place))
     places = {identity.run: where for identity, where in reversed(held)}
     if len(places) > 1:
         raise AgreedError(

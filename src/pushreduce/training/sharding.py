@@ -168,7 +168,9 @@ class ShardedRankModel(RankModel):
         if batch is not None and self._lockstep.rank == 0:
             rows = None if batch.rows is None else batch.rows.tolist()
             data = communicator.serialise((batch.inputs.cpu(), batch.targets.cpu(), batch.sample_count, rows))
-        if (length := self._lockstep.gather(Activity.DRAW, len(data))[0][0]) == 0:
+        length_by_rank = self._lockstep.gather(Activity.DRAW, len(data))[0]
+        length = length_by_rank[0]
+        if length == 0:
             return None
         message = torch.frombuffer(bytearray(data or length), dtype=torch.uint8)
         dist.broadcast(message, group=self._group, group_src=0)

@@ -38,7 +38,9 @@ class Metric:
     @property
     def axis(self) -> str:
         """The label for a plot axis, such as "top-1 (%)" or "perplexity (lower is better)"."""
-        remarks = [self.unit] * bool(self.unit) + ["lower is better"] * (not self.higher_is_better)
+        remarks = [self.unit] if self.unit else []
+        if not self.higher_is_better:
+            remarks.append("lower is better")
         return f"{self.title} ({', '.join(remarks)})" if remarks else self.title
 
 

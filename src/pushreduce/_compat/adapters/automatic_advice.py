@@ -34,12 +34,12 @@ def advise(predictions: Sequence[Prediction], candidates: Sequence[Variant]) -> 
         options = [of_variant[each] for each in suitable(candidates, num_ranks)]
         choices.append((_choose(reference, options), reference))
     ranges = [list(group) for _, group in groupby(choices, lambda each: each[0].variant)]
-    return [
-        paragraph_about(
-            _CANDIDATE_OF_OPTIONS.get(each[0][0].variant.options, ALL_REDUCE), each[0][0].num_ranks, *each[-1]
-        )
-        for each in ranges
-    ]
+    paragraphs = []
+    for same_choices in ranges:
+        first, _ = same_choices[0]
+        candidate = _CANDIDATE_OF_OPTIONS.get(first.variant.options, ALL_REDUCE)
+        paragraphs.append(paragraph_about(candidate, first.num_ranks, *same_choices[-1]))
+    return paragraphs
 
 
 def _choose(reference: Prediction, candidates: Sequence[Prediction]) -> Prediction:

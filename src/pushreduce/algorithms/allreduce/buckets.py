@@ -98,8 +98,10 @@ class Bucket:
         for parameter, (gradient, version) in zip(self.parameters, self._sent, strict=False):
             if parameter.grad is not gradient or torch_private.version_of(gradient) != version:
                 return parameter
-        if self._sent and not torch.equal(_sample_of(self._sent[0][0]), self._sent_sample):
-            return self.parameters[0]
+        if self._sent:
+            first_gradient, _ = self._sent[0]
+            if not torch.equal(_sample_of(first_gradient), self._sent_sample):
+                return self.parameters[0]
         if self._sent_checksums is not None:
             # This waits for a GPU, but the step is about to wait for the same gradients to cross the network.
             checksums = _checksums_of([gradient for gradient, _ in self._sent])

@@ -53,7 +53,8 @@ def replay(
     x, rule = x0.astype(np.float64), copy.deepcopy(rule)
     num_steps = [0] * len(events)
     num_rounds = max(len(trace) for trace in events)
-    wire = _Wire(settings.chosen_compression.name, events[0][0] if events[0] else {}, len(events), seed)
+    first_trace = events[0]
+    wire = _Wire(settings.chosen_compression.name, first_trace[0] if first_trace else {}, len(events), seed)
     for k in range(num_rounds):
         gradients, samples, learning_rates = np.zeros((len(events), len(x))), np.zeros(len(events)), []
         divisor = max(trace[k].get("loss_divisor", 0) for trace in events if k < len(trace))

@@ -181,8 +181,11 @@ class AlignedCounters(RoundCounters):
 
     def _take_samples_to_report(self) -> int:
         total = 0
-        while self._unreported and self._unreported[0][0] <= self._min_rounds_in_training:
-            _, num_samples = self._unreported.popleft()
+        while self._unreported:
+            rounds_begun, num_samples = self._unreported[0]
+            if rounds_begun > self._min_rounds_in_training:
+                break
+            self._unreported.popleft()
             total += num_samples
         return total
 

@@ -52,7 +52,8 @@ def replay(
     x_before, displacements_before = x, np.zeros_like(x)
     num_steps = [0] * n
     num_rounds = max(map(len, events))
-    first = events[0][0].get("round", 0) if num_rounds and events[0] else 0
+    first_trace = events[0]
+    first = first_trace[0].get("round", 0) if first_trace else 0
     for number in range(num_rounds):
         displacements = np.zeros_like(x)
         for rank, trace in enumerate(events):

@@ -24,9 +24,9 @@ SPEC = AlgorithmSpec(
     # Compression needs one model size for the last mean and another for the residual.
     memory_model_sizes=lambda settings: (
         2.0
-        + (settings.elastic_beta < 1.0)
-        + (settings.gradient_point not in (None, 1.0))
-        + 2.0 * settings.is_compressed
+        + (1.0 if settings.elastic_beta < 1.0 else 0.0)
+        + (0.0 if settings.gradient_point in (None, 1.0) else 1.0)
+        + (2.0 if settings.is_compressed else 0.0)
     ),
     exact="averaging conserves the mean of all workers' weights",
     straggler="the others wait only for its delay beyond `--tau-max` steps, and never with `--tau-max 0`",

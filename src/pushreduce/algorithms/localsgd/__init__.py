@@ -16,7 +16,10 @@ def _memory_model_sizes(settings: LocalSGDSettings) -> float:
     if settings.is_lean:  # Its momentum has 16 bits, and a workspace takes the residual's place.
         return 1.5 + in_flight * (num_copies + settings.is_compressed)
     outer = {"none": 0.0, "sparseloco": 1.0}.get(settings.outer, 2.0)
-    return in_flight * num_copies + settings.is_compressed * (1.0 if outer else 2.0) + outer
+    for_compression = 0.0
+    if settings.is_compressed:
+        for_compression = 1.0 if outer else 2.0
+    return in_flight * num_copies + for_compression + outer
 
 
 SPEC = AlgorithmSpec(

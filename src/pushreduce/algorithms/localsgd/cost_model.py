@@ -49,12 +49,12 @@ def variant_of(name: str, options: str, settings: LocalSGDSettings, demand: floa
     passes = _DELAYED_PASSES if delay_steps else _BLOCKING_PASSES
     work = Work(
         passes=passes + _OUTER_PASSES.get(settings.outer, _MOMENTUM_PASSES),
-        flops_per_element=_WHITENING_FLOPS * (settings.outer == "whitened"),
+        flops_per_element=_WHITENING_FLOPS if settings.outer == "whitened" else 0,
         is_serial=num_fragments == 1 or not delay_steps,
         overlap=min(1.0, num_fragments * delay_steps / local_steps),
         min_steps=local_steps,
         max_steps=local_steps,
-        newton_schulz_steps=_NEWTON_SCHULZ_STEPS * (settings.outer == "isoloco"),
+        newton_schulz_steps=_NEWTON_SCHULZ_STEPS if settings.outer == "isoloco" else 0,
     )
     plain = compressible(
         name, options, program, demand=demand, work=work, added_passes=_COMPRESSED_PASSES - passes

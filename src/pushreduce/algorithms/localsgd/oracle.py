@@ -204,7 +204,8 @@ class _Outer:
             if (each.first, each.end) != (a, b):
                 reject(0, event, f"other ranks post elements {each.first} to {each.end} in this round")
         y, u = self._y[a:b], self._u[a:b]
-        post, compression = posts[0][1], self._settings.chosen_compression
+        _, post = posts[0]
+        compression = self._settings.chosen_compression
         if "parameters" in post:
             self._wires[a] = CompressedMean(compression.name, post["parameters"], len(sent), self._seed, post)
         matrices = self._isotropic.setdefault(a, post.get("isotropic", []))

@@ -93,7 +93,7 @@ def variant_of(name: str, options: str, settings: PipeSGDSettings, demand: float
     ) -> Timeline:
         return pipesgd(model, parameter_bytes, compute, settings.pipeline_steps, encoding=encoding)
 
-    work = replace(_WORK, passes=_WORK.passes + _LOOK_AHEAD_PASSES * (settings.look_ahead > 0))
+    work = replace(_WORK, passes=_WORK.passes + (_LOOK_AHEAD_PASSES if settings.look_ahead > 0 else 0))
     if settings.forecast:
         work = replace(work, passes=work.passes + _FORECAST_PASSES)
     if rank := settings.damped_rank:

@@ -56,7 +56,9 @@ def replay(
             reject(rank, rounds[-1] if rounds else {}, "rank 0 applies other rounds")
     if settings.forecast and len(events) > 1:
         return _replay_forecasts(x0, events, gradient, rule, settings.chosen_compression.name)
-    rule, first = copy.deepcopy(rule), events[0][0] if events[0] else {}
+    rule = copy.deepcopy(rule)
+    first_trace = events[0]
+    first = first_trace[0] if first_trace else {}
     damped = [_Damped(place, settings, seed) for place in first.get("damped", ())]
     compression, num_slots = settings.chosen_compression, settings.pipeline_steps + 1
     factored = [
@@ -66,7 +68,7 @@ def replay(
     is_elementwise = not compression.is_none and compression.rank is None and len(events) > 1
     slots = [
         CompressedMean(compression.name, [[0, len(x0)]], len(events), seed, first)
-        for _ in range(num_slots * is_elementwise)
+        for _ in range(num_slots if is_elementwise else 0)
     ]
     models = [x0.astype(np.float64)]  # Indexed by the number of rounds applied.
     for number, event in enumerate(applied[0]):

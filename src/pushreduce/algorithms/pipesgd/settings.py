@@ -58,7 +58,7 @@ class PipeSGDSettings(WireSettings):
     def __post_init__(self, origin: str | None) -> None:
         """Resolves an unset rank."""
         if self.damped_rank is None or (origin == _UNSET and self.damped_rank == 0):
-            object.__setattr__(self, "damped_rank", _DAMPED_RANK * (self.damped_share != _DAMPED_SHARE))
+            object.__setattr__(self, "damped_rank", _DAMPED_RANK if self.damped_share != _DAMPED_SHARE else 0)
             object.__setattr__(self, "_rank_origin", _GIVEN if self.damped_rank else _UNSET)
 
     @property

@@ -42,7 +42,8 @@ def replay(
             rounds, counted from 0, at the same learning rate, and some rank must have samples in each round.
     """
     x, rule = x0.astype(np.float64), copy.deepcopy(rule)
-    first = events[0][0]["matrices"] if events[0] else []
+    first_trace = events[0]
+    first = first_trace[0]["matrices"] if first_trace else []
     matrices = [_Matrix(each, settings, seed, len(events)) for each in first]
     num_steps = [0] * len(events)
     for k in range(max(map(len, events))):

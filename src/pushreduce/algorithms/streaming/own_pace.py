@@ -91,7 +91,10 @@ class OwnPace:
         Args:
             wait: waits for `handle`, for at most the given seconds.
         """
-        if handle.done() or self._num_steps - self._in_flight[0][1] >= self._max_staleness:
+        if handle.done():
+            return False
+        _, sent_at_step = self._in_flight[0]
+        if self._num_steps - sent_at_step >= self._max_staleness:
             return False
         if self._step_seconds > 0 and _NEARLY_EQUAL * self._step_seconds >= self._slowest_seconds:
             before = self._waited_seconds

@@ -103,7 +103,7 @@ def about_hosts(answers: Sequence[Answer]) -> list[Problem]:
         problems.append(
             Problem(each_kind.kind, frozenset(there[rank] for rank in each_kind.ranks), each_kind.text)
         )
-    usual_gpus = Counter(len(each["gpus"]) for each in facts).most_common(1)[0][0]
+    usual_gpus, _ = Counter(len(each["gpus"]) for each in facts).most_common(1)[0]
     for index, name, each in zip(there, names, facts, strict=True):
         for place, free in each["free_bytes"].items():
             least, remedy = _LEAST_FREE[place]

@@ -87,7 +87,7 @@ def resolve_all(host: str) -> list[str]:
     """Returns the IP addresses of a host, with IPv4 first. There are none if its name is unknown now."""
     with suppress(OSError, UnicodeError):
         found = sorted(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM), key=lambda each: each[0])
-        return list(dict.fromkeys(str(each[4][0]) for each in found))
+        return list(dict.fromkeys(str(ip) for *_, (ip, *_) in found))
     return []
 
 
@@ -121,7 +121,9 @@ def take_place(
     """
     own_name, given = socket.gethostname().lower(), given_port()
     known = {
-        each: ip for each in listed if (ip := resolve(each.host) or "127.0.0.1" * (each.host == own_name))
+        each: ip
+        for each in listed
+        if (ip := resolve(each.host) or ("127.0.0.1" if each.host == own_name else ""))
     }
     own = {each: ip for each, ip in known.items() if _is_own(ip)}
     outward = next(filter(None, (_route_to(ip) for each, ip in known.items() if each not in own)), None)

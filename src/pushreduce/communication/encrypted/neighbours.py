@@ -361,7 +361,8 @@ class Neighbours:
         if (host := self._hosts.pop(name, None)) is not None:
             for link in host.links:
                 link.has_ended.set()
-            self.departed.extend([name] * has_departed)
+            if has_departed:
+                self.departed.append(name)
             self._on_change()
 
     def beat(self, *, has_stood_still: bool) -> None:

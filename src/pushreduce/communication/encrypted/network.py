@@ -304,7 +304,8 @@ class EncryptedNetwork(HostNetwork):
 
     def forget(self, mesh: _Mesh) -> None:
         if self._meshes.pop(mesh.token, None) is not None:
-            self._failed.extend([mesh.token] * (mesh.is_busy and not mesh.has_failed))
+            if mesh.is_busy and not mesh.has_failed:
+                self._failed.append(mesh.token)
             self._update_soon()
 
 

@@ -212,10 +212,8 @@ class Chunk:
         """Returns the format's `error_blocks` that lie in `values_of(rank)`, counted from the start of those."""
         if (blocks := self._format.error_blocks) is None:
             return None
-        start, size = (
-            self.start + rank * self._part_elements * self.has_first_stage,
-            self._format.block_elements,
-        )
+        start = self.start + (rank * self._part_elements if self.has_first_stage else 0)
+        size = self._format.block_elements
         first, end = start // size, start // size - (-len(self.values_of(rank)) // size)
         return blocks[slice(*blocks.searchsorted([first, end]))] - first
 

@@ -64,8 +64,12 @@ class MPIByteChannel(ByteChannel):
         arrived = []
         for source, queue in self._receiving.items():
             # A short message may complete before a long one that preceded it.
-            while queue and queue[0][0].Test():
-                arrived.append((source, queue.popleft()[1]))
+            while queue:
+                receipt, buffer = queue[0]
+                if not receipt.Test():
+                    break
+                queue.popleft()
+                arrived.append((source, buffer))
         self._num_received += len(arrived)
         return arrived
 

@@ -62,8 +62,9 @@ class Costs(dict[Phase, Cost]):
         """Returns the table's lines, whose first column has this width."""
         rows = [("the whole job", self.total), *((f"  {_TITLES[name]}", each) for name, each in self.items())]
         has_bytes = self.total.bytes_sent > 0
-        return [f"{'':<{width}}  {'seconds':>9}" + f" {'MB sent':>9}" * has_bytes] + [
-            f"{title:<{width}}  {cost.seconds:>9.1f}" + f" {cost.bytes_sent / 1e6:>9.1f}" * has_bytes
+        return [f"{'':<{width}}  {'seconds':>9}" + (f" {'MB sent':>9}" if has_bytes else "")] + [
+            f"{title:<{width}}  {cost.seconds:>9.1f}"
+            + (f" {cost.bytes_sent / 1e6:>9.1f}" if has_bytes else "")
             for title, cost in rows
         ]
 

@@ -103,7 +103,7 @@ def differences(facts: Sequence[Facts], hosts: Sequence[str]) -> list[Difference
             values = [each.get(name) for each in per_rank]
             if None in values or len(set(values)) == 1:
                 continue
-            typical = Counter(values).most_common(1)[0][0]
+            typical, _ = Counter(values).most_common(1)[0]
             others: dict[str | None, list[int]] = {}
             for rank, value in enumerate(values):
                 if value != typical:

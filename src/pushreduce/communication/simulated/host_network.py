@@ -144,7 +144,8 @@ class SimulatedNetwork(HostNetwork):
             label,
             listed,
         )
-        self.entry, self.clock = label * (label in listed), self
+        self.entry = label if label in listed else ""
+        self.clock = self
         self.bytes_per_second, self.busy_until = world.bytes_per_second, 0.0
         self.is_dead = self.has_said_goodbye = False
         self.suspended_until = 0.0
@@ -290,7 +291,9 @@ class _Mesh(Mesh):
             host = end._host
             seconds.append(num_bytes / host.bytes_per_second)
             host.busy_until = max(host.busy_until, world.scheduler.now) + seconds[-1]
-        trips = (1 if number else _TRIPS_TO_CONNECT) * (len(ends) > 1)
+        trips = 1 if number else _TRIPS_TO_CONNECT
+        if len(ends) <= 1:
+            trips = 0
         sent_at = max(each._host.busy_until for each in ends)
         for end, transfer, received, start, own in zip(
             ends, transfers, by_receiver, starts, seconds, strict=True

@@ -95,10 +95,17 @@ class Scheduler:
         self._num_events += 1
         heapq.heappush(self._events, (time_seconds, self.random.random(), self._num_events, action))
 
+    def _has_event_until(self, time_seconds: float) -> bool:
+        """Returns whether an event is due at that time or before it."""
+        if not self._events:
+            return False
+        next_event_seconds, *_ = self._events[0]
+        return next_event_seconds <= time_seconds
+
     def sleep(self, seconds: float) -> None:
         """Suspends the calling rank for `seconds` of virtual time. Ranks only."""
         rank, time_seconds = self.running_rank(), self.now + seconds
-        if not self._predicates and (not self._events or self._events[0][0] > time_seconds):
+        if not self._predicates and not self._has_event_until(time_seconds):
             self.now = time_seconds
         else:
             self.at(time_seconds, partial(self._resume, rank))

@@ -297,7 +297,10 @@ def _has_elastic_launcher() -> bool:
 def is_elastic(torchrun_arguments: Sequence[str]) -> bool:
     """Returns whether the last `--nnodes` among the arguments is a range of sizes."""
     found = re.findall(r"--nnodes[= ](\d+)(?::(\d+))?", " ".join(torchrun_arguments))
-    return bool(found) and found[-1][1] not in ("", found[-1][0])
+    if not found:
+        return False
+    min_nodes, max_nodes = found[-1]
+    return max_nodes not in ("", min_nodes)
 
 
 def _file_of_this_job(job: Launch) -> Path:

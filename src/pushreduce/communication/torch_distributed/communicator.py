@@ -180,7 +180,7 @@ class _CopyingBack:
     def __init__(self, handle: Handle, *pairs: tuple[torch.Tensor, torch.Tensor]) -> None:
         self._handle = handle
         self._pairs = list(pairs)
-        self._result = pairs[0][0]
+        self._result, _ = pairs[0]
 
     def done(self) -> bool:
         return self._handle.done()

@@ -115,10 +115,10 @@ def _say_what_is_lost(algorithm: Algorithm, saved: dict[str, torch.Tensor], is_e
         )
     if is_exact or algorithm.communicator.size == 1:
         return
-    lost = ["residuals of compression"] * has_residuals(algorithm)
-    if lost := lost + ["differences from the loaded model and optimizer"] * (
-        not algorithm.replicas_are_identical
-    ):
+    lost = ["residuals of compression"] if has_residuals(algorithm) else []
+    if not algorithm.replicas_are_identical:
+        lost.append("differences from the loaded model and optimizer")
+    if lost:
         say(
             f"pushreduce: resuming without the ranks' {' and their '.join(lost)}: to resume exactly, call finish() "
             "and then torch.save() on every rank, which needs a loop of your own"

@@ -79,7 +79,7 @@ def is_unknown(name: str) -> bool:
 def warn_of_unknown(names: Iterable[str]) -> None:
     """Names the variables that hold these tensors, which are unknown and differ between ranks."""
     paths = [name.split(".")[1:] for name in names]
-    for variable in sorted({".".join(path[: 1 + (path[0] == "self")]) for path in paths}):
+    for variable in sorted({".".join(path[:2] if path[0] == "self" else path[:1]) for path in paths}):
         warnings.warn(
             f"'{variable}' holds a copy of the weights that differs between ranks: if you evaluate or save it, call "
             f"consensus({variable}), which gives all ranks that of rank 0",
@@ -158,7 +158,7 @@ def _are_weights(tensors: list[torch.Tensor], model: nn.Module) -> bool:
         return False
     if len(tensors) == 1 and sum(each.requires_grad for each in plain) > 1:
         return False
-    largest = max(tensors, key=lambda each: each.numel() * each.is_floating_point())
+    largest = max(tensors, key=lambda each: each.numel() if each.is_floating_point() else 0)
 
     def sample(tensor: torch.Tensor) -> torch.Tensor:
         return tensor.detach().flatten()[:: tensor.numel() // _NUM_COMPARED + 1].float().cpu()

@@ -84,11 +84,12 @@ class PartKeeper:
     def warn_of_missing(self, cause: str, remedy: str) -> None:
         """Says on rank 0 what a state without a part lacks, if the algorithm needs anything."""
         algorithm = self.worker.algorithm
-        lost = ["the outer momentum"] * bool(algorithm.common_state())
+        lost = ["the outer momentum"] if algorithm.common_state() else []
         if self._automatic is not None and not self._automatic.is_final and algorithm.communicator.size > 1:
             lost = ["auto's choice and any outer momentum"]
         if algorithm.communicator.rank == 0:
-            lost += ["the residuals of compression"] * has_residuals(algorithm)
+            if has_residuals(algorithm):
+                lost += ["the residuals of compression"]
             if lost:
                 warnings.warn(
                     f"{cause}, so {' and '.join(lost)} cannot be restored: if this resumes a run of pushreduce, "

@@ -54,11 +54,9 @@ class _StandIn(torch.optim.SGD):
     def follow(self, *, has_gradients: bool) -> None:
         """Takes over the present options, and notes which parameters have gradients."""
         # LASGD's defaults depend on Nesterov momentum, but only on that of SGD.
-        keys = (
-            "lr",
-            "weight_decay",
-            *("momentum", "nesterov") * isinstance(self.stands_in_for, torch.optim.SGD),
-        )
+        keys = ["lr", "weight_decay"]
+        if isinstance(self.stands_in_for, torch.optim.SGD):
+            keys += ["momentum", "nesterov"]
         for own, group in zip(self.param_groups, self.stands_in_for.param_groups, strict=True):
             own.update({key: group.get(key) for key in keys})
         for real, gradient in zip(self._shards.parameters, self._gradients, strict=True):

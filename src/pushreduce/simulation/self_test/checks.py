@@ -39,7 +39,9 @@ class Check:
             for name, value in leaves(self.settings):
                 if value != defaults[name]:
                     words += [documented_option(self.settings, name), str(value)]
-        return " ".join(words + ["--worker", self.worker] * (self.worker != "process"))
+        if self.worker != "process":
+            words += ["--worker", self.worker]
+        return " ".join(words)
 
     @property
     def wire_dtype(self) -> str | None:

@@ -34,8 +34,9 @@ def check_alone(checks: Sequence[Check], wanted_device: str, features: Sequence[
     (device,) = SimulatedCluster(1).run(partial(choose_device, wanted_device))
     _use_full_precision()
     cluster = SimulatedCluster(_NUM_SIMULATED_RANKS, ranks_per_host=_SIMULATED_RANKS_PER_HOST, jitter=_JITTER)
-    backends = [f"{cluster.num_ranks} simulated ranks in one process"] * bool(checks)
-    backends += ["torch.distributed for the features"] * bool(features)
+    backends = [f"{cluster.num_ranks} simulated ranks in one process"] if checks else []
+    if features:
+        backends += ["torch.distributed for the features"]
     report = _Report(checks, [_describe(device)], ", and ".join(backends))
     for check in checks:
         if check.spec.oracle is None:
@@ -141,7 +142,7 @@ def _describe(device: torch.device) -> str:
 def _describe_backend(communicator: Communicator, num_hosts: int) -> str:
     facts = describe_environment(communicator.size)
     details = [f"{key}: {' '.join(facts[key].split())}" for key in _BACKEND_FACTS if key in facts]
-    ranks = f"{communicator.size} ranks on {num_hosts} host{'s' * (num_hosts > 1)}"
+    ranks = f"{communicator.size} ranks on {num_hosts} host{'s' if num_hosts > 1 else ''}"
     return f"{facts['backend']}, {ranks} ({'; '.join(details)})"
 
 

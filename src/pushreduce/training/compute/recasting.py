@@ -36,11 +36,11 @@ def _pack(tensor: Tensor) -> Callable[[], Tensor]:
     """Returns a function that makes the tensor again if it is a cast of a weight, or a transposed one."""
     node: Any = tensor.grad_fn
     if is_transposed := node is not None and node.name() == "TBackward0":
-        node = node.next_functions[0][0]
+        node, _ = node.next_functions[0]
     dtypes: list[torch.dtype] = []
     while node is not None and node.name() == "ToCopyBackward0":  # `RoundedProducts` casts there and back.
         dtypes.insert(0, torch_private.dtype_of_output(node))
-        node = node.next_functions[0][0]
+        node, _ = node.next_functions[0]
     if not (
         dtypes
         and isinstance(weight := getattr(node, "variable", None), nn.Parameter)

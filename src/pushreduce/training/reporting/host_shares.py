@@ -97,9 +97,12 @@ def describe_hosts(hosts: Sequence[HostShare], sample_noun: str, labels: Sequenc
     for each in hosts:
         speed, parts = each["samples_per_second"], [each["state"]] if "state" in each else []
         is_training = parts in ([], ["training"])
-        parts += [f"{speed:,.{2 * (speed < 100)}f} {sample_noun}/s"] * is_training
+        if is_training:
+            decimals = 2 if speed < 100 else 0
+            parts += [f"{speed:,.{decimals}f} {sample_noun}/s"]
         parts += [f"{100 * each['share_of_samples']:.0f} % of the work"]
-        parts += [f"blocked {100 * each['blocked_share']:.0f} %"] * is_training
+        if is_training:
+            parts += [f"blocked {100 * each['blocked_share']:.0f} %"]
         label = labels[each["host"]] if each["host"] < len(labels) else f"host {each['host']}"
         lines.append(f"  {label}: {', '.join(parts)}")
     return lines

@@ -279,11 +279,10 @@ def _results(
         if key in values or key == "validation_loss"
     ]
     after = next(index for index, (label, _) in enumerate(rows) if label == "validation loss")
-    measured = (
-        " of the consensus model" * has_others
-        if summary.get("ema_decay") is None
-        else " of the moving average"
-    )
+    if summary.get("ema_decay") is None:
+        measured = " of the consensus model" if has_others else ""
+    else:
+        measured = " of the moving average"
     rows[after:after] = [
         (metric.title + measured, metric.show(summary[metric.name])) for metric in run_metadata.metrics
     ]

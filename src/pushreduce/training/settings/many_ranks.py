@@ -96,4 +96,6 @@ def kept_on_resume(saved: Settings, new: Settings) -> set[str]:
     adapted = set(saved.training.adaptable or ()).intersection(new.training.adaptable or ())
     is_unlimited = saved.optimizer.max_lr_scaling is None  # So are all runs of earlier releases.
     adapted |= {"global_batch_size"}.intersection(new.training.adaptable or ())
-    return {"min_steps", "adaptable", *adapted, *["max_lr_scaling"] * is_unlimited}
+    if is_unlimited:
+        adapted |= {"max_lr_scaling"}
+    return {"min_steps", "adaptable", *adapted}

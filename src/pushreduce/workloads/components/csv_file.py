@@ -70,7 +70,7 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
                 if is_short or "".join(row[len(header) :]).strip():
                     raise ValueError(
                         f"{path}, line {number}, has {len(row)} cells but the header has {len(header)}: "
-                        f"{'add a delimiter for each missing cell, or ' * is_short}{remedy}"
+                        f"{'add a delimiter for each missing cell, or ' if is_short else ''}{remedy}"
                     )
                 if delimiter == "\t" and _holds_several_rows(row):
                     warnings.warn(
@@ -113,7 +113,8 @@ def _without_padding(lines: Iterable[str], delimiter: str, *, is_spaced: bool = 
         yield from lines
         return
     bound, inside = re.escape(delimiter), '"[^"]*(?:""[^"]*)*'
-    closed, unclosed = rf' *{inside}(") *(?={bound}|[\r\n]*\Z)', rf"{' *' * is_spaced}{inside}\Z"
+    closed = rf' *{inside}(") *(?={bound}|[\r\n]*\Z)'
+    unclosed = rf" *{inside}\Z" if is_spaced else rf"{inside}\Z"
     quoted, space = (
         re.compile(rf"(?:^|(?<={bound}))(?:{closed}|{unclosed})"),
         re.compile(rf'(?<={bound}) (?! *")'),
@@ -123,7 +124,10 @@ def _without_padding(lines: Iterable[str], delimiter: str, *, is_spaced: bool = 
         if '"' not in line and (is_in_cell or not is_spaced):
             yield line
             continue
-        text, first, parts, end = '"' * is_in_cell + line, int(is_in_cell), [], 0
+        text = '"' + line if is_in_cell else line
+        first = 1 if is_in_cell else 0
+        parts = []
+        end = 0
         is_in_cell = False
         for cell in quoted.finditer(text):
             is_in_cell = cell[1] is None

@@ -148,7 +148,7 @@ def read_text(path: Path, max_characters: int = -1, *, by_line: bool = True) -> 
 
 def not_text_error(source: Path | IO[bytes], line_number: int) -> ValueError:
     """Returns the error for a line with invalid bytes."""
-    excel = ', which Excel calls "CSV UTF-8"' * name_of(source).lower().endswith(".csv")
+    excel = ', which Excel calls "CSV UTF-8"' if name_of(source).lower().endswith(".csv") else ""
     return ValueError(
         f"{name_of(source)}, line {line_number}, is not UTF-8 text: convert the file to UTF-8{excel}"
     )

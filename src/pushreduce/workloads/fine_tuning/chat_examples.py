@@ -134,4 +134,5 @@ class _Reader:
             )
         problems = self._problems()
         remedy = ": raise --sequence-length" if any("within" in each for each in problems) else ": add some"
-        return ValueError(need + f" ({'; '.join(problems)})" * bool(problems) + remedy)
+        details = f" ({'; '.join(problems)})" if problems else ""
+        return ValueError(need + details + remedy)

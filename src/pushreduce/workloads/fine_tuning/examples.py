@@ -46,11 +46,12 @@ class Totals:
 
     @classmethod
     def of(cls, train: TokenSequences, validation: TokenSequences) -> Totals:
+        lengths = np.fromiter((len(tokens) for tokens, _ in train.examples), np.int64)
         return cls(
             train.num_targets,
             (train.fingerprint(), validation.fingerprint()),
             max(int(tokens.max()) for each in (train, validation) for tokens, _ in each.examples),
-            max(enumerate(train.examples), key=lambda each: len(each[1][0]))[0],
+            int(lengths.argmax()),
         )
 
 
@@ -123,7 +124,8 @@ def _chat_files(source: Source, settings: FineTuningSettings, warnings: list[str
     files, errors = [], {}
     for each in candidates:
         try:
-            files += [each] * holds_chats(each, settings)
+            if holds_chats(each, settings):
+                files.append(each)
         except ValueError as error:
             errors[each] = error
     for each, problem in errors.items():  # Beside chats, a table of another format is something else.

@@ -17,7 +17,7 @@ def marked_example(tokens: np.ndarray, is_target: np.ndarray, tokenizer: Any) ->
         f"  {'learnt: ' if is_learnt else 'context:'} {_shortened(tokenizer.decode([token for token, _ in run]))}"
         for is_learnt, run in runs
     ]
-    rest = [f"  and {len(lines) - _MAX_PARTS} further parts"] * (len(lines) > _MAX_PARTS)
+    rest = [f"  and {len(lines) - _MAX_PARTS} further parts"] if len(lines) > _MAX_PARTS else []
     return [f"one training sequence, of {len(tokens)} tokens:", *lines[:_MAX_PARTS], *rest]
 
 

@@ -55,20 +55,24 @@ def select_files(source: Source, settings: FineTuningSettings, warnings: list[st
     rows = list(tables.values())
     if source.folder is None and not rows:
         _refuse_empty_tables(source.names)
+    first_place, first_row = rows[0] if rows else ("", {})
     chat_columns = [settings.messages_column, *(settings.prompt_column or ()), settings.response_column]
     for name in filter(None, chat_columns):
-        if rows and plain(name) not in rows[0][1]:
-            raise ValueError(f"{MissingColumnError(rows[0][0], name, rows[0][1])}: correct the option")
+        if rows and plain(name) not in first_row:
+            raise ValueError(f"{MissingColumnError(first_place, name, first_row)}: correct the option")
     if any(chat_columns):
         raise ValueError(
             "the data does not have the columns of a chat: give --messages-column, or both --prompt-column and "
             "--response-column"
         )
     if settings.text_column is None:  # A user who names the column means to learn only that.
-        for place, row in [each for each in rows if column in each[1]] or rows[: not has_documents]:
+        checked = [(place, row) for place, row in rows if column in row]
+        if not checked and not has_documents:
+            checked = rows[:1]
+        for place, row in checked:
             refuse_other_kinds(row, [column], place)
-        if rows and source.folder is None and column not in rows[0][1]:
-            raise _unknown_columns(*rows[0], is_csv=kind_of(next(iter(tables))) == "csv")
+        if rows and source.folder is None and column not in first_row:
+            raise _unknown_columns(first_place, first_row, is_csv=kind_of(next(iter(tables))) == "csv")
     filled = {name for _, row in rows if column in row for name in row if is_filled(row[name])}
     if unused := filled - {column}:
         warnings.append(
@@ -109,16 +113,18 @@ def _unknown_columns(place: str, row: dict[str, Any], *, is_csv: bool) -> ValueE
     texts = list(map(as_argument, names := likely_columns(row)))
     remedies = [f"--prompt-column {texts[0]} --response-column {texts[-1]}"] if len(texts) > 1 else []
     remedies += [f"--text-column {as_argument(max(names, key=lambda name: len(row[name])))}"] if texts else []
-    options = f"name the columns to learn, for example with {' or '.join(remedies)}. Otherwise, " * bool(
-        remedies
+    options = (
+        f"name the columns to learn, for example with {' or '.join(remedies)}. Otherwise, "
+        if remedies
+        else ""
     )
     # Naming the cells of a first row that is data would leave that row out.
     header = (
         "if the file has no header, add a first line with names such as prompt and response. If it has one, "
     )
-    return ValueError(
-        f"{place} is neither text nor a chat that can be read ({found}): {header * is_csv}{options}{FORMS}"
-    )
+    if is_csv:
+        options = header + options
+    return ValueError(f"{place} is neither text nor a chat that can be read ({found}): {options}{FORMS}")
 
 
 def _first_row(path: Path, column: str, *, is_needed: bool) -> list[tuple[str, dict[str, Any]]]:
@@ -150,10 +156,9 @@ def write(splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: 
             if not cache.read_sequences(path):
                 raise ValueError("the text is too short to hold some of it out for validation: use more text")
     warnings = [_translated(warning) for text in texts for warning in _warnings_of(text)]
-    return {
-        "warnings": warnings
-        + ["--packing has no effect on text, which fills its sequences"] * settings.packing
-    }
+    if settings.packing:
+        warnings.append("--packing has no effect on text, which fills its sequences")
+    return {"warnings": warnings}
 
 
 def _warnings_of(text: Documents) -> list[str]:
@@ -198,8 +203,10 @@ def _with_own_options() -> Iterator[None]:
     try:
         yield
     except ValueError as error:
-        hint = f". For chats, give --prompt-column and --response-column, or {FORMS}" * (
-            "--column" in str(error)
+        hint = (
+            f". For chats, give --prompt-column and --response-column, or {FORMS}"
+            if "--column" in str(error)
+            else ""
         )
         raise ValueError(_translated(str(error)) + hint) from error
 

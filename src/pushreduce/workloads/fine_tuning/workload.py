@@ -133,7 +133,8 @@ class FineTuning(Workload):
     def preview(self) -> list[str]:
         tokens, is_target = self._train.examples[0]
         if self._train.lengths is not None:
-            tokens = tokens[: self._train.lengths[0][0]]
+            packed_lengths = self._train.lengths[0]
+            tokens = tokens[: packed_lengths[0]]
         return [*self._notes, *marked_example(tokens, is_target, self._pretrained.tokenizer)]
 
     def largest_batch(self) -> Batch:
@@ -200,7 +201,7 @@ class FineTuning(Workload):
 
 def _ways_to_save_memory(pretrained: Pretrained) -> list[str]:
     settings = pretrained.settings
-    ways = ["--gradient-checkpointing"] * (not settings.gradient_checkpointing)
+    ways = [] if settings.gradient_checkpointing else ["--gradient-checkpointing"]
     if not settings.load_in_4bit:
         ways.append("--load-in-4bit" if pretrained.has_adapters else "--recipe lora or qlora")
     return [*ways, "a lower --sequence-length"]

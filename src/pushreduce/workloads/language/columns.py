@@ -200,7 +200,7 @@ class _JsonStream:
         return num_new > 0
 
     def _error(self, line: int, reason: str) -> ValueError:
-        as_json = ", and write rows with json.dumps() instead of str()" * ("double quotes" in reason)
+        as_json = ", and write rows with json.dumps() instead of str()" if "double quotes" in reason else ""
         return ValueError(
             f"{self._path}, line {line}, is not valid JSON ({reason}): correct or remove that row{as_json}"
         )

@@ -56,7 +56,7 @@ def for_server(host: str, port: int) -> None:
     """Enables keepalive on the process's connections to a server, and on the server's sockets if they are here."""
     addresses: set[str] = set()
     with suppress(OSError):
-        addresses = {_plain(str(each[4][0])) for each in socket.getaddrinfo(host, port)}
+        addresses = {_plain(str(ip)) for *_, (ip, *_) in socket.getaddrinfo(host, port)}
     is_here = any(each.startswith("127.") for each in addresses) or bool(addresses & own_addresses())
     _enable(
         descriptor

@@ -126,8 +126,8 @@ class Watchdog:
         while True:
             # On a busy machine several peers may be gone by now, because they failed without the lost rank or the
             # launcher killed them. epoll reports the events in the order in which they happened.
-            events = self._selector.select(poll_seconds)
-            first = cast(socket.socket, events[0][0].fileobj) if events else None
+            ready = [key.fileobj for key, _ in self._selector.select(poll_seconds)]
+            first = cast(socket.socket, ready[0]) if ready else None
             killed = _killed_alone(local) if first is None or first in local else None
             if killed is not None and killed is not first:
                 return b"", self._watched.pop(killed), _KILLED

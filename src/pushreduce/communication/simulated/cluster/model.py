@@ -183,9 +183,10 @@ class ClusterModel:
         the next one. On the torch backend, the last rank tells rank 0, which tells all others.
         """
         num_hosts = self.host_of(num_ranks - 1) + 1
-        num_latencies = (
-            2 * self.num_small_latencies(num_hosts) if self.backend == "mpi" else 2 * (num_hosts > 1)
-        )
+        if self.backend == "mpi":
+            num_latencies = 2 * self.num_small_latencies(num_hosts)
+        else:
+            num_latencies = 2 if num_hosts > 1 else 0
         software = self.average_overhead_seconds + self.average_overhead_seconds_per_doubling * math.log2(
             num_ranks
         )
@@ -195,7 +196,7 @@ class ClusterModel:
     def num_small_latencies(num_hosts: int) -> int:
         """Returns the number of consecutive messages in MPI's all-reduce of a few bytes (see `average_seconds`)."""
         num_doublings = num_hosts.bit_length() - 1
-        return num_doublings + 2 * (num_hosts > 1 << num_doublings)
+        return num_doublings + (2 if num_hosts > 1 << num_doublings else 0)
 
     def average_message_seconds(self, num_bytes: int, num_ranks: int) -> float:
         """Returns `average_seconds` without negotiation, as for an all-reduce that is negotiated with another one."""

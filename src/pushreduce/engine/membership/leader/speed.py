@@ -41,7 +41,7 @@ class SpeedMeter:
     def count_time(self, seconds: float, *, is_blocked: bool) -> None:
         """Updates the moving average of the share of time in which the host is blocked."""
         weight = -math.expm1(-seconds / _SECONDS_OF_SHARE)
-        share = (1 - weight) * self._channel.own.blocked_share + weight * is_blocked
+        share = (1 - weight) * self._channel.own.blocked_share + (weight if is_blocked else 0.0)
         self._channel.update_header(blocked_share=share)
 
 

@@ -210,7 +210,7 @@ class RecoveryClient:
 
 def _best_source(download: Download, sources: Sequence[str], speeds: Mapping[str, float]) -> str:
     """Returns a source to try, or else the fastest. A change loses what is on its way, so it must pay."""
-    best = max(sources, key=lambda each: speeds.get(each, 0.0) * (1 + (each == download.source)))
+    best = max(sources, key=lambda each: speeds.get(each, 0.0) * (2 if each == download.source else 1))
     model = download.model
     untried = [each for each in sources if each not in speeds]
     num_bytes = model.num_bytes - download.position.num_weights * model.bytes_per_weight

@@ -102,7 +102,8 @@ class RoundLog:
         entry = _Entry(before, after, change)
         self._entries.append(entry)
         self._num_bytes += entry.num_bytes
-        while len(self._entries) > 1 and self._num_bytes > self._max_bytes * is_expected:
+        max_bytes = self._max_bytes if is_expected else 0
+        while len(self._entries) > 1 and self._num_bytes > max_bytes:
             self._num_bytes -= self._entries.popleft().num_bytes
 
     def since(self, tag: str) -> list[_Entry]:
@@ -164,8 +165,11 @@ class Upload:
     def _count_confirmed(self) -> None:
         now = self._clock.now()
         low, high = _SECONDS_IN_FLIGHT
-        while self._in_flight and self._in_flight[0][0].received is not None:
-            _, size, sent_at = self._in_flight.popleft()
+        while self._in_flight:
+            transfer, size, sent_at = self._in_flight[0]
+            if transfer.received is None:
+                break
+            self._in_flight.popleft()
             if size >= _SLICE_BYTES[0]:  # A short one shows only the latency.
                 self._timed.append((size, now - max(sent_at, self._confirmed_at)))
             self._confirmed_at = now
