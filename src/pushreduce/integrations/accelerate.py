@@ -2,6 +2,9 @@
 
 Accelerate runs its usual multi-process code on the process group of `pushreduce.init()`. Scripts need not import this
 module, because `engine/trainers.py` loads it.
+
+Importing this module replaces the functions of Accelerate that are listed at its end. Each replacement receives the
+replaced function as `original`, followed by the arguments of the call.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.unsupported import refuse_in_trainer
 
 _SHARDING = {"FSDP": "FSDP", "DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM"}
+"""The names that messages use for those of Accelerate's distributed types that shard the model."""
 _LAUNCHER_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "WORLD_SIZE", "LOCAL_RANK")
 """The environment variables from which Accelerate concludes that it is one of several processes."""
 
@@ -77,6 +81,7 @@ def hide_other_ranks() -> Iterator[None]:
 
 
 def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
+    """Returns the error message for an accelerator that cannot be used, or None if it can."""
     sharding = _SHARDING.get(accelerator.distributed_type.name)
     parallelism = getattr(accelerator, "parallelism_config", None)
     if sharding is None and parallelism is not None and parallelism.non_data_parallel_size > 1:
@@ -98,6 +103,7 @@ def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
 
 
 def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
+    """Replaces `prepare` and `prepare_optimizer`, to check and adapt the accelerator for a `DistributedOptimizer`."""
     for each in (*arguments, *keywords.values()):
         if (optimizer := distributed_optimizer_in(each)) is not None:
             refuse_in_trainer(optimizer.part_keeper.worker)
@@ -105,7 +111,8 @@ def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: A
     result = original(self, *arguments, **keywords)
     for wrapper in self._optimizers:
         if (optimizer := distributed_optimizer_in(wrapper)) is not None:
-            wrapper.prepare = optimizer.prepare  # A script that calls it too late gets its message.
+            # A script that calls `optimizer.prepare` too late then gets an explanation, and no AttributeError.
+            wrapper.prepare = optimizer.prepare
             _follow_divided_batches(self, optimizer)
     return result
 
@@ -125,6 +132,7 @@ def _follow_divided_batches(accelerator: Any, optimizer: DistributedOptimizer) -
 
 
 def _was_made_late(optimizer: DistributedOptimizer, accelerator: Any) -> bool:
+    """Returns whether Accelerate had wrapped the model or the plain optimizer before `optimizer` was created."""
     model = optimizer.algorithm.model
     has_active_ddp = isinstance(model, DistributedDataParallel) and not isinstance(model, PassiveDDP)
     return has_active_ddp or optimizer.wrapped in accelerator._optimizers
@@ -140,6 +148,7 @@ def _prepare_one(
 
 
 def _skip_first_batches(original: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
+    """Replaces `skip_first_batches`, so that a resumed loader still yields only this rank's part of each batch."""
     if isinstance(dataloader, PreparedLoader):
         raise UsageError(
             "skip_first_batches() would give every rank the whole batches: pass the loader through "
@@ -151,6 +160,7 @@ def _skip_first_batches(original: Callable[..., Any], dataloader: Any, num_batch
 
 
 def _gather_parts(original: Callable[..., Any], self: Any, tensor: Any) -> Any:
+    """Replaces `Accelerator.gather`, so that the tensors may differ in length while the ranks divide each batch."""
     loader = self.gradient_state.active_dataloader
     return loader.gather(tensor) if isinstance(loader, AcceleratedLoader) else original(self, tensor)
 
@@ -163,23 +173,32 @@ def _prepare_loader(
     *arguments: Any,
     **keywords: Any,
 ) -> Any:
+    """Replaces `Accelerator.prepare_data_loader`, so that Accelerate never shards data that is divided already.
+
+    A loader from `optimizer.prepare` becomes an `AcceleratedLoader`, and one whose sampler divides the data is refused.
+    Any other loader is left to Accelerate.
+    """
     if isinstance(data_loader, PreparedLoader):
         data_loader = AcceleratedLoader(data_loader, self, device_placement)
         self._dataloaders.append(data_loader)
     if isinstance(data_loader, AcceleratedLoader):
         return data_loader
     samplers = (getattr(data_loader, name, None) for name in ("batch_sampler", "sampler"))
-    kinds = (DividedBatchSampler, SharedBatchSampler) if self.num_processes > 1 else DividedBatchSampler
-    if ours := [type(each).__name__ for each in samplers if isinstance(each, kinds)]:
+    refused = (DividedBatchSampler, SharedBatchSampler) if self.num_processes > 1 else DividedBatchSampler
+    refused_names = [type(each).__name__ for each in samplers if isinstance(each, refused)]
+    if refused_names:
         raise UsageError(
-            f"Accelerate would shard the parts of a {ours[0]} again: leave that loader, the optimizer and its "
+            f"Accelerate would shard the parts of a {refused_names[0]} again: leave that loader, the optimizer and its "
             "scheduler out of prepare(), and move the batches to the device yourself"
         )
     return original(self, data_loader, device_placement, *arguments, **keywords)
 
 
 def _check_in_backward(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
-    """Covers an optimizer that is wrapped after `prepare()`, which the accelerator therefore never sees."""
+    """Replaces `Accelerator.backward`, to check the accelerator against the open `DistributedOptimizer`s.
+
+    This covers an optimizer that the script wraps after `prepare()`, which the accelerator therefore never sees.
+    """
     for optimizer in _open_optimizers():
         refuse_in_trainer(optimizer.part_keeper.worker)
         if not self._models or _trains_a_model_of(optimizer, self):
@@ -225,12 +244,14 @@ def _wrap_on_own_gpu(original: Callable[..., Any], self: Any, *arguments: Any, *
 
 
 def _open_optimizers() -> list[DistributedOptimizer]:
+    """Returns the `DistributedOptimizer`s of this process that have not been closed."""
     return [
         each for each in trainers.optimizers if isinstance(each, DistributedOptimizer) and not each.is_closed
     ]
 
 
 def _trains_a_model_of(optimizer: DistributedOptimizer, accelerator: Any) -> bool:
+    """Returns whether the optimizer has a parameter of any model that the accelerator has prepared."""
     own = set(parameters_of(optimizer))
     return any(not own.isdisjoint(model.parameters()) for model in accelerator._models)
 

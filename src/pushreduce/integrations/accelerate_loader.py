@@ -1,4 +1,4 @@
-"""The loader that `accelerator.prepare` returns for one from `optimizer.prepare`."""
+"""The loader that `accelerator.prepare` returns when it is given the result of `optimizer.prepare`."""
 
 from __future__ import annotations
 
@@ -20,10 +20,14 @@ from pushreduce.integrations.held_batches import Held, looking_ahead
 
 
 class AcceleratedLoader:
-    """A loader of this rank's parts. Its other attributes are those of Accelerate's loader on one process."""
+    """A loader that yields this rank's part of each batch, and otherwise looks like Accelerate's on one process.
+
+    For example, with 100 batches of 32 rows and one rank three times as fast as the other, the loader has the length
+    100 on both ranks. It yields about 24 rows at a time on the fast one, and 8 on the slow one.
+    """
 
     remainder = 0
-    """No batch is padded, so `gather_for_metrics` has nothing to drop."""
+    """The value from which `gather_for_metrics` finds the padding to drop. It is 0 because no batch is padded."""
 
     def __init__(self, prepared: PreparedLoader, accelerator: Any, device_placement: bool | None) -> None:
         if not isinstance(prepared, DividedLoader):
@@ -38,7 +42,8 @@ class AcceleratedLoader:
                 "StatefulDataLoader of torchdata"
             )
         self._prepared = prepared
-        # It shares its samplers with the prepared loader, so the seeds and epochs that it sets apply to both.
+        # This is Accelerate's loader of whole batches, which is never iterated. It shares its samplers with the
+        # prepared loader, so the seeds and epochs that it sets apply to both.
         self._whole: Any = prepare_data_loader(
             prepared.original,
             num_processes=1,
@@ -50,14 +55,16 @@ class AcceleratedLoader:
         self.device = accelerator.device if is_placed else None
         self._is_non_blocking = accelerator.non_blocking
         self._num_skipped = 0
+        """The number of batches that an iteration loads and discards at its start."""
         self._held = Held(None, Part(1, 1))
+        """The batch that the script has received last, or a placeholder before the first one."""
 
     def __iter__(self) -> Iterator[Any]:
         whole = self._whole
         whole.set_epoch(whole.iteration)
         whole.gradient_state._add_dataloader(self)
         try:
-            for held in self._prepared.iterate(self._describe):
+            for held in self._prepared.iterate(self._skip_and_look_ahead):
                 self._held = held
                 if self.device is None:
                     yield held.batch
@@ -67,7 +74,8 @@ class AcceleratedLoader:
         finally:
             whole.gradient_state._remove_dataloader(self)
 
-    def _describe(self, parts: Iterator[tuple[Part, Any]]) -> Iterator[tuple[Part, Held]]:
+    def _skip_and_look_ahead(self, parts: Iterator[tuple[Part, Any]]) -> Iterator[tuple[Part, Held]]:
+        """Drops the batches that are to be skipped, and notes for each other one whether it is the last."""
         read_state = self._prepared.state_dict if self.use_stateful_dataloader else lambda: None
         return looking_ahead(islice(parts, self._num_skipped, None), read_state)
 
@@ -87,20 +95,26 @@ class AcceleratedLoader:
         return rest
 
     def gather(self, tensors: Any) -> Any:
-        """Concatenates the ranks' tensors, whose lengths differ as their parts do."""
+        """Concatenates the tensors of all ranks, whose lengths may differ as their parts of the batch do.
+
+        A rank that holds the whole batch has nothing to gather, and keeps its own tensor. The exception is a batch that
+        several ranks repeat: its tensors without an entry for each row, such as the loss, are still gathered.
+        """
         part = self._held.part
         coordinator = self._prepared.loop.worker.coordinator
 
         def gather_one(tensor: torch.Tensor) -> torch.Tensor:
             own: torch.Tensor = torch.atleast_1d(tensor.detach())
-            is_of_batch = part.num_copies == 1 or tensor.shape[:1] == (part.num_rows,)
-            if part.num_rows == part.rows_of_batch and is_of_batch:
+            has_whole_batch = part.num_rows == part.rows_of_batch
+            has_entry_per_row = tensor.shape[:1] == (part.num_rows,)
+            if has_whole_batch and (part.num_copies == 1 or has_entry_per_row):
                 return own
             return torch.cat(gather(coordinator, "accelerator.gather()", own))
 
         return recursively_apply(gather_one, tensors, error_on_other_type=True)
 
     def state_dict(self) -> Any:
+        """Returns the loader's state after the batch that the script holds, without the one that was loaded ahead."""
         if self._held.loader_state is None:
             return self._prepared.state_dict()
         return {**self._held.loader_state, "_iterator_finished": self._held.is_last}

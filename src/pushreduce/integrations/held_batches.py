@@ -9,22 +9,32 @@ from pushreduce.engine.batches.weighing import Part
 
 
 class Held(NamedTuple):
-    """This rank's part of a batch. The last two fields are known only after `looking_ahead`."""
+    """The data that a loader has handed to a trainer, with what the trainer needs to know about it."""
 
     batch: Any
+    """This rank's rows of the batch."""
     part: Part
+    """The number of those rows, and how they relate to the whole batch."""
     is_last: bool = False
+    """Whether no batch follows in this iteration. Only `looking_ahead` sets it."""
     loader_state: Any = None
+    """The loader's state just after it had loaded this batch. Only `looking_ahead` sets it."""
 
 
 def one_by_one(parts: Iterator[tuple[Part, Any]]) -> Iterator[tuple[Part, Held]]:
+    """Wraps each batch in a `Held`, without loading ahead."""
     return ((part, Held(batch, part)) for part, batch in parts)
 
 
 def looking_ahead(
     parts: Iterator[tuple[Part, Any]], read_state: Callable[[], Any] = lambda: None
 ) -> Iterator[tuple[Part, Held]]:
-    """Loads one batch ahead, in order to recognise the last one."""
+    """Wraps each batch in a `Held`, and loads one batch ahead in order to recognise the last one.
+
+    Args:
+        parts: The description and the data of this rank's part of each batch.
+        read_state: Returns the loader's state. It is called before the following batch is loaded.
+    """
     following = next(parts, None)
     while following is not None:
         part, batch = following

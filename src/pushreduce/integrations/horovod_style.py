@@ -23,7 +23,13 @@ from pushreduce.engine.uncompiled import uncompiled
 
 T = TypeVar("T")
 _Function = Callable[[torch.Tensor], torch.Tensor]
-Average, Sum, Min, Max, Product = "mean", "sum", "min", "max", "product"
+
+# Horovod's names for the reductions of `allreduce`.
+Average = "mean"
+Sum = "sum"
+Min = "min"
+Max = "max"
+Product = "product"
 
 
 @uncompiled
@@ -67,9 +73,11 @@ def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
         lengths.extend(map(len, parts))
         return torch.cat(parts)
 
-    return _Linear.apply(
-        torch.atleast_1d(tensor), gather, lambda gradient: _mean(gradient).split(lengths)[process.rank()]
-    )
+    def gradient_of_own_rows(gradient: torch.Tensor) -> torch.Tensor:
+        by_rank: tuple[torch.Tensor, ...] = _mean(gradient).split(lengths)
+        return by_rank[process.rank()]
+
+    return _Linear.apply(torch.atleast_1d(tensor), gather, gradient_of_own_rows)
 
 
 @uncompiled
@@ -84,11 +92,16 @@ def broadcast(tensor: torch.Tensor, root_rank: int = 0, name: str | None = None)
     Returns:
         A copy of the root rank's tensor, on the device of `tensor`.
     """
-    return _Linear.apply(
-        tensor,
-        lambda own: tensors.broadcast(_coordinator(), "broadcast()", own, root_rank),
-        lambda gradient: _mean(gradient) * (process.rank() == root_rank),
-    )
+
+    def send(own: torch.Tensor) -> torch.Tensor:
+        return tensors.broadcast(_coordinator(), "broadcast()", own, root_rank)
+
+    def gradient_of_input(gradient: torch.Tensor) -> torch.Tensor:
+        # All ranks take part in the mean, but only the root rank's tensor has affected the result.
+        weight = 1 if process.rank() == root_rank else 0
+        return _mean(gradient) * weight
+
+    return _Linear.apply(tensor, send, gradient_of_input)
 
 
 @uncompiled
@@ -164,13 +177,18 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
 
 
 def _meet_for_rank_0(name: str, root_rank: int) -> None:
+    """Waits until all ranks have made the call with this name. Raises UsageError unless the root rank is 0."""
     if root_rank != 0:
         raise UsageError(f"{name} sends from rank 0 only: load on rank 0, and pass root_rank=0")
     _coordinator().meet(name)
 
 
 class _Linear(torch.autograd.Function):
-    """Makes a collective call differentiable, as it is in Horovod. Contrastive losses rely on that."""
+    """Makes a collective call differentiable, as it is in Horovod. Contrastive losses rely on that.
+
+    `apply(tensor, function, transposed)` returns `function(tensor)`. In the backward pass, `transposed` turns the
+    gradient of that result into the gradient of `tensor`.
+    """
 
     @staticmethod
     def forward(
@@ -186,6 +204,7 @@ class _Linear(torch.autograd.Function):
 
 @uncompiled
 def _mean(gradient: torch.Tensor) -> torch.Tensor:
+    """Returns the mean of all ranks' gradients. It is collective."""
     return tensors.reduce(_coordinator(), "the backward pass of a collective call", gradient, Average)
 
 

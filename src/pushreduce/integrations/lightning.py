@@ -39,6 +39,7 @@ from pushreduce.communication.runtime.launch import (
     this_launch,
 )
 from pushreduce.engine import process
+from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.lightning_consensus import ConsensusStrategy
 from pushreduce.integrations.lightning_fit import SKIPPED, DividedFit
 from pushreduce.integrations.lightning_loader import TrainingLoader
@@ -61,7 +62,10 @@ class _Ranks(TorchElasticEnvironment):
 
 
 class _FirstCallback(Callback):
-    """Acts before the other callbacks, which may swap in other weights. A strategy's own hooks run after them."""
+    """The callback that lets the strategy act before all other callbacks, which may swap in other weights.
+
+    The strategy's own hooks would be too late, because Lightning runs them after the callbacks.
+    """
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Keeps a rank with fewer batches from starting the next epoch, or stopping, while other ranks still train."""
@@ -82,7 +86,7 @@ class _FirstCallback(Callback):
 
 
 def _may_read_model_at_end_of_epoch(module: Any) -> bool:
-    """Returns whether the module or a callback has a hook there, apart from those that are known not to need it."""
+    """Returns whether the module or a callback has an `on_train_epoch_end` hook that may need the consensus model."""
     known = (_FirstCallback, Checkpoint, EarlyStopping, ProgressBar, Timer)
     owners = [module, *(each for each in module.trainer.callbacks if not isinstance(each, known))]
     return any(is_overridden("on_train_epoch_end", each) for each in owners)
@@ -97,6 +101,7 @@ def _has_launcher() -> bool:
 
 
 def _is_subgroup(group: Any) -> bool:
+    """Returns whether a process group has only some of the ranks. None stands for all ranks."""
     return group is not None and torch.distributed.get_world_size(group) != process.size()
 
 
@@ -137,13 +142,15 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
     ) -> None:
         super().__init__(worker, arguments, cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
         self._divided: DividedFit | None = None
-        self.num_nodes = 1  # The trainer sets it.
+        """The changes to the running fit if its ranks divide each batch, and otherwise None."""
+        self.num_nodes = 1  # The trainer overwrites this with its own `num_nodes`.
         if _has_launcher():
             self._connect()
         else:
             process.init_when_needed(worker)
 
     def _connect(self) -> None:
+        """Connects the ranks, and tells Lightning the rank of this process."""
         process.init(worker=self._worker)
         rank_zero_only.rank = process.rank()  # Loggers read the rank from here.
 
@@ -193,17 +200,22 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         self.lightning_module.trainer._data_connector._prepare_dataloader = self._distribute_loader
 
     def _distribute_loader(self, dataloader: object, shuffle: bool, mode: RunningStage) -> object:
-        """Replaces the method with which Lightning shards a loader."""
+        """Returns the loader of this rank's data. It replaces the method with which Lightning shards a loader.
+
+        If the ranks divide each batch, the training loader becomes a `TrainingLoader`. Lightning shards all others.
+        """
         trainer = self.lightning_module.trainer
-        if mode != RunningStage.TRAINING or not (self._divided or self._arguments.get("divide_batches")):
+        divides_batches = self._divided is not None or self._arguments.get("divide_batches")
+        if mode != RunningStage.TRAINING or not divides_batches:
             connector = trainer._data_connector
             return type(connector)._prepare_dataloader(connector, dataloader, shuffle, mode)
         loader = TrainingLoader(dataloader, trainer)
         if self._divided is not None:
-            loader.prepare_with(self._running[0])
+            loader.prepare_with(self._only_optimizer)
         return loader
 
     def setup(self, trainer: Any) -> None:
+        """Sets up a run of the trainer. For a fit, it also wraps the optimizers and adds the `_FirstCallback`."""
         self._is_fitting = trainer.state.fn == TrainerFn.FITTING
         if self._is_fitting and self._layer_sync is not None:  # sync_batchnorm=True
             self.model = self._layer_sync.apply(self.model)
@@ -220,6 +232,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
             trainer.callbacks.insert(0, _FirstCallback())
 
     def _divide_batches(self, trainer: Any) -> None:
+        """Makes this fit divide each batch, and connects the training loader if Lightning has created it already."""
         self._divided = DividedFit(trainer, self._gather)
         if (loaded := trainer.fit_loop._combined_loader) is None:
             return
@@ -228,7 +241,13 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
                 "the training data was loaded before the strategy knew of divide_batches=True: move that to "
                 "PushReduceStrategy, and return the plain optimizer from configure_optimizers"
             )
-        loaded.flattened[0].prepare_with(self._running[0])
+        loader = loaded.flattened[0]
+        loader.prepare_with(self._only_optimizer)
+
+    @property
+    def _only_optimizer(self) -> DistributedOptimizer:
+        """The optimizer of a fit whose batches are divided. `DividedFit` refuses to start with several."""
+        return self._running[0]
 
     def batch_to_device(self, *arguments: Any, **keywords: Any) -> Any:
         if self._divided is not None:
@@ -236,6 +255,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         return super().batch_to_device(*arguments, **keywords)
 
     def training_step(self, *arguments: Any, **keywords: Any) -> Any:
+        """Runs the module's `training_step`. With divided batches, it passes a None on to `DividedFit` as `SKIPPED`."""
         output = super().training_step(*arguments, **keywords)
         may_skip = self._divided is not None and self.lightning_module.automatic_optimization
         return SKIPPED if output is None and may_skip else output
@@ -252,10 +272,10 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
 
     def _gather(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any]:
         """Returns every rank's value. If another rank has finished, stops training and returns only `value`."""
-        told = self._rendezvous.meet(purpose, value, needs_all=needs_all)
-        if told is None:
+        values = self._rendezvous.meet(purpose, value, needs_all=needs_all)
+        if values is None:
             self.lightning_module.trainer.should_stop = True
-        return [value] if told is None else told
+        return [value] if values is None else values
 
     def end_epoch(self) -> None:
         """Waits for the ranks that have more batches, and gives the hooks that follow the consensus model."""
@@ -267,26 +287,28 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         self._gather(f"barrier {name}")
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        told = self._gather("broadcast", obj if self.global_rank == src else None)
-        return obj if self._rendezvous.others_ended else told[src]
+        values = self._gather("broadcast", obj if self.global_rank == src else None)
+        return obj if self._rendezvous.others_ended else values[src]
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduces a tensor in place, as DDP's strategy does, so that it also keeps its place in the autograd graph."""
         if _is_subgroup(group):
             return DDPStrategy.reduce(self, tensor, group, reduce_op)
         own = torch.as_tensor(tensor, device=None if isinstance(tensor, torch.Tensor) else self.root_device)
-        told = torch.stack(self._gather("reduce", own.detach().cpu().clone(), needs_all=False)).to(own.device)
-        match str(reduce_op).rsplit(".", 1)[-1].lower():
+        gathered = self._gather("reduce", own.detach().cpu().clone(), needs_all=False)
+        values = torch.stack(gathered).to(own.device)
+        operation = str(reduce_op).rsplit(".", 1)[-1].lower()  # Both "sum" and `ReduceOp.SUM` give "sum".
+        match operation:
             case "sum":
-                result = told.sum(0)
+                result = values.sum(0)
             case "max":
-                result = told.amax(0)
+                result = values.amax(0)
             case "min":
-                result = told.amin(0)
+                result = values.amin(0)
             case "mean" | "avg" | "none":
-                result = (told if told.is_floating_point() else told.double()).mean(0)
+                result = (values if values.is_floating_point() else values.double()).mean(0)
                 if own.grad_fn is not None and own.device.type == "cpu":
-                    own.div_(len(told))  # With gloo, Lightning's division is part of the graph.
+                    own.div_(len(values))  # With gloo, Lightning's division is part of the graph.
             case other:
                 raise ValueError(f"PushReduceStrategy cannot reduce by {other}: use mean, sum, max or min")
         if isinstance(tensor, torch.Tensor):
@@ -295,8 +317,11 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         return own if own.requires_grad else result.to(self.root_device)
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # Lightning's name
-        told = self._gather("decision", bool(decision))
-        return False not in told if all else True in told
+        """Returns whether all ranks have decided True, or with `all=False` whether any rank has."""
+        values = self._gather("decision", bool(decision))
+        if all:
+            return False not in values
+        return True in values
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
         if _is_subgroup(group):

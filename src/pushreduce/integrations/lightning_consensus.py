@@ -20,11 +20,14 @@ from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
 from pushreduce.integrations.unsupported import refuse_in_trainer
 
 _Strategy: Any = object
-"""It stands for the strategy of Lightning that follows among the bases of a subclass."""
+"""A placeholder base class. It stands for Lightning's strategy, which a subclass lists after the mixin."""
 
 
 class ConsensusStrategy(_Strategy):
-    """A mixin for one of Lightning's strategies.
+    """A mixin that makes a Lightning strategy train with `DistributedOptimizer`s.
+
+    During a fit, the module holds this rank's own weights. The consensus model, which is the same on all ranks, takes
+    their place for each validation and checkpoint, and for good when training ends.
 
     Args:
         worker, arguments: The arguments for `DistributedOptimizer`.
@@ -40,9 +43,11 @@ class ConsensusStrategy(_Strategy):
         self._is_fitting = False
         self._has_failed = False
         self._running: list[DistributedOptimizer] = []
+        """The optimizers as `follow_optimizers` has left them. `optimizers` differs if a hook has replaced one."""
 
     @cached_property
     def _rendezvous(self) -> Rendezvous:
+        """The place where the ranks meet. During a fit, it is replaced by one that knows the optimizers."""
         return Rendezvous(process.own_communicator())
 
     # -- the optimizers ------------------------------------------------------------------------------------------------
@@ -51,7 +56,10 @@ class ConsensusStrategy(_Strategy):
         self.follow_optimizers(self.lightning_module.trainer)  # The module's own hook has just run.
 
     def follow_optimizers(self, trainer: Any) -> None:
-        """Wraps the optimizers, also if a hook has replaced them during the fit. All ranks must do that together."""
+        """Wraps each new optimizer in a `DistributedOptimizer`, and closes those that a hook has removed.
+
+        It is collective if the optimizers have changed, so all ranks must change them at the same point.
+        """
         if self.optimizers == self._running:
             return
         for each in self._running:
@@ -67,6 +75,7 @@ class ConsensusStrategy(_Strategy):
         self._let_lightning_unscale()
 
     def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
+        """Returns a `DistributedOptimizer` around the optimizer, or the optimizer itself if it is one already."""
         if isinstance(optimizer, DistributedOptimizer):
             if self._arguments:
                 raise UsageError(
@@ -81,7 +90,12 @@ class ConsensusStrategy(_Strategy):
         return wrapper
 
     def _let_lightning_unscale(self) -> None:
-        """Tells only the scaler that the optimizer handles overflows, or Lightning would refuse to clip."""
+        """Lets Lightning unscale and clip the gradients under mixed precision.
+
+        A `DistributedOptimizer` may claim to handle loss scaling itself, so that a `GradScaler` calls its `step` even
+        after an overflow. Lightning refuses to clip for such an optimizer. `trainer_unscales` therefore withdraws the
+        claim, except during the scaler's `step`.
+        """
         for optimizer in self.optimizers:
             optimizer.trainer_unscales = True
         scaler = getattr(self.precision_plugin, "scaler", None)
@@ -100,17 +114,17 @@ class ConsensusStrategy(_Strategy):
     # -- the consensus model ---------------------------------------------------------------------------------------
 
     def on_validation_start(self) -> None:
-        if (
-            self._is_fitting
-            and not self._rendezvous.is_in_consensus
-            and self._rendezvous.meet(VALIDATION) is not None
-        ):
+        """Loads the consensus model for a validation during a fit, unless another rank has finished training."""
+        if not self._is_fitting or self._rendezvous.is_in_consensus:
+            return
+        if self._rendezvous.meet(VALIDATION) is not None:
             self._rendezvous.enter_consensus()
 
     def leave_consensus(self) -> None:
         self._rendezvous.leave_consensus()
 
-    def on_validation_end(self) -> None:  # It runs after the callbacks, which may save a checkpoint.
+    def on_validation_end(self) -> None:
+        """Restores this rank's own weights. Lightning calls it after the callbacks, which may save a checkpoint."""
         self._rendezvous.leave_consensus()
 
     def end_training(self) -> None:
@@ -119,17 +133,16 @@ class ConsensusStrategy(_Strategy):
         self._rendezvous.enter_consensus()
 
     def on_train_end(self) -> None:
-        self.end_training()  # It also releases a rank whose callbacks have made a collective call alone.
+        """Ends training, and leaves the same final model on all ranks."""
+        self.end_training()  # This also releases a rank whose callbacks have made a collective call alone.
         self._rendezvous.keep(self.lightning_module)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Returns the state dictionary of the consensus model. During training, all ranks must call it."""
         model: nn.Module = self.lightning_module
-        if (
-            not self._is_fitting
-            or self._rendezvous.is_in_consensus
-            or self._rendezvous.meet("checkpoint") is None
-        ):
+        if not self._is_fitting or self._rendezvous.is_in_consensus:
+            return model.state_dict()
+        if self._rendezvous.meet("checkpoint") is None:  # Another rank has finished training.
             return model.state_dict()
         self._rendezvous.enter_consensus()
         try:
@@ -141,8 +154,9 @@ class ConsensusStrategy(_Strategy):
             self._rendezvous.leave_consensus()
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
+        """Returns the optimizer's state for a checkpoint of the consensus model."""
         own = getattr(optimizer, "_optimizer", optimizer)  # Removes Lightning's wrapper.
-        # A hook may have just replaced it by a plain one.
+        # A hook may have just replaced the optimizer by a plain one.
         return own.consensus_state_dict() if isinstance(own, DistributedOptimizer) else own.state_dict()
 
     # -- the end -------------------------------------------------------------------------------------------------------

@@ -14,11 +14,23 @@ from pushreduce.integrations.lightning_metrics import DividedMetrics, weighted_m
 from pushreduce.integrations.rendezvous import END_OF_STEP
 
 SKIPPED = object()
-"""It stands for a None from `training_step`, which Lightning refuses on several ranks."""
+"""The stand-in for a None from `training_step`, which Lightning refuses on several ranks."""
 
 
 class DividedFit:
-    """One rank's side of one fit. Until `close`, it reads the results of `training_step` for Lightning."""
+    """One rank's changes to a fit whose ranks divide each batch. They last until `close`.
+
+    The object takes the place of Lightning's `ClosureResult` class, so each result of `training_step` passes through
+    `from_training_step_output`.
+
+    A `training_step` that logs with `sync_dist=True` makes a collective call, which a rank misses if it returns early.
+    The ranks therefore also meet at the end of each `training_step`. They stop doing so after a batch that some rank
+    has computed and none has logged, and begin again when they log.
+
+    Args:
+        trainer: Lightning's trainer.
+        gather: Takes a purpose and this rank's value, and returns the values of all ranks.
+    """
 
     def __init__(self, trainer: Any, gather: Callable[..., list[Any]]) -> None:
         if len(trainer.optimizers) != 1:
@@ -30,22 +42,33 @@ class DividedFit:
         self._trainer = trainer
         self._gather = gather
         self._has_logged = False
+        """Whether this rank has reduced a metric in the current `training_step`."""
         self._may_log = True
         """Whether the ranks expect `training_step` to reduce a metric, because the last one did."""
         self._metrics = DividedMetrics(trainer.fit_loop.epoch_loop, self._gather_logged)
         trainer.fit_loop.epoch_loop.automatic_optimization.output_result_cls = self
 
     def begin_batch(self) -> None:
-        """Runs when a batch moves to the device, which also happens in validation and in the script's hooks."""
+        """Tells the metrics about this rank's part of the batch, if the training loop has just fetched one.
+
+        The strategy calls it whenever a batch moves to the device. Calls from validation or a script's hook do nothing.
+        """
         if self._trainer.training and self._trainer.lightning_module._current_fx_name == "batch_to_device":
             (loader,) = self._trainer.fit_loop._combined_loader.flattened
             self._metrics.part = loader.begin_batch()
 
     def _gather_logged(self, purpose: str, value: Any) -> list[Any]:
+        """Gathers a logged value from the ranks that have one, and notes if `training_step` has logged it."""
         self._has_logged |= self._trainer.lightning_module._current_fx_name == "training_step"
         return self._gather(purpose, value, needs_all=False)
 
     def from_training_step_output(self, output: Any, normalize: int) -> Any:
+        """Converts the result of `training_step` to a `ClosureResult`. It may be collective.
+
+        Args:
+            output: The loss, `SKIPPED`, or a mapping with the "loss" and perhaps the "num_samples" that it averages.
+            normalize: The number of accumulated batches, by which Lightning divides the loss.
+        """
         if output is SKIPPED:
             output = None
         elif isinstance(output, Mapping) and all(
@@ -54,8 +77,8 @@ class DividedFit:
             output = {**output, "loss": mark_loss(output["loss"], output["num_samples"])}
         if self._may_log or self._has_logged:
             # A rank that has returned early waits here while the others reduce their metrics without it.
-            told = self._gather(END_OF_STEP, [self._has_logged, output is None])
-            have_logged, have_skipped = zip(*told, strict=True)
+            reports = self._gather(END_OF_STEP, [self._has_logged, output is None])
+            have_logged, have_skipped = zip(*reports, strict=True)
             self._may_log = any(have_logged) or all(have_skipped)
             self._has_logged = False
         result = ClosureResult.from_training_step_output(output, normalize)
@@ -64,10 +87,12 @@ class DividedFit:
         return result
 
     def _loss_of_batch(self, loss: Any) -> Any:
-        own = [0.0, 0] if loss is None else [float(loss), self._metrics.part.num_rows]
-        mean = weighted_mean(self._gather("the loss of lr_find", own))
+        """Returns the mean of the ranks' losses, weighted by rows, or None if `loss` is None. It is collective."""
+        loss_and_rows = [0.0, 0] if loss is None else [float(loss), self._metrics.part.num_rows]
+        mean = weighted_mean(self._gather("the loss of lr_find", loss_and_rows))
         return None if loss is None else loss.new_tensor(mean)
 
     def close(self) -> None:
+        """Gives Lightning its own handling of metrics and results back."""
         self._metrics.close()
         del self._trainer.fit_loop.epoch_loop.automatic_optimization.output_result_cls

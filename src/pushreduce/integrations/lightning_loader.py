@@ -1,4 +1,4 @@
-"""Gives Lightning's training loader to `optimizer.prepare`."""
+"""Wraps Lightning's training loader, so that `optimizer.prepare` divides its batches among the ranks."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ from pushreduce.integrations.held_batches import Held, looking_ahead, one_by_one
 
 
 class TrainingLoader:
-    """A loader of this rank's parts, with the length and the other attributes of one machine's loader.
+    """A loader that yields this rank's part of each batch, but has the length and attributes of one machine's loader.
 
-    Lightning may begin an iteration before there is an optimizer, in order to count the steps.
+    It can divide batches only after `prepare_with` has given it the optimizer. Lightning may create an iterator
+    earlier, in order to count the steps. That iteration is deferred, and `prepare_with` begins it. An iterator that is
+    read before `prepare_with` yields whole batches.
     """
 
     def __init__(self, loader: Any, trainer: Any) -> None:
-        if isinstance(loader, TrainingLoader):  # A CombinedLoader keeps that of an earlier fit.
+        if isinstance(loader, TrainingLoader):  # A CombinedLoader keeps the wrapper from an earlier fit.
             loader = loader.original
         if not isinstance(loader, DataLoader):
             raise UsageError(
@@ -34,42 +36,53 @@ class TrainingLoader:
         _auto_add_worker_init_fn(loader, trainer.global_rank)
         self._fit_loop = trainer.fit_loop
         self.original: DataLoader[Any] = _unsharded(loader, self._fit_loop.epoch_progress.current.processed)
+        """The loader of whole batches."""
         self._prepared: Any = None
-        self._early: Iterator[Held] | None = None
-        self._is_awaited = False
+        """The result of `optimizer.prepare`, or None before `prepare_with`."""
+        self._deferred_iteration: Iterator[Held] | None = None
+        """The iteration that `prepare_with` has begun for an earlier iterator, until it is first read."""
+        self._is_iteration_deferred = False
         self._latest = Held(None, Part(1, 1))
+        """The batch that Lightning has fetched last, or a placeholder before the first one."""
 
     def prepare_with(self, optimizer: DistributedOptimizer) -> None:
         """Connects the loader to the optimizer. It is collective."""
         loader = self.original
-        if not loader.num_workers:  # `__iter__` draws its seed instead.
+        if not loader.num_workers:
+            # `__iter__` draws the seed from the script's generator, so the loader must not draw it there again.
             loader = changed(loader, generator=torch.Generator())
         self._prepared = optimizer.prepare(loader)
         if hasattr(loader, "state_dict"):
             self.state_dict = self._prepared.state_dict
             self.load_state_dict = self._prepared.load_state_dict
-        if self._is_awaited:
-            self._early = self._begin()
+        if self._is_iteration_deferred:
+            self._deferred_iteration = self._begin()
 
     def __iter__(self) -> Iterator[Any]:
         if not self.original.num_workers:
-            # Torch draws a seed now, so an iterator that Lightning never uses changes the order of later ones.
+            # Draw a seed, as torch's loader does for each new iterator. Even one that Lightning never uses changes
+            # the order of later ones, and that order must stay the same as on one machine.
             torch.empty((), dtype=torch.int64).random_(generator=self.original.generator)
         if self._must_find_end:
             self._fit_loop._data_fetcher.prefetch_batches = 0
-        self._is_awaited = self._prepared is None
-        return self._batches(None if self._is_awaited else self._begin())
+        self._is_iteration_deferred = self._prepared is None
+        return self._batches(None if self._is_iteration_deferred else self._begin())
 
     @property
     def _must_find_end(self) -> bool:
-        """Whether Lightning would read ahead to find the last batch, which would hide the one that it trains on."""
+        """Whether this loader must recognise the last batch, because Lightning does not know the number of batches.
+
+        Lightning would read ahead to find it, and the latest batch would then not be the one that it trains on.
+        """
         can_read_ahead = hasattr(self._fit_loop._data_fetcher, "prefetch_batches")
         return can_read_ahead and self._fit_loop._combined_loader.limits == [math.inf]
 
     def _begin(self) -> Iterator[Held]:
+        """Begins an iteration over the prepared loader."""
         return iter(self._prepared.iterate(looking_ahead if self._must_find_end else one_by_one))
 
     def _batches(self, begun: Iterator[Held] | None) -> Iterator[Any]:
+        """Yields the batches of the iteration that has `begun`, or else of the deferred one, or else of a new one."""
         if self._prepared is None:  # A hook looks at the data before there is an optimizer.
             yield from self.original
             return
@@ -77,8 +90,8 @@ class TrainingLoader:
             raise UsageError(
                 "divide_batches=True needs a single training DataLoader: combine the data sets, or remove it"
             )
-        begun = begun or self._early or self._begin()
-        self._early = None
+        begun = begun or self._deferred_iteration or self._begin()
+        self._deferred_iteration = None
         for held in begun:
             self._latest = held
             yield held.batch
@@ -98,11 +111,17 @@ class TrainingLoader:
 
 
 def _unsharded(loader: DataLoader[Any], epoch: int) -> DataLoader[Any]:
-    """Returns a loader of all the data in place of one that was written for DDP."""
-    shard = loader.sampler
-    if type(shard) is not DistributedSampler or shard.num_replicas == 1 or loader.batch_size is None:
+    """Returns a loader of all the data if this one has a `DistributedSampler` for DDP, and otherwise the loader."""
+    sampler_of_rank = loader.sampler
+    if (
+        type(sampler_of_rank) is not DistributedSampler
+        or sampler_of_rank.num_replicas == 1
+        or loader.batch_size is None
+    ):
         return loader
-    whole = DistributedSampler[int](loader.dataset, 1, 0, shard.shuffle, shard.seed)
-    whole.set_epoch(epoch)  # Lightning does that only after it has begun to load the first one.
+    whole = DistributedSampler[int](
+        loader.dataset, num_replicas=1, rank=0, shuffle=sampler_of_rank.shuffle, seed=sampler_of_rank.seed
+    )
+    whole.set_epoch(epoch)  # Lightning does that only after it has begun to load the first epoch.
     batches = BatchSampler(whole, loader.batch_size, loader.drop_last)
     return changed(loader, sampler=whole, batch_sampler=batches)

@@ -1,4 +1,8 @@
-"""Gives the training metrics that are logged with `sync_dist=True` the values of the whole batches."""
+"""Computes the training metrics that are logged with `sync_dist=True` for whole batches, from the ranks' parts.
+
+For example, one rank logs the mean loss 1.0 for its 6 rows of a batch, and another logs 3.0 for its 2 rows. The plain
+mean over the ranks is 2.0, but the loss of the batch is (6 × 1.0 + 2 × 3.0) / 8 = 1.5.
+"""
 
 from __future__ import annotations
 
@@ -11,32 +15,38 @@ import torch
 from pushreduce.engine.batches.weighing import Part
 
 Gather = Callable[[str, Any], list[Any]]
-"""It takes a purpose and this rank's value, and returns the values of the ranks that have one."""
+"""A function that takes a purpose and this rank's value, and returns the values of the ranks that have one."""
 
 
 class _Logged(NamedTuple):
-    """A value of one rank's part."""
+    """A value that one rank has logged for its part of a batch."""
 
     value: Any
     size: float
     """Lightning's `batch_size`, which may count the part's samples or tokens, or be unrelated to the part."""
     is_size_guessed: bool
+    """Whether `size` equals Lightning's own guess from the batch, so that the script may not have given it."""
     num_rows: int
+    """The number of rows in the rank's part."""
     num_copies: int
+    """The number of ranks that compute the same rows, because the batch is too small to divide."""
 
 
 class _Metric:
-    """The values that one of Lightning's metrics has got in an epoch. It replaces that metric's arithmetic."""
+    """Collects the values of one of Lightning's metrics during an epoch, and reduces them in Lightning's place."""
 
     def __init__(self, metric: Any, gather: Gather) -> None:
         self._metric = metric
         self._gather = gather
         self._by_batch: defaultdict[int, list[_Logged]] = defaultdict(list)
         self._size_is_rows = True
+        """Whether every `size` so far was the number of rows in its part."""
         self._size_is_count = False
+        """Whether the script has given different sizes for the parts of a batch, as it does if it counts tokens."""
         metric.compute = self._compute_epoch
 
     def add(self, batch_index: int, own: _Logged) -> None:
+        """Records a value of this rank. For a metric with `on_step=True`, it also reduces it, which is collective."""
         metric = self._metric
         if metric.has_reset:
             self._by_batch.clear()
@@ -49,12 +59,23 @@ class _Metric:
             metric._forward_cache = self._reduce({batch_index: [own]})
 
     def _compute_epoch(self) -> Any:
+        """Returns the metric's value for the epoch so far, and stores it in Lightning's cache. It is collective."""
         self._metric._computed = self._reduce(self._by_batch)
         return self._metric._computed
 
     def _reduce(self, by_batch: dict[int, list[_Logged]]) -> Any:
+        """Returns the sum or mean over all ranks, given this rank's values by the index of their batch."""
+        # A script may log a metric several times for one batch, and `repetition` counts those calls.
         own = [
-            [index, repetition, float(each.value), *each[1:]]
+            [
+                index,
+                repetition,
+                float(each.value),
+                each.size,
+                each.is_size_guessed,
+                each.num_rows,
+                each.num_copies,
+            ]
             for index, logged in by_batch.items()
             for repetition, each in enumerate(logged)
         ]
@@ -69,6 +90,12 @@ class _Metric:
         return self._metric.value.new_tensor(result)
 
     def _mean_of(self, batches: list[list[_Logged]]) -> float:
+        """Returns the weighted mean over the batches, each of which is a list with the values of its parts.
+
+        If the sizes count something in a part, such as its rows or tokens, they are the parts' weights. Otherwise the
+        script has given one size for the whole batch. The parts are then weighted by their rows, and the batch by that
+        size.
+        """
         for parts in batches:
             self._size_is_rows &= all(each.size == each.num_rows for each in parts)
             self._size_is_count |= len({each.size for each in parts if not each.is_size_guessed}) > 1
@@ -76,35 +103,47 @@ class _Metric:
         means = []
         for parts in batches:
             if sizes_add_up:
-                means += [(each.value, each.size / min(each.num_copies, len(parts))) for each in parts]
+                means += [(each.value, each.size / _num_logged_copies(each, parts)) for each in parts]
             else:
                 mean = weighted_mean([(each.value, each.num_rows) for each in parts])
                 means.append((mean, max(each.size for each in parts)))
         return weighted_mean(means)
 
 
+def _num_logged_copies(part: _Logged, parts: list[_Logged]) -> int:
+    """Returns how many of a batch's logged `parts` cover the same rows as `part`, including itself."""
+    return min(part.num_copies, len(parts))
+
+
 def _sum_of(parts: list[_Logged]) -> float:
-    return float(sum(each.value / min(each.num_copies, len(parts)) for each in parts))
+    """Returns the sum over the parts of one batch. Rows that several ranks have computed count once."""
+    return float(sum(each.value / _num_logged_copies(each, parts) for each in parts))
 
 
 def weighted_mean(pairs: Sequence[tuple[float, float]]) -> float:
-    """Takes values with their weights. A value without weight may be a mean over nothing, and is left out."""
+    """Returns the mean of (value, weight) pairs, or NaN if the weights add up to 0.
+
+    A value with the weight 0 is left out, because it may be the NaN of a mean over nothing.
+    """
     total = sum(weight for _, weight in pairs)
-    return sum(value * weight for value, weight in pairs if weight) / total if total else torch.nan
+    if not total:
+        return torch.nan
+    return sum(value * weight for value, weight in pairs if weight) / total
 
 
 class DividedMetrics:
-    """The receiver of the values that are logged in a training loop, until `close`."""
+    """Intercepts the values that are logged in Lightning's training loop, until `close`."""
 
     def __init__(self, epoch_loop: Any, gather: Gather) -> None:
         self._loop = epoch_loop
         self._gather = gather
         self._metrics: dict[str, _Metric] = {}
         self.part = Part(1, 1)
-        """The part that Lightning trains on."""
+        """This rank's part of the batch that Lightning is training on."""
         epoch_loop._results.update_metrics = self._update
 
     def _update(self, key: str, value: Any, batch_size: int) -> None:
+        """Replaces Lightning's `update_metrics`, and passes a value to its `_Metric` if the parts' sizes matter."""
         results = self._loop._results
         # The ranks must reduce their metrics in the same order, also if one has skipped its first batch.
         if list(results) != sorted(results):
@@ -124,6 +163,7 @@ class DividedMetrics:
 
 
 def _depends_on_parts(metric: Any) -> bool:
+    """Returns whether the metric is a mean or sum of tensors over all ranks, which unequal parts would distort."""
     meta = metric.meta
     is_of_all_ranks = meta.sync.should and not meta.sync.rank_zero_only and meta.sync.group is None
     return bool(metric.is_tensor and is_of_all_ranks and (meta.is_mean_reduction or meta.is_sum_reduction))

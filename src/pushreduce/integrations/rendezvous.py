@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import nn
 
@@ -27,13 +27,32 @@ _END = "the end of training"
 _END_OF_EPOCH = "the end of an epoch"
 VALIDATION = "validation"
 END_OF_STEP = "the end of training_step"
-_WITHOUT_BATCH = (_END_OF_EPOCH, VALIDATION, END_OF_STEP)
+_WAITING_PURPOSES = (_END_OF_EPOCH, VALIDATION, END_OF_STEP)
+"""The purposes with which a rank that has no batch to compute may wait for ranks that still have one."""
+
+
+class _MeetCall(NamedTuple):
+    """The arguments with which one rank has called `Rendezvous.meet`. They travel as a plain tuple."""
+
+    purpose: str
+    needs_all: bool
+    value: Any
 
 
 class Rendezvous:
     """One rank's side of the synchronisation points of a trainer.
 
-    All ranks must make the same calls, except that a rank may call `end` earlier than the others.
+    All ranks must make the same calls, except that a rank may call `end` earlier than the others. Each call of
+    `meet` names a purpose, and has one of four outcomes:
+
+    - All ranks have the same purpose. They exchange their values.
+    - Some rank has called `end`. The others get None and set `others_ended`, and must then call `end` too.
+    - Some ranks have no batch to compute, and wait at the end of a step or an epoch, or before a validation. If the
+      others agree on a purpose with `needs_all=False`, those exchange their values, and the rest keep waiting.
+    - In any other case, all ranks raise an error.
+
+    The model holds the worker's own weights, except between `enter_consensus` and `leave_consensus` or `keep`. It then
+    holds the consensus model, which is the same on all ranks.
 
     Args:
         communicator: Connects the ranks that meet.
@@ -47,8 +66,11 @@ class Rendezvous:
         optimizers: Sequence[DistributedOptimizer] = (),
         callbacks: Sequence[object] = (),
     ) -> None:
-        self.communicator, self._optimizers, self._callbacks = communicator, optimizers, callbacks
-        self._visit: ExitStack | None = None
+        self.communicator = communicator
+        self._optimizers = optimizers
+        self._callbacks = callbacks
+        self._consensus: ExitStack | None = None
+        """The optimizers' open `consensus()` contexts, or None while the model holds the worker's own weights."""
         self.others_ended = False
         """Whether another rank has finished training. If so, this rank must stop, and `meet` returns at once."""
 
@@ -70,39 +92,52 @@ class Rendezvous:
             return None
         while True:
             own = (purpose, needs_all, value)
-            told = coordinator_of(self.communicator).meet("a trainer's call", own, detail=purpose)
-            purposes = [each for each, _, _ in told]
+            gathered = coordinator_of(self.communicator).meet("a trainer's call", own, detail=purpose)
+            calls = [_MeetCall(*each) for each in gathered]
+            purposes = [call.purpose for call in calls]
             if len(set(purposes)) == 1:
-                return [each for _, _, each in told]
+                return [call.value for call in calls]
             if _END in purposes:
                 self.others_ended = purpose != _END
                 return None
-            active = [each for each in told if each[0] not in _WITHOUT_BATCH]
-            if not active or {each[:2] for each in active} != {(active[0][0], False)}:
+            active = [call for call in calls if call.purpose not in _WAITING_PURPOSES]
+            active_purposes = {call.purpose for call in active}
+            if len(active_purposes) != 1 or any(call.needs_all for call in active):
                 raise _different_points(purposes)
-            if purpose not in _WITHOUT_BATCH:
-                return [each for _, _, each in active]
+            if purpose not in _WAITING_PURPOSES:
+                return [call.value for call in active]
+            # This rank is waiting, so it also answers the next call of the active ranks.
 
     def end_epoch(self, *, wants_consensus: bool = False) -> None:
         """Waits until all ranks have used up their data, which may take them different numbers of steps.
 
         Args:
-            wants_consensus: Whether to enter the consensus model. The script has not asked for that, so its own
-                `step()` or `finish()` leaves it again, and buffers that are not saved, such as counters, stay its own.
+            wants_consensus: Whether this rank's hooks at the end of the epoch may need the consensus model. If those
+                of any rank do, all ranks enter it, unless every optimizer runs all-reduce SGD.
         """
-        is_wanted = any(self.meet(_END_OF_EPOCH, wants_consensus) or ())
-        if is_wanted and not all(isinstance(each.algorithm, EarlyAverage) for each in self._optimizers):
-            model = self._optimizers[0].algorithm.model
-            saved = model.state_dict().keys()
-            own = [(each, each.clone()) for name, each in model.named_buffers() if name not in saved]
-            self.enter_consensus()
-            for buffer, values in own:
-                if is_plain(buffer) and not buffer.equal(values):
-                    buffer.data.copy_(values)
-            assert self._visit is not None
-            for each in self._optimizers:
-                each.leave_trainers_consensus = self.leave_consensus
-                self._visit.callback(setattr, each, "leave_trainers_consensus", lambda: None)
+        wishes = self.meet(_END_OF_EPOCH, wants_consensus)
+        if wishes is None or not any(wishes):
+            return
+        if not all(isinstance(each.algorithm, EarlyAverage) for each in self._optimizers):
+            self._enter_consensus_for_hooks()
+
+    def _enter_consensus_for_hooks(self) -> None:
+        """Enters the consensus model without disturbing a script that has not asked for it.
+
+        Buffers outside the state dictionary, such as counters, keep this rank's values. If the script calls an
+        optimizer's `step()` or `finish()`, that leaves the consensus model again.
+        """
+        model = self._optimizers[0].algorithm.model
+        saved_names = model.state_dict().keys()
+        unsaved = [(each, each.clone()) for name, each in model.named_buffers() if name not in saved_names]
+        self.enter_consensus()
+        for buffer, own_values in unsaved:
+            if is_plain(buffer) and not buffer.equal(own_values):
+                buffer.data.copy_(own_values)
+        assert self._consensus is not None
+        for each in self._optimizers:
+            each.leave_trainers_consensus = self.leave_consensus
+            self._consensus.callback(setattr, each, "leave_trainers_consensus", lambda: None)
 
     def end(self) -> None:
         """Tells the ranks that are still training to stop, and waits until all ranks have called it."""
@@ -112,21 +147,23 @@ class Rendezvous:
 
     @property
     def is_in_consensus(self) -> bool:
-        return self._visit is not None
+        """Whether `enter_consensus` has loaded the consensus model, and it has not been left since."""
+        return self._consensus is not None
 
     def enter_consensus(self) -> None:
         """Loads the consensus model until `leave_consensus`. All ranks call it after `meet`."""
-        if self._visit is not None:
+        if self._consensus is not None:
             return
-        self._visit = ExitStack()
+        self._consensus = ExitStack()
         for optimizer in self._optimizers:
-            self._visit.enter_context(optimizer.consensus(*self._callbacks))
+            self._consensus.enter_context(optimizer.consensus(*self._callbacks))
 
     def leave_consensus(self) -> None:
         """Restores the worker's own model if the consensus model is in place. It does not communicate."""
-        if self._visit is not None:
-            visit, self._visit = self._visit, None
-            visit.close()
+        if self._consensus is not None:
+            contexts = self._consensus
+            self._consensus = None
+            contexts.close()
 
     def keep(self, model: nn.Module) -> None:
         """Leaves the consensus context, and gives all ranks the current weights of rank 0. All ranks must call it.
@@ -146,15 +183,17 @@ class Rendezvous:
             self.leave_consensus()
             for tensor, value in zip(tensors, kept, strict=True):
                 tensor.copy_(value)
-            local, named = rank_local_tensors(model), [*model.named_parameters(), *model.named_buffers()]
-            found = differing(self.communicator, {name: each for name, each in named if each not in local})
-            broadcast_tensors(self.communicator, list(found.values()), "kept")
+            local = rank_local_tensors(model)
+            named = [*model.named_parameters(), *model.named_buffers()]
+            to_send = differing(self.communicator, {name: each for name, each in named if each not in local})
+            broadcast_tensors(self.communicator, list(to_send.values()), "kept")
             share_extra_state(model, self.communicator)
 
 
 def _different_points(purposes: Sequence[str]) -> CoordinationError:
-    came = "; ".join(f"rank {purposes.index(each)}: {each}" for each in dict.fromkeys(purposes))
+    """Returns the error for ranks whose purposes conflict. It names the first rank with each purpose."""
+    listing = "; ".join(f"rank {purposes.index(each)}: {each}" for each in dict.fromkeys(purposes))
     remedy = "use the same evaluation and checkpoint intervals on all ranks"
     if _END_OF_EPOCH in purposes:
         remedy = "give all ranks the same number of batches, or validate and save only at the end of an epoch"
-    return CoordinationError(f"the ranks' trainers have reached different points ({came}): {remedy}")
+    return CoordinationError(f"the ranks' trainers have reached different points ({listing}): {remedy}")

@@ -76,17 +76,15 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
         )
     if callback is None:
         callback = PushReduceCallback()
-        # It must follow the callback that schedules evaluations.
+        # The trainer's first callback schedules the evaluations, and ours must run after that.
         trainer.callback_handler.callbacks.insert(1, callback)
     callback.closes_optimizer = True
-    previous: DistributedOptimizer | None = None
+    previous: DistributedOptimizer | None = None  # The wrapper that `create_optimizer` has made last.
 
     num_ranks = trainer.accelerator.num_processes
-    divides = (
-        (is_told_to_divide or (algorithm == algorithms.AUTO and settings.get("pace") == "own"))
-        and trainer.accelerator not in with_own_data
-        and settings.get("join") is None
-    )
+    is_auto_at_own_pace = algorithm == algorithms.AUTO and settings.get("pace") == "own"
+    can_divide = trainer.accelerator not in with_own_data and settings.get("join") is None
+    divides = can_divide and (is_told_to_divide or is_auto_at_own_pace)
 
     def wrap(optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
         if divides and num_ranks > 1:
@@ -97,6 +95,10 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     def create_optimizer(
         create: Callable[..., Any], *arguments: Any, **keywords: Any
     ) -> torch.optim.Optimizer:
+        """Runs the trainer's `create_optimizer`, and wraps the result unless it is distributed already.
+
+        If the trainer still has the closed wrapper of an earlier `train()`, its plain optimizer is wrapped anew.
+        """
         nonlocal previous
         if (
             previous is not None
@@ -128,6 +130,7 @@ def _dividing_optimizer(
     algorithm: str,
     **settings: Any,
 ) -> DistributedOptimizer:
+    """Returns a `DistributedOptimizer` whose ranks divide the `num_micro_batches` of each step among them."""
     optimizer = DistributedOptimizer(plain, model, algorithm, divide_batches=True, **settings)
     optimizer.batches.divide_micro_batches(num_micro_batches)
     return optimizer
@@ -145,7 +148,8 @@ class TrainingArguments(transformers.TrainingArguments):
         with hide_other_ranks():
             super().__post_init__()
         if process.rank() > 0:  # Rank 0 saves and loads, and sends the result to the other ranks.
-            self.save_only_model, self.load_best_model_at_end = True, False
+            self.save_only_model = True
+            self.load_best_model_at_end = False
 
     @functools.cached_property
     def _setup_devices(self) -> Any:
@@ -191,9 +195,12 @@ class PushReduceCallback(transformers.TrainerCallback):
 
     def __init__(self) -> None:
         self.closes_optimizer = False
+        """Whether the callback closes the optimizer after training. `distribute` sets it, since it creates that one."""
         self._trainer: Any = None
         self._run: _Run | None = None
+        """The state of the running `train()`, or None outside it."""
         self._metrics: OwnDataMetrics | None = None
+        """The object that averages the metrics if each rank has its own data, and otherwise None."""
 
     def attach(self, trainer: Trainer) -> None:
         """Wraps the trainer's methods for which there is no event that comes early enough. `train()` calls it."""
@@ -248,12 +255,14 @@ class PushReduceCallback(transformers.TrainerCallback):
             self._run.meet_for_consensus(control)
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Restores this rank's own weights, if an evaluation or a checkpoint has left the consensus model in place."""
         if self._run is not None:
             self._run.rendezvous.leave_consensus()
 
     on_epoch_begin = on_step_begin
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Loads the consensus model if each rank has its own data, and the trainer is about to evaluate or save."""
         if (
             self._run is not None
             and self._run.has_own_data
@@ -272,7 +281,9 @@ class PushReduceCallback(transformers.TrainerCallback):
             warn_of_own_share(process.rank())
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        run, self._run = self._run, None
+        """Waits until all ranks have stopped, and leaves the same final model on all of them."""
+        run = self._run
+        self._run = None
         assert run is not None
         run.at_end(lambda: run.rendezvous.keep(kwargs["model"]))
         if self._metrics is not None:
@@ -282,17 +293,28 @@ class PushReduceCallback(transformers.TrainerCallback):
 
 
 class _Run:
-    """One rank's state during one `train()`. A method that takes `call` wraps that call of a trainer's method."""
+    """One rank's state during one `train()`, which decides when the model holds the consensus weights.
+
+    - A trainer that sees all ranks evaluates and saves at the same points on all of them. The `in_consensus` methods
+      load the consensus model for just those calls.
+    - If each rank has its own data, one may finish before the others. The ranks therefore first meet in
+      `meet_for_consensus`, and the consensus model stays until the next step or epoch begins.
+
+    The argument `call` is always a function that runs the wrapped method of the trainer.
+    """
 
     def __init__(self, trainer: Trainer, optimizer: DistributedOptimizer) -> None:
-        self._trainer, self.optimizer = trainer, optimizer
-        self._holders = [trainer, *trainer.callback_handler.callbacks]
-        self.rendezvous = Rendezvous(optimizer.communicator, [optimizer], self._holders)
+        self._trainer = trainer
+        self.optimizer = optimizer
+        self._holders_of_averages = [trainer, *trainer.callback_handler.callbacks]
+        """The objects that may keep averages of the weights, which `consensus()` must know of."""
+        self.rendezvous = Rendezvous(optimizer.communicator, [optimizer], self._holders_of_averages)
         self.has_own_data = isinstance(trainer.args, TrainingArguments)
         self._has_ended = False
 
     @property
     def _counts_tokens(self) -> bool:
+        """Whether the ranks exchange their token counts in every step, which needs an algorithm with equal replicas."""
         # Counting makes the ranks wait for each other in every step, which the other algorithms exist to avoid.
         return bool(
             self.has_own_data
@@ -301,7 +323,10 @@ class _Run:
         )
 
     def at_end(self, call: Callable[[], Any]) -> Any:
-        """Ends training on all ranks first, so that no message in flight can change what `call` loads."""
+        """Ends training on all ranks if that has not happened yet, loads the consensus model, and runs `call`.
+
+        No message is then in flight that could change the weights that `call` loads.
+        """
         if not self._has_ended:
             self._has_ended = True
             self.rendezvous.leave_consensus()
@@ -313,17 +338,20 @@ class _Run:
     # -- when the trainer sees all ranks ---------------------------------------------------------------------------
 
     def in_consensus(self, call: Callable[[], Any], *, is_needed: bool = True) -> Any:
+        """Runs `call` with the consensus model, or with the present weights if `is_needed` is False."""
         context: AbstractContextManager[None] = (
-            self.optimizer.consensus(*self._holders) if is_needed else nullcontext()
+            self.optimizer.consensus(*self._holders_of_averages) if is_needed else nullcontext()
         )
         with context:
             return call()
 
     def in_consensus_if_due(self, call: Callable[[], Any]) -> Any:
+        """Runs `call`, with the consensus model if the trainer is about to evaluate or save."""
         control = self._trainer.control
         return self.in_consensus(call, is_needed=control.should_evaluate or control.should_save)
 
     def in_consensus_if_replicas_differ(self, call: Callable[[], Any]) -> Any:
+        """Runs `call`, with the consensus model unless all ranks hold the shared weights anyway."""
         return self.in_consensus(call, is_needed=not self.optimizer.algorithm.holds_shared_weights)
 
     # -- when the script shards the data ---------------------------------------------------------------------------
@@ -333,7 +361,8 @@ class _Run:
         self.rendezvous.leave_consensus()
         self._wait_for_steps_of_others()
         if self.rendezvous.meet("an evaluation or a checkpoint") is None:
-            control.should_evaluate = control.should_save = False
+            control.should_evaluate = False
+            control.should_save = False
             control.should_training_stop = True
         else:
             self.rendezvous.enter_consensus()
@@ -350,19 +379,29 @@ class _Run:
 
     def _wait_for_steps_of_others(self) -> None:
         """Answers the ranks that have more data, which still exchange their token counts in every step."""
-        while self._counts_tokens and not self.rendezvous.others_ended and self._exchange_counts(None):
-            pass
+        while self._counts_tokens and not self.rendezvous.others_ended:
+            counts_of_training_ranks = self._exchange_counts(None)
+            if not counts_of_training_ranks:
+                return
 
     def _exchange_counts(self, own: float | None) -> list[float]:
-        told = coordinator_of(self.optimizer.communicator).meet("the trainer's count of tokens", own)
-        return [each for each in told if each is not None]
+        """Returns the token counts of the ranks that take a step. A rank that is only waiting passes None."""
+        counts_by_rank = coordinator_of(self.optimizer.communicator).meet(
+            "the trainer's count of tokens", own
+        )
+        return [each for each in counts_by_rank if each is not None]
 
 
 def _callback_of(handler: CallbackHandler) -> PushReduceCallback | None:
+    """Returns the `PushReduceCallback` among a trainer's callbacks, or None."""
     return next((each for each in handler.callbacks if isinstance(each, PushReduceCallback)), None)
 
 
 def check_trainer(trainer: Trainer) -> None:
+    """Raises UsageError if the trainer's settings do not work with a `DistributedOptimizer`.
+
+    It also adds the accelerator to `with_own_data` if the trainer has this module's `TrainingArguments`.
+    """
     optimizer = distributed_optimizer_in(trainer.optimizer)
     if isinstance(trainer.args, TrainingArguments):
         with_own_data.add(trainer.accelerator)
@@ -382,7 +421,7 @@ def check_trainer(trainer: Trainer) -> None:
 
 
 def _attach_callback(original: Callable[..., Any], self: Trainer, *arguments: Any, **keywords: Any) -> Any:
-    """Gives the callback its trainer, which no event passes on."""
+    """Replaces `Trainer.train`, to check the trainer and give it to the callback, since no event passes it on."""
     callback = _callback_of(self.callback_handler)
     if callback is not None or distributed_optimizer_in(self.optimizer) is not None:
         check_trainer(self)
@@ -394,7 +433,10 @@ def _attach_callback(original: Callable[..., Any], self: Trainer, *arguments: An
 def _require_callback(
     original: Callable[..., Any], self: CallbackHandler, *arguments: Any, **keywords: Any
 ) -> Any:
-    """Notices a missing callback. Only this event also sees an optimizer that `train()` has created."""
+    """Raises UsageError when training begins with a `DistributedOptimizer` but no `PushReduceCallback`.
+
+    It replaces `CallbackHandler.on_train_begin`, which also sees an optimizer that `train()` has created.
+    """
     if distributed_optimizer_in(self.optimizer) is not None and _callback_of(self) is None:
         raise UsageError(
             "the trainer has a DistributedOptimizer but no PushReduceCallback, so it would evaluate and save one "

@@ -7,7 +7,10 @@ from pushreduce.engine.guards.worker import GuardedWorker
 
 
 def refuse_in_trainer(worker: GuardedWorker) -> None:
-    """Raises UsageError for what the trainers would get wrong, because they take all ranks to be alike and known."""
+    """Raises UsageError if hosts may join the worker's job, or if its model is sharded.
+
+    Lightning, Transformers and Accelerate assume that all ranks are alike, and known from the start.
+    """
     if worker.live is not None:
         raise UsageError(
             "Lightning, Transformers and Accelerate would give all hosts that join the same batches: write the loop "
