@@ -1,4 +1,4 @@
-"""The random order of a Transformers `Trainer`'s data, which is that of one process on all ranks and after resuming.
+"""Gives a Transformers `Trainer` its data in the random order of one process, on all ranks and after resuming.
 
 Samplers, streams and collators may use the global generators of Python, NumPy and torch. All ranks therefore load an
 epoch with a copy of the states that rank 0 had at its start, and a checkpoint stores those states.
@@ -32,9 +32,10 @@ from pushreduce.integrations.transformers_trainer.stages import (
 STATES_FILE = "rng_state.pth"
 """The file in which a trainer with one process stores its generators. Several ranks write one numbered file each."""
 _EPOCH_START = "pushreduce_epoch_start"
+"""The key in `STATES_FILE` for the states that the generators had at the start of the current epoch."""
 
 Share = Callable[[Any], Any]
-"""Returns the value that rank 0 has passed. A single rank has no such function."""
+"""A collective function that returns the value that rank 0 has passed. A job with one rank uses None instead."""
 
 
 def _get_states() -> dict[str, Any]:
@@ -48,6 +49,7 @@ def _get_states() -> dict[str, Any]:
 
 
 def _set_states(states: dict[str, Any]) -> None:
+    """Sets the global generators to states in the form of `_get_states`."""
     random.setstate(states["python"])
     np.random.set_state(states["numpy"])
     # This runs twice per step, and NumPy converts the long list faster than torch.
@@ -60,7 +62,8 @@ def of_rank_0(value: Any) -> Any:
     try:
         first, *_ = coordinator_of(ranks).meet("the trainer's data", value if ranks.rank == 0 else None)
     except CoordinationError as error:
-        cause = str(error).rsplit(": ", 1)[0]  # The general remedy is about a call that the script has made.
+        # The message has the form "cause: remedy", and its remedy suits only a call that the script has made.
+        cause, *_ = str(error).rsplit(": ", 1)
         raise CoordinationError(
             f"{cause}: ranks that divide each batch draw it together, so end training on all ranks at once, and make "
             "the same collective calls on all"
@@ -73,11 +76,16 @@ class SharedGenerators:
 
     def __init__(self, share: Share | None) -> None:
         self.first_states = share(_get_states()) if share else _get_states()
+        """The states that rank 0's generators had when they were copied."""
         self._states = self.first_states
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Returns a context in which the copies are the global generators."""
+        """Returns a context in which the copies are the global generators.
+
+        Afterwards, a generator that was used inside the context keeps its new state. The others get back the states
+        that they had on this rank.
+        """
         own = _get_states()
         before = self._states
         _set_states(before)
@@ -91,16 +99,29 @@ class SharedGenerators:
 
 
 class TrainerOrder:
-    """The order of a loader that yields all micro-batches, during one `train()`."""
+    """Makes all ranks draw the micro-batches that one process would, during one `train()`.
+
+    Each epoch is loaded with new `SharedGenerators`, whose first states go into every checkpoint. A run that resumes in
+    the middle of an epoch starts from those states, so it shuffles that epoch in the same way again.
+
+    Args:
+        trainer: The trainer. A method that takes `original` wraps the trainer's method of the same name.
+        loader: The training loader, which yields the micro-batches of all ranks.
+        checkpoint: The folder from which the trainer resumes, or None.
+        share: The function that sends rank 0's states to all ranks, or None if there is one rank.
+    """
 
     def __init__(self, trainer: Trainer, loader: Any, checkpoint: str | None, share: Share | None) -> None:
         self._trainer = trainer
         self._share = share
         self._loader = loader
         self._epoch_iterator: Iterator[Any] | None = None
+        """The iterator from which the trainer has drawn last. A different one means that a new epoch has begun."""
         self._generators: SharedGenerators | None = None
         self._resumed_epoch_start: dict[str, Any] | None = None
+        """The generators' states at the start of the interrupted epoch, until its first draw after resuming."""
         self._stored: dict[str, Any] = {}
+        """The contents of the checkpoint's `STATES_FILE`. It is empty if there is no such file."""
         if checkpoint is not None and Path(checkpoint, STATES_FILE).exists():
             with safe_globals():
                 self._stored = torch.load(Path(checkpoint, STATES_FILE), weights_only=True)
@@ -122,8 +143,10 @@ class TrainerOrder:
             yield
 
     def _resume(self, position: DataPosition) -> DataPosition:
+        """Prepares the generators to continue at a checkpoint's position, and returns that position unchanged."""
         self._replay(position.num_epochs)
-        # Otherwise the trainer loads the generators before the epoch begins.
+        # Only an epoch that continues in its middle needs the states from its start. If the trainer skips no
+        # batches, it loads the generators itself before the epoch begins.
         if position.num_steps and not self._trainer.args.ignore_data_skip:
             self._resumed_epoch_start = self._stored.get(_EPOCH_START)
         return position
@@ -137,7 +160,8 @@ class TrainerOrder:
         loader = self._loader
         if not isinstance(loader, DataLoaderShard) or isinstance(loader.dataset, IterableDataset):
             return
-        evaluations_before = Counter(
+        # The number of evaluations in each epoch, where the first epoch has the number 1.
+        evaluations_by_epoch = Counter(
             math.ceil(entry.get("epoch", 0))
             for entry in self._trainer.state.log_history
             if any(name.startswith("eval_") and name.endswith("_runtime") for name in entry)
@@ -148,13 +172,14 @@ class TrainerOrder:
             if epoch == 0 or not loader.persistent_workers:
                 seed.random_(generator=loader.generator)
             loader.set_epoch(epoch)
-            deque(loader.batch_sampler or loader.sampler, maxlen=0)
-            for _ in range(evaluations_before[epoch + 1]):
+            deque(loader.batch_sampler or loader.sampler, maxlen=0)  # Draws all indices, and discards them.
+            for _ in range(evaluations_by_epoch[epoch + 1]):
                 seed.random_()
 
     def _get_batch_samples(
         self, original: Callable[..., Any], iterator: Iterator[Any], *arguments: Any
     ) -> Any:
+        """Draws the micro-batches of one step with the shared generators. It is collective at the start of an epoch."""
         if self._resumed_epoch_start is not None:
             _set_states(self._resumed_epoch_start)
             self._resumed_epoch_start = None
@@ -173,6 +198,7 @@ class TrainerOrder:
         return {**_get_states(), _EPOCH_START: self._generators.first_states}
 
     def _save_rng_state(self, original: Callable[[str], None], folder: str) -> None:
+        """Saves the generators as usual, and writes a `STATES_FILE` that also has their states at the epoch's start."""
         original(folder)
         args = self._trainer.args
         if not args.should_save or self._generators is None:
@@ -186,6 +212,7 @@ class TrainerOrder:
         torch.save(states, Path(folder, STATES_FILE))
 
     def _load_rng_state(self, original: Callable[[str], None], checkpoint: str) -> None:
+        """Loads the generators as usual, and then gives every rank the states in `STATES_FILE` if that exists."""
         original(checkpoint)
         if self._stored:
             _set_states(self._stored)
@@ -200,7 +227,10 @@ def has_sharded_order(checkpoint: str | None) -> bool:
 
 
 class ShardedOrder:
-    """A sampler with the samples of all ranks of a sharded loader, in the order that release 7f06147 gave them."""
+    """A sampler with the samples of all ranks of a sharded loader, in the order that release 7f06147 gave them.
+
+    It lets a run continue from a checkpoint for which `has_sharded_order` is true.
+    """
 
     def __init__(self, loader: Any, seed: int) -> None:
         self._loader = loader

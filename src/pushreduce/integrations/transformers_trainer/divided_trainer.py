@@ -3,6 +3,10 @@
 Every rank runs the loop of one process with the accumulation steps of all ranks, so it draws that process's
 micro-batches and takes its steps. `training_step` only collects them. Its last call before an update computes those
 that are assigned to this rank.
+
+For example, 2 ranks with `gradient_accumulation_steps=4` both draw the same 8 micro-batches for a step. If one rank is
+three times as fast as the other, it computes 6 of them, and the other computes 2. A *pass* is the forward and backward
+pass of one micro-batch, and a rank's *part* is the micro-batches that it computes.
 """
 
 from __future__ import annotations
@@ -50,11 +54,14 @@ from pushreduce.integrations.transformers_trainer.stages import (
 
 _KNOWN_MODULES = (Trainer.__module__, "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer")
 """The modules whose trainers compute each micro-batch by itself, and gather nothing but metrics."""
-_OF_LOADERS = ("get_train_dataloader", "_get_dataloader")
+_LOADER_METHODS = ("get_train_dataloader", "_get_dataloader")
 
 
 def own_method(trainer: Trainer, *names: str) -> str:
-    """Returns a clause that names the first of these methods that a subclass or the script has replaced, or ""."""
+    """Returns a clause such as "MyTrainer has its own compute_loss", for use in a message.
+
+    It names the first of these methods that a subclass or the script has replaced, and is "" if none is replaced.
+    """
     for name in names:
         if getattr(getattr(trainer, name), "__module__", "") not in _KNOWN_MODULES:
             return f"{type(trainer).__name__} has its own {name}"
@@ -62,6 +69,7 @@ def own_method(trainer: Trainer, *names: str) -> str:
 
 
 def _without_gathering(values: Any, **_: object) -> Any:
+    """Stands in for Accelerate's gathering functions, and returns only this rank's values."""
     return torch.atleast_1d(values) if torch.is_tensor(values) else values
 
 
@@ -69,28 +77,45 @@ class MicroBatch(NamedTuple):
     """The inputs of one forward and backward pass, with the numbers by which the trainer may divide its loss."""
 
     number: int
-    """Its position in the step."""
+    """The position of the micro-batch in its step, counted from 0."""
     inputs: Any
     num_items: Any
+    """The trainer's `num_items_in_batch`, which counts the labels of the whole step, or None."""
     num_accumulated: int
+    """The number of micro-batches in the step, on all ranks together."""
     may_be_short: bool = False
+    """Whether the micro-batch ends an epoch, and may have fewer samples than the others."""
     weight: float = 1.0
+    """The factor on its loss and gradient. It is 1 over the number of ranks if every rank computes a copy."""
 
 
 def _in_equal_parts(micro_batches: Sequence[MicroBatch], num_ranks: int) -> list[MicroBatch]:
-    """Returns micro-batches with the same gradient, of which all ranks get equally many with equally many samples.
+    """Returns micro-batches with the same total gradient, which the ranks can divide into parts of equal size.
 
-    Collective calls need that. Every rank computes those that are left over, with a fraction of their weight.
+    A loss that makes collective calls needs equally many passes on all ranks, with equally many samples. Micro-batches
+    that are left over or short are therefore copied for every rank, with a fraction of their weight. For 2 ranks, [a,
+    b, c] becomes [a, b, c, c], where each c has the weight 1/2.
     """
     full = [each for each in micro_batches if not each.may_be_short]
     short = [each for each in micro_batches if each.may_be_short]
-    end = len(full) - len(full) % num_ranks
-    copies = [each._replace(weight=1 / num_ranks) for each in full[end:] + short for _ in range(num_ranks)]
-    return full[:end] + copies
+    num_divisible = len(full) - len(full) % num_ranks
+    left_over = full[num_divisible:] + short
+    copies = [each._replace(weight=1 / num_ranks) for each in left_over for _ in range(num_ranks)]
+    return full[:num_divisible] + copies
 
 
 class DividedTrainer:
-    """One rank's changes to a trainer, for one run of its loop. A method that takes `original` wraps the trainer's."""
+    """One rank's changes to a trainer, for one run of its loop.
+
+    The ranks work in the first of these ways that the trainer allows:
+
+    1. Parts by speed. Every rank draws all micro-batches from `_whole_loader`, and a faster rank computes more.
+    2. Equal parts. Every rank draws all micro-batches, and all compute equally many, because the passes may make
+       collective calls.
+    3. Shards. Each rank draws and computes its own micro-batches, as under DDP, and `_whole_loader` is None.
+
+    A method that takes `original` wraps a method of the trainer, which it receives in that argument.
+    """
 
     def __init__(self, trainer: Trainer, checkpoint: str | None) -> None:
         check_attributes(trainer)
@@ -100,23 +125,32 @@ class DividedTrainer:
         self._rank: int = trainer.accelerator.process_index
         self._num_ranks: int = trainer.accelerator.num_processes
         self._given_accumulation: int = trainer.args.gradient_accumulation_steps
+        """The accumulation steps that the script has asked for, which are meant for one rank."""
         self._job_accumulation = self._given_accumulation * self._num_ranks
+        """The accumulation steps of all ranks together."""
         self._has_known_loss = not own_method(trainer, "compute_loss")
-        self._own_loader = own_method(trainer, *_OF_LOADERS)
-        # Any trainer that replaces both may keep a buffer of batches for each rank, as those that generate them do.
-        self._generates_batches = bool(self._own_loader and own_method(trainer, "_prepare_inputs"))
+        self._own_loader_clause = own_method(trainer, *_LOADER_METHODS)
+        """The clause that says that the trainer builds its loader in its own way, or "" if it does not."""
+        # A trainer with its own loader and its own `_prepare_inputs` may keep a buffer of batches for each rank, as
+        # the trainers that generate their batches do.
+        self._generates_batches = bool(self._own_loader_clause and own_method(trainer, "_prepare_inputs"))
         self._reason_for_equal_parts = own_method(trainer, "training_step", "_prepare_inputs")
+        """The clause that tells the user why all ranks must compute equally many micro-batches, or ""."""
         self._has_loaded = False
+        """Whether the loop has asked for its training loader."""
         self._whole_loader: Any = None
         """The loader of one process, or None if each rank has to load its own micro-batches."""
         self._short_inputs: Any = None
         """The epoch's last inputs, once they are drawn, if they may have fewer samples than the others."""
         self._exhausted: Iterator[Any] | None = None
+        """The iterator of the latest epoch that has run out of micro-batches."""
         self._collected: list[MicroBatch] = []
+        """The micro-batches that `training_step` has received since the last update."""
         self._has_mean_gradient = True
         """Whether the trainer's clipping has seen the gradient of the whole last step."""
         self._effects = SideEffects([trainer], merged_attributes(trainer))
         self._changes = ExitStack()
+        """The contexts of all changes to the trainer, which are undone when its loop ends."""
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -132,6 +166,7 @@ class DividedTrainer:
             yield
 
     def _wrap(self, **handlers: Callable[..., Any]) -> None:
+        """Calls the handlers around the trainer's methods of these names, until its loop ends."""
         self._changes.enter_context(self._stages.serving("division", **handlers))
 
     @property
@@ -149,14 +184,17 @@ class DividedTrainer:
     # -- drawing the micro-batches of one process ------------------------------------------------------------------
 
     def _get_train_dataloader(self, original: Callable[[], Any]) -> Any:
+        """Returns the training loader. The first call, which is the loop's, decides how the ranks load the data."""
         if self._has_loaded:  # The caller is a callback, and not the loop.
             return original()
         self._has_loaded = True
-        if self._num_ranks == 1:  # It may continue the job of several ranks, or they may continue its job.
+        if self._num_ranks == 1:
+            # One rank needs the order too: it may resume the job of several ranks, or they may resume its job.
             return self._in_order(original())
         return self._divided_loader(original)
 
     def _divided_loader(self, original: Callable[[], Any]) -> Any:
+        """Returns the loader of all micro-batches if possible, and otherwise this rank's shard. It is collective."""
         was_sharded = has_sharded_order(self._checkpoint)
         if reason := self._reason_for_shards(was_sharded):
             return self._as_shard(original(), reason)
@@ -179,14 +217,14 @@ class DividedTrainer:
         """Returns why each rank has to load its own micro-batches, or ""."""
         trainer = self._trainer
         if self._generates_batches:
-            return self._own_loader
+            return self._own_loader_clause
         strategy = getattr(trainer.args, "train_sampling_strategy", "random")
         if strategy not in ("random", "sequential", "group_by_length"):
             return f"train_sampling_strategy is {strategy!r}"
         if trainer.accelerator.split_batches:
             return "the accelerator has split_batches"
         if was_sharded and (
-            self._own_loader
+            self._own_loader_clause
             or self._reason_for_equal_parts
             or isinstance(trainer.train_dataset, IterableDataset)
             or trainer.accelerator.dispatch_batches
@@ -196,6 +234,7 @@ class DividedTrainer:
         return own_method(trainer, "get_batch_samples")
 
     def _as_shard(self, loader: Any, reason: str) -> Any:
+        """Notes that each rank loads its own micro-batches, and why. Returns the loader unchanged."""
         self._whole_loader = None
         self._reason_for_equal_parts = reason
         if not self._generates_batches:
@@ -203,10 +242,12 @@ class DividedTrainer:
         return loader
 
     def _counting_all_ranks(self, original: Callable[..., Any], *arguments: Any) -> Any:
+        """Runs `get_batch_samples` so that `num_items_in_batch` counts the labels in the shards of all ranks."""
         with overriding(self._trainer.args, average_tokens_across_devices=True):
             return original(*arguments)
 
     def _in_order(self, loader: Any) -> Any:
+        """Makes the trainer draw from the loader in the order of one process. Returns the loader unchanged."""
         share = of_rank_0 if self._num_ranks > 1 else None
         self.order = TrainerOrder(self._trainer, loader, self._checkpoint, share)
         self._changes.enter_context(self.order.installed())
@@ -229,6 +270,7 @@ class DividedTrainer:
         return self._whole_loader
 
     def _loop_as_one_process(self) -> None:
+        """Gives the loop the accumulation steps of all ranks, and corrects what it would then count too often."""
         trainer = self._trainer
         self._changes.enter_context(
             overriding(trainer.args, gradient_accumulation_steps=self._job_accumulation)
@@ -245,23 +287,28 @@ class DividedTrainer:
         self._changes.enter_context(counting_tokens_once(trainer, self._num_ranks))
 
     def _with_given_accumulation(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        """Calls code that stores the accumulation steps, or multiplies them by the ranks itself."""
+        """Runs a method of the trainer with the script's own `gradient_accumulation_steps`.
+
+        It is for the methods that store this setting, or multiply it by the number of ranks themselves.
+        """
         with overriding(self._trainer.args, gradient_accumulation_steps=self._given_accumulation):
             return original(*arguments, **keywords)
 
     @property
     def _dispatches(self) -> bool:
-        """Whether rank 0 draws for all. The data may exist only there, or differ each time that it is read."""
+        """Whether rank 0 draws the micro-batches and sends them to the other ranks.
+
+        That is the default for a stream, which may exist only on rank 0, or differ each time that it is read.
+        """
         given: bool | None = self._trainer.accelerator.dispatch_batches
-        return (
-            isinstance(getattr(self._whole_loader, "dataset", None), IterableDataset)
-            if given is None
-            else given
-        )
+        if given is not None:
+            return given
+        return isinstance(getattr(self._whole_loader, "dataset", None), IterableDataset)
 
     def _get_batch_samples(
         self, original: Callable[..., Any], iterator: Iterator[Any], num_wanted: int, device: torch.device
     ) -> Any:
+        """Returns all micro-batches of the next step, and the trainer's count of their labels."""
         if iterator is self._exhausted:  # How often the trainer still asks depends on its version.
             return [], None
         if self._dispatches:
@@ -296,7 +343,8 @@ class DividedTrainer:
         drawn = list(islice(iterator, num_wanted))
         state = self._trainer.accelerator.gradient_state
         ends_epoch = len(drawn) < num_wanted or state.end_of_dataloader
-        return drawn, ends_epoch, ends_epoch and state.remainder != 0
+        may_end_short = ends_epoch and state.remainder != 0
+        return drawn, ends_epoch, may_end_short
 
     # -- computing this rank's part --------------------------------------------------------------------------------
 
@@ -307,18 +355,22 @@ class DividedTrainer:
         inputs: Any,
         num_items_in_batch: Any = None,
     ) -> torch.Tensor:
-        """Returns a loss whose mean over the ranks is that of the step, once the trainer has added it up."""
+        """Collects a micro-batch. At the last one of a step, it computes this rank's part of them all.
+
+        It returns 0 until then. The last call returns a loss whose mean over the ranks is the loss of the step.
+        """
         trainer = self._trainer
         # The micro-batch of a shard also stands for those that the other ranks have drawn at the same time.
-        num_places = self._num_ranks if self._whole_loader is None else 1
-        num_accumulated = trainer.current_gradient_accumulation_steps * num_places
+        num_entries = self._num_ranks if self._whole_loader is None else 1
+        num_accumulated = trainer.current_gradient_accumulation_steps * num_entries
         is_short = inputs is self._short_inputs
-        for number in range(len(self._collected), len(self._collected) + num_places):
+        for number in range(len(self._collected), len(self._collected) + num_entries):
             self._collected.append(MicroBatch(number, inputs, num_items_in_batch, num_accumulated, is_short))
         if not trainer.accelerator.sync_gradients:
             return torch.zeros((), device=trainer.args.device)
         for each in (model, trainer.optimizer):  # A rank without a part would stay in an evaluation's mode.
-            getattr(each, "train", lambda: None)()
+            if hasattr(each, "train"):
+                each.train()
         if (scaler := trainer.accelerator.scaler) is not None:
             # A scaler gets its scale at the first pass, but a rank without any needs it too.
             scaler.scale(torch.zeros((), device=trainer.args.device))
@@ -349,7 +401,8 @@ class DividedTrainer:
                 loss, values = self._run_pass(
                     training_step, micro_batch, piece.inputs(), index, is_last=is_last
                 )
-            if micro_batch.weight == 1 or self._rank == 0:  # Otherwise all ranks have computed it.
+            is_on_all_ranks = micro_batch.weight != 1
+            if not is_on_all_ranks or self._rank == 0:
                 self._logs.add(piece, values)
             losses.append(micro_batch.weight * loss)
 
@@ -364,20 +417,26 @@ class DividedTrainer:
 
     @property
     def _factor(self) -> int:
-        """The factor that turns the mean over the ranks into the sum over all passes, unless the loss has it."""
+        """The factor on this rank's losses and gradients that turns their mean over the ranks into their sum.
+
+        It is 1 for a trainer that generates its batches, whose loss is scaled for the mean over the ranks already.
+        """
         return 1 if self._generates_batches else self._num_ranks
 
     def _loss_of_step(self, losses: list[torch.Tensor]) -> torch.Tensor:
+        """Returns the sum of this rank's losses, scaled so that the mean over the ranks is the loss of the step."""
         args = self._trainer.args
         if not losses:
             return torch.zeros((), device=args.device)
-        stacked = torch.stack(losses) * (1 if self._source.is_repeated_everywhere else self._factor)
+        factor = 1 if self._source.is_repeated_everywhere else self._factor
+        stacked = torch.stack(losses) * factor
         if not args.logging_nan_inf_filter:
             return stacked.sum()
         # The mean over a micro-batch without labels is NaN, for which the trainer would discard the others' losses.
         return torch.where(stacked.isnan().all(), stacked.sum(), stacked.nansum())
 
     def _micro_batches_of_step(self) -> list[MicroBatch]:
+        """Returns the collected micro-batches, arranged for equal parts if their passes may make collective calls."""
         source = self._source
         if self._reason_for_equal_parts and not source.communicates:
             source.communicates = True
@@ -386,7 +445,9 @@ class DividedTrainer:
                     "pushreduce: a fast host cannot compute more of each batch than a slow one, because "
                     f"{self._reason_for_equal_parts}"
                 )
-        if source.communicates or (source.communicates is None and not self._has_known_loss):
+        # Only the first step shows whether an unknown loss makes collective calls.
+        may_communicate = source.communicates is None and not self._has_known_loss
+        if source.communicates or may_communicate:
             return _in_equal_parts(self._collected, self._num_ranks)
         return self._collected
 
@@ -402,7 +463,8 @@ class DividedTrainer:
         """Runs the trainer's own step on the inputs, and returns its loss and what it would have logged.
 
         Args:
-            seed: A number that no other pass of this step has.
+            seed: A number that no other pass of this step has, for seeding its random generators.
+            is_last: Whether the trainer is told that this is the last pass before the update.
         """
         trainer = self._trainer
         accelerator = trainer.accelerator
@@ -416,7 +478,8 @@ class DividedTrainer:
             holding_back(trainer, self._log_others) as values,
         ):
             loss = training_step(inputs, micro_batch.num_items)
-        if NUM_TOKENS in values and not self._has_local_metrics:  # Each rank has counted those of all.
+        if NUM_TOKENS in values and not self._has_local_metrics:
+            # The pass has gathered its count, which therefore includes the tokens of all ranks.
             values[NUM_TOKENS] /= accelerator.num_processes
         return loss, values
 
@@ -441,9 +504,11 @@ class DividedTrainer:
     # -- logging ---------------------------------------------------------------------------------------------------
 
     def _log_others(self, logs: dict[str, Any]) -> None:
+        """Logs those values of a pass that the ranks cannot merge, such as images."""
         self._logs.log_own(logs)
 
     def _before_log(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        """Wraps `_maybe_log_save_evaluate`, to first merge what the passes of all ranks have logged if that is due."""
         self._logs.merge_if_due()
         if self._trainer.control.should_log and not self._has_mean_gradient:
             self._source.say_once(

@@ -6,7 +6,7 @@ import warnings
 import zlib
 from collections.abc import Mapping
 from numbers import Real
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -16,71 +16,104 @@ from pushreduce.integrations.rendezvous import Rendezvous
 from pushreduce.integrations.transformers_trainer.stages import stages_of
 
 
-class OwnDataMetrics:
-    """Wraps a trainer's evaluation.
+class _RankResult(NamedTuple):
+    """The result of an evaluation on one rank's data. It travels as a plain tuple."""
 
-    During training, all ranks evaluate together. Afterwards one rank may evaluate alone, so they do that only for the
-    trainer's own data set, and only if they hold different shares of it.
+    num_samples: int
+    metrics: dict[str, Any]
+
+
+class OwnDataMetrics:
+    """Wraps a trainer's evaluation, and replaces its metrics by their means over the samples of all ranks.
+
+    For example, the accuracies 0.9 on 300 samples and 0.5 on 100 samples become 0.8 on both ranks. Combining is
+    collective, so it happens only when all ranks can be expected to evaluate:
+
+    - Before `begin_training`, nothing is combined.
+    - During training, all ranks evaluate together, and the metrics of every `evaluate()` are combined.
+    - After `end_training`, one rank may evaluate alone. The metrics are combined only for the trainer's own
+      `eval_dataset`, and only if the ranks hold different shares of it.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._rendezvous: Rendezvous | None = None
-        self._is_training = self._is_split = self._is_evaluating = self._is_known = False
-        self._dataset: Any = None
+        self._is_training = False
+        self._is_split = False
+        """Whether `end_training` has found that the ranks hold different evaluation data."""
+        self._is_evaluating = False
+        """Whether `evaluate()` is running. `predict()` uses the same loop, but its metrics are not combined."""
+        self._is_compared_dataset = False
+        """Whether the running `evaluate()` reads `_compared_dataset`, or one of the data sets in it."""
+        self._compared_dataset: Any = None
+        """The `eval_dataset` that the ranks have compared in `end_training`, or None if they could not."""
         self._num_samples = 1
-        stages_of(trainer).add("own data", evaluate=self._evaluate, evaluation_loop=self._loop)
+        """The number of samples in this rank's latest evaluation."""
+        stages_of(trainer).add("own data", evaluate=self._evaluate, evaluation_loop=self._evaluation_loop)
 
     def begin_training(self, rendezvous: Rendezvous) -> None:
-        self._rendezvous, self._is_training = rendezvous, True
+        """Makes the ranks combine the metrics of every evaluation, for which they meet at `rendezvous`."""
+        self._rendezvous = rendezvous
+        self._is_training = True
 
     def end_training(self) -> None:
         """Finds out whether the ranks hold different evaluation data. It is collective."""
         assert self._rendezvous is not None
-        self._dataset, self._is_training = self._trainer.eval_dataset, False
+        self._compared_dataset = self._trainer.eval_dataset
+        self._is_training = False
         ranks = self._rendezvous.communicator
-        first, second = (
-            _mark_of(self._dataset),
-            _mark_of(self._dataset),
-        )  # Examples may be augmented at random.
-        marks = ranks.allgather(first if first == second else None)
-        if None in marks:  # One rank may evaluate alone, so none can wait for the others. They warn instead.
-            self._dataset = None
-        self._is_split = None not in marks and len(set(marks)) > 1
+        # Examples may be augmented at random, so a checksum counts only if a second one agrees with it.
+        first = _checksum_of(self._compared_dataset)
+        second = _checksum_of(self._compared_dataset)
+        checksums = ranks.allgather(first if first == second else None)
+        if None in checksums:
+            # The data cannot be compared. One rank may evaluate alone, so the ranks warn instead of waiting.
+            self._compared_dataset = None
+        self._is_split = None not in checksums and len(set(checksums)) > 1
 
     def combine(self, metrics: dict[str, Any]) -> None:
         """Replaces each metric by its mean over the samples of all ranks, if they evaluate together."""
         if self._rendezvous is None:
             return
-        own, told = (self._num_samples, metrics), None
+        own = (self._num_samples, metrics)
+        gathered = None
         if self._is_training:
-            told = self._rendezvous.meet("the metrics of an evaluation", own)
-        elif self._is_known and self._is_split:
+            gathered = self._rendezvous.meet("the metrics of an evaluation", own)
+        elif self._is_compared_dataset and self._is_split:
             call = "evaluate() on data that is split among the ranks"
-            told = coordinator_of(self._rendezvous.communicator).meet(call, own, detail=call)
-        told = [(count, each) for count, each in told or () if count > 0]
-        for name in told[0][1] if told else ():
-            if all(isinstance(each.get(name), Real) for _, each in told):
-                values = {each[name] for _, each in told}
-                mean = sum(count * each[name] for count, each in told) / sum(count for count, _ in told)
-                metrics[name] = values.pop() if len(values) == 1 else mean
+            gathered = coordinator_of(self._rendezvous.communicator).meet(call, own, detail=call)
+        results = [_RankResult(count, of_rank) for count, of_rank in gathered or () if count > 0]
+        if not results:
+            return
+        total_samples = sum(each.num_samples for each in results)
+        for name in results[0].metrics:
+            if all(isinstance(each.metrics.get(name), Real) for each in results):
+                distinct = {each.metrics[name] for each in results}
+                mean = sum(each.num_samples * each.metrics[name] for each in results) / total_samples
+                # A value on which all ranks agree keeps its type, and gets no rounding error.
+                metrics[name] = distinct.pop() if len(distinct) == 1 else mean
 
-    def _evaluate(self, method: Any, *arguments: Any, **keywords: Any) -> Any:
+    def _evaluate(self, original: Any, *arguments: Any, **keywords: Any) -> Any:
+        """Runs the trainer's `evaluate`, and notes for its loop which data set it reads."""
         dataset = arguments[0] if arguments else keywords.get("eval_dataset")
         if dataset is None or isinstance(dataset, str):
             dataset = self._trainer.eval_dataset
-        known = [self._dataset, *(self._dataset.values() if isinstance(self._dataset, dict) else ())]
-        self._is_evaluating, self._is_known = True, any(dataset is each for each in known)
+        compared = [self._compared_dataset]
+        if isinstance(self._compared_dataset, dict):
+            compared.extend(self._compared_dataset.values())
+        self._is_evaluating = True
+        self._is_compared_dataset = any(dataset is each for each in compared)
         try:
-            return method(*arguments, **keywords)
+            return original(*arguments, **keywords)
         finally:
-            self._is_evaluating = self._is_known = False
+            self._is_evaluating = False
+            self._is_compared_dataset = False
 
-    def _loop(self, method: Any, *arguments: Any, **keywords: Any) -> Any:
-        """Combines the metrics before the trainer logs them."""
-        output = method(*arguments, **keywords)
+    def _evaluation_loop(self, original: Any, *arguments: Any, **keywords: Any) -> Any:
+        """Runs the trainer's `evaluation_loop`, and combines the metrics before the trainer logs them."""
+        output = original(*arguments, **keywords)
         self._num_samples = output.num_samples
-        if self._is_evaluating and (self._is_training or self._is_known):
+        if self._is_evaluating and (self._is_training or self._is_compared_dataset):
             self.combine(output.metrics)
         elif self._rendezvous is not None:
             warn_of_own_share(self._rendezvous.communicator.rank)
@@ -97,18 +130,18 @@ def warn_of_own_share(rank: int) -> None:
         )
 
 
-def _mark_of(dataset: Any) -> int | None:
+def _checksum_of(dataset: Any) -> int | None:
     """Returns a checksum of a few examples, or None for a stream, which reading could use up."""
     if isinstance(dataset, dict):
-        marks = tuple(map(_mark_of, dataset.values()))
-        return None if None in marks else hash(marks)
+        checksums = tuple(map(_checksum_of, dataset.values()))
+        return None if None in checksums else hash(checksums)
     if isinstance(dataset, torch.utils.data.IterableDataset) or not hasattr(dataset, "__len__"):
         return None
-    examples = [dataset[index] for index in range(0, len(dataset), len(dataset) // 4 + 1)]
+    stride = len(dataset) // 4 + 1  # This selects at most four examples.
+    examples = [dataset[index] for index in range(0, len(dataset), stride)]
     leaves = torch_private.tree_leaves(
         [dict(each) if isinstance(each, Mapping) else each for each in examples]
     )
     values = [each.tolist() if hasattr(each, "tolist") else each for each in leaves]
-    return zlib.crc32(
-        repr([len(dataset), *(each for each in values if isinstance(each, Real | str | list))]).encode()
-    )
+    plain_values = [each for each in values if isinstance(each, Real | str | list)]
+    return zlib.crc32(repr([len(dataset), *plain_values]).encode())

@@ -1,8 +1,16 @@
-"""Gives the values that a trainer logs during its passes those of one machine, whichever rank computes a pass.
+"""Makes a trainer log the same values as on one machine, whichever rank computes a micro-batch.
 
-TRL's trainers append metrics to a table, and a script's own loss may call `trainer.log`. Both are held back during a
-pass. The ranks merge them before the trainer next logs, evaluates or saves, and every rank then repeats what all
-passes have done.
+A *pass* is the forward and backward pass of one micro-batch, or of a piece of one. During a pass, TRL's trainers append
+metrics to a table, and a script's own loss may call `trainer.log`. Both are held back. The ranks merge them before the
+trainer next logs, evaluates or saves, and every rank then repeats the appends and calls of all passes.
+
+The values of a pass are kept in one dictionary, whose keys say how to repeat them:
+
+| What the pass does | Key |
+| --- | --- |
+| It appends a float to the table's list "accuracy" | `accuracy` |
+| It appends a scalar tensor to that list | `accuracy (tensors)` |
+| Its second call of `log` is `log({"pairs": 3})` | `pairs, from log() call 2 (an integer)` |
 """
 
 from __future__ import annotations
@@ -22,14 +30,17 @@ from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.transformers_trainer.stages import stages_of
 
 _TABLES = ("_metrics", "_stored_metrics")
+"""The names of the attributes in which TRL's trainers keep their table of metrics."""
 _TOTAL_TOKENS = "_total_train_tokens"
+"""The name of the attribute in which TRL's trainers count the tokens that they have trained on."""
 NUM_TOKENS = "num_tokens"
-"""The name of a pass's tokens among its values. TRL logs their running total under the same name."""
-_OF_LOG_CALL = ", from log() call "
-"""It stands between the name of a value that the script has logged itself and the number of that call in its pass."""
+"""The key for the number of tokens in a pass. TRL logs their running total under the same name."""
+_LOG_CALL_SEPARATOR = ", from log() call "
+"""The text in a key between the name that the script has logged and the number of that call in its pass."""
 _AS_INTEGER = " (an integer)"
+"""The suffix of a key whose value was an integer. Numbers are merged in float64, which loses their type."""
 _AS_TENSORS = " (tensors)"
-"""These ends of a name keep the type of a value, which is merged in float64."""
+"""The suffix of a key whose entries were tensors."""
 
 
 def metrics_in(trainer: Any, mode: str) -> defaultdict[str, list[Any]] | None:
@@ -40,12 +51,15 @@ def metrics_in(trainer: Any, mode: str) -> defaultdict[str, list[Any]] | None:
 
 
 def merged_attributes(trainer: Any) -> tuple[str, str]:
-    """Returns the names of the trainer's attributes that `PassLogs` gives one machine's values."""
+    """Returns the names of the trainer's attributes whose values `PassLogs` merges over the ranks."""
     return _name_of_table(trainer), _TOTAL_TOKENS
 
 
 def _name_of_table(trainer: Any) -> str:
-    """Returns the attribute with lists of metrics for each mode, or "". A script may use such a name otherwise."""
+    """Returns the name of the attribute that has lists of metrics for each mode, such as "train", or "" if none has.
+
+    It checks the attribute's structure too, because a script may use the same name for something else.
+    """
     for name in _TABLES:
         table = getattr(trainer, name, None)
         if isinstance(table, defaultdict) and table.default_factory:
@@ -60,7 +74,7 @@ def holding_back(trainer: Any, log_others: Callable[[dict[str, Any]], object]) -
     """Returns a context in which a pass logs nothing. At its end, the yielded dictionary has the values by name.
 
     Args:
-        log_others: It gets what the script has logged besides numbers and text, such as images.
+        log_others: The function that gets what the script has logged besides numbers and text, such as images.
     """
     values: dict[str, Any] = {}
     calls: list[Mapping[str, Any]] = []
@@ -74,6 +88,7 @@ def holding_back(trainer: Any, log_others: Callable[[dict[str, Any]], object]) -
             stack.enter_context(overriding(trainer, **{_TOTAL_TOKENS: 0}))
         if lists is not None:
             lists.clear()
+            # The callbacks run in reverse: they remove the pass's entries, and then restore the earlier ones.
             stack.callback(lists.update, earlier)
             stack.callback(lists.clear)
         yield values
@@ -85,12 +100,14 @@ def holding_back(trainer: Any, log_others: Callable[[dict[str, Any]], object]) -
     for number, logs in enumerate(calls, 1):
         for name, each in logs.items():
             if _can_be_merged(each):
-                values[f"{name}{_OF_LOG_CALL}{number}{_AS_INTEGER if isinstance(each, int) else ''}"] = each
+                suffix = _AS_INTEGER if isinstance(each, int) else ""
+                values[f"{name}{_LOG_CALL_SEPARATOR}{number}{suffix}"] = each
         if others := {name: each for name, each in logs.items() if not _can_be_merged(each)}:
             log_others(others)
 
 
 def _can_be_merged(value: Any) -> bool:
+    """Returns whether a logged value is numeric, text or None, which are the kinds that the ranks can merge."""
     return value is None or isinstance(as_logged(value), torch.Tensor | str)
 
 
@@ -99,21 +116,30 @@ def _as_one_value(name: str, entries: list[Any]) -> dict[str, Any]:
     values = [as_logged(each) for each in entries]
     if not all(isinstance(each, torch.Tensor) and each.dim() == 0 for each in values):
         return {name: entries}
-    return {name + _AS_TENSORS if isinstance(entries[0], torch.Tensor) else name: torch.stack(values)}
+    key = name + _AS_TENSORS if isinstance(entries[0], torch.Tensor) else name
+    return {key: torch.stack(values)}
 
 
 class PassLogs:
-    """One rank's values that are held back, during one `train()`."""
+    """Keeps the values that this rank's passes have logged until the ranks merge them, during one `train()`.
+
+    In each step, every rank calls `begin_step`, then `add` for each of its passes, and then `merge_if_due`.
+    """
 
     def __init__(self, trainer: Any, source: WholeMicroBatches) -> None:
         self._trainer = trainer
         self._source = source
         self._values = LoggedValues(source)
         self._epoch_by_step: dict[int, float] = {}
+        """The trainer's epoch at each step whose values have not been merged yet."""
         self._merges_every_step = True
-        """It stays True after the first step only if the script calls `log`, which users expect to see at once."""
+        """Whether the ranks merge after every step, and not only when the trainer needs the values.
+
+        After the first step, it is True only while the script calls `log`, whose output users expect to see at once.
+        """
 
     def begin_step(self) -> None:
+        """Notes the step and epoch under which the values of the following passes will be logged."""
         state = self._trainer.state
         self._epoch_by_step[state.global_step] = state.epoch
 
@@ -140,24 +166,29 @@ class PassLogs:
             self._repeat_all(self._values.merge())
 
     def merge_for_log(self, own: Any) -> list[Any]:
-        """Works like `merge`, and returns each rank's `own`. A second message would queue behind the gradients."""
+        """Merges like `merge`, and also returns the value `own` of every rank.
+
+        Both travel in one message, because a second one would queue behind the gradients.
+        """
         merged, gathered = self._values.merge_and_gather("the trainer's log", own)
         self._repeat_all(merged)
         return gathered
 
     def _repeat_all(self, merged: Mapping[Origin, dict[str, Any]]) -> None:
+        """Repeats what each micro-batch has logged, and adds its tokens to the trainer's total."""
         if self._epoch_by_step:
             self._merges_every_step = False
         total_tokens = getattr(self._trainer, _TOTAL_TOKENS, 0)
         for origin, values in merged.items():
             if NUM_TOKENS in values:
-                # A rank's share of what several have counted together need not be whole.
+                # The count may be a fraction, if it is one rank's share of what several have counted together.
                 total_tokens += float(values.pop(NUM_TOKENS))
                 self._set_total_tokens(round(total_tokens))
             self._repeat(origin.step, values)
         self._epoch_by_step.clear()
 
     def _set_total_tokens(self, total: int) -> None:
+        """Sets TRL's running total of tokens, both in its counter and in its table of metrics."""
         setattr(self._trainer, _TOTAL_TOKENS, total)
         if (lists := metrics_in(self._trainer, "train")) is not None:
             lists[NUM_TOKENS] = [total]
@@ -167,9 +198,9 @@ class PassLogs:
         lists = metrics_in(self._trainer, "train")
         calls: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         for key, value in values.items():
-            name, is_of_call, number = key.partition(_OF_LOG_CALL)
+            name, separator, number = key.partition(_LOG_CALL_SEPARATOR)
             plain = value.tolist() if isinstance(value, torch.Tensor) else value
-            if is_of_call:
+            if separator:  # The value comes from a call of `log`, and not from the table.
                 is_count = number.endswith(_AS_INTEGER) and float(value).is_integer()
                 calls[number.removesuffix(_AS_INTEGER)][name] = int(value) if is_count else plain
             elif lists is not None and name.endswith(_AS_TENSORS):
@@ -181,6 +212,7 @@ class PassLogs:
             self._log_in_step(step, logs)
 
     def _log_in_step(self, step: int, logs: dict[str, Any]) -> None:
+        """Calls `trainer.log` as if the trainer were still in that step."""
         trainer = self._trainer
         should_log = trainer.control.should_log  # Every call of `log` resets it.
         with overriding(trainer.state, global_step=step, epoch=self._epoch_by_step[step]):

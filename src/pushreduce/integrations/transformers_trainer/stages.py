@@ -1,7 +1,9 @@
 """Wraps each method of a Transformers `Trainer` once, and calls its clients in the order of `patches.TRAINER_METHODS`.
 
 A *client* is a part of pushreduce that acts around a method. Its handler is called as `handler(proceed, *arguments)`,
-where `proceed` calls the next client, and at last the trainer's own method.
+where `proceed` calls the next client, and at last the trainer's own method. For example, `evaluate` has the clients
+"consensus" and "own data". A call enters the handler of "consensus", which proceeds to the handler of "own data", which
+proceeds to `Trainer.evaluate`. A client that has added no handler is skipped.
 
 Recent releases of Transformers have a method for each stage of the loop. Up to the first releases of version 5, the
 loop is a single method, and only the calls that it makes show where it is.
@@ -25,21 +27,24 @@ from pushreduce.patches import TRAINER_METHODS, TRAINER_VALUES, TrainerClient
 Handler = Callable[..., Any]
 
 _PATHS = {path.rpartition(".")[2]: path for path in TRAINER_METHODS}
-_ONLY_WITH_STAGES = ("_run_epoch", "_track_num_input_tokens")
+"""The path from the trainer to each method, by the method's name. "no_sync" has the path "accelerator.no_sync"."""
+_STAGE_METHODS = ("_run_epoch", "_track_num_input_tokens")
+"""The wrapped methods that exist only in the releases that have a method for each stage of the loop."""
 _AT_RESUMPTION: tuple[TrainerClient, ...] = ("last step", "data order")
+"""The clients of `TrainerStages.at_resumption`, in the order in which they are called."""
 _AFTER_LAST_EPOCH: tuple[TrainerClient, ...] = ("division", "last step")
-"""The clients of the two events for which the trainer has no method, in their order."""
+"""The clients of `TrainerStages.after_last_epoch`, in the order in which they are called."""
 
 
 class DataPosition(NamedTuple):
-    """The completed epochs, and the completed steps of the next one."""
+    """A position in the training data: the number of completed epochs, and of completed steps in the next one."""
 
     num_epochs: int
     num_steps: int
 
 
 def stages_of(trainer: Any) -> TrainerStages:
-    """Returns the trainer's only `TrainerStages`."""
+    """Returns the trainer's `TrainerStages`, which the first call creates."""
     if "_pushreduce_stages" not in vars(trainer):
         trainer._pushreduce_stages = TrainerStages(trainer)
     stages: TrainerStages = trainer._pushreduce_stages
@@ -49,7 +54,7 @@ def stages_of(trainer: Any) -> TrainerStages:
 def check_attributes(trainer: Any) -> None:
     """Raises UsageError unless this release of Transformers has all that pushreduce replaces to divide a job."""
     for path in (*TRAINER_METHODS, *TRAINER_VALUES):
-        if _has_stages(trainer) or path not in _ONLY_WITH_STAGES:
+        if _has_stage_methods(trainer) or path not in _STAGE_METHODS:
             _owner_of(trainer, path)
 
 
@@ -65,7 +70,8 @@ def _owner_of(trainer: Any, path: str) -> Any:
     return owner
 
 
-def _has_stages(trainer: Any) -> bool:
+def _has_stage_methods(trainer: Any) -> bool:
+    """Returns whether this release of Transformers has a method for each stage of the loop."""
     return hasattr(trainer, "_finalize_training")
 
 
@@ -93,7 +99,7 @@ class _WrappedMethod:
         setattr(self._owner, self._name, wrapper)
 
     def unwrap(self) -> bool:
-        """Gives the object its own method back, unless the script has wrapped it since. Returns whether it has."""
+        """Restores the original method and returns True, or returns False if the script has replaced our wrapper."""
         if vars(self._owner).get(self._name) is not self._wrapper:
             return False
         if self._was_assigned:
@@ -113,6 +119,7 @@ class TrainerStages:
         self._after_last_epoch: dict[TrainerClient, Callable[[torch.Tensor], None]] = {}
         self._steps_per_epoch = 1
         self._has_epoch_ended = False
+        """Whether `on_epoch_end` has run since the last call of `_maybe_log_save_evaluate`."""
 
     def add(self, client: TrainerClient, **handlers: Handler) -> None:
         """Calls the handlers around the named methods from now on, in place of the client's earlier ones."""
@@ -141,7 +148,10 @@ class TrainerStages:
     def at_resumption(
         self, client: TrainerClient, action: Callable[[DataPosition], DataPosition]
     ) -> AbstractContextManager[None]:
-        """Calls `action` once the loop has loaded a checkpoint's state. It returns the position to continue from."""
+        """Returns a context in which `action` is called once the loop has loaded a checkpoint's state.
+
+        The action receives the position in the data, and returns the position from which the loop is to continue.
+        """
         return self._listening(
             self._at_resumption,
             client,
@@ -153,7 +163,11 @@ class TrainerStages:
     def after_last_epoch(
         self, client: TrainerClient, action: Callable[[torch.Tensor], None]
     ) -> AbstractContextManager[None]:
-        """Calls `action` with the unlogged loss before the best model is loaded, unless no epoch was left."""
+        """Returns a context in which `action` is called after the last epoch, before the best model is loaded.
+
+        The action receives the tensor in which the trainer has added up the losses since its last log. It is not called
+        if no epoch was left to run.
+        """
         return self._listening(
             self._after_last_epoch,
             client,
@@ -166,6 +180,10 @@ class TrainerStages:
     def _listening(
         self, actions: dict[TrainerClient, Any], client: TrainerClient, action: Any, **detectors: Handler
     ) -> Iterator[None]:
+        """Returns a context in which the client's action is among the `actions` of an event.
+
+        The `detectors` are the handlers that recognise the event. The context of its first client installs them.
+        """
         with ExitStack() as stack:
             if not actions:
                 stack.enter_context(self.serving("events", **detectors))
@@ -174,17 +192,21 @@ class TrainerStages:
             yield
 
     def _note_steps_per_epoch(self, proceed: Handler, *arguments: Any) -> Any:
+        """Wraps `set_initial_training_values`, to read the number of steps in an epoch from its result."""
         values = proceed(*arguments)
-        _, self._steps_per_epoch, *_ = values
+        _num_epochs, self._steps_per_epoch, *_ = values
         return values
 
     def _resume(self, proceed: Handler) -> None:
+        """Wraps `_load_callback_state`, which only a resuming loop calls, to run the actions of `at_resumption`."""
         proceed()
         state = self._trainer.state
-        found = position = DataPosition(*divmod(state.global_step, self._steps_per_epoch))
+        num_epochs, num_steps = divmod(state.global_step, self._steps_per_epoch)
+        loaded = DataPosition(num_epochs, num_steps)
+        position = loaded
         for client in sorted(self._at_resumption, key=_AT_RESUMPTION.index):
             position = self._at_resumption[client](position)
-        if position != found:
+        if position != loaded:
             _pretend_step(state, position.num_epochs * self._steps_per_epoch + position.num_steps)
 
     def _note_end_of_epoch(self, proceed: Handler, *arguments: Any) -> Any:
@@ -192,9 +214,13 @@ class TrainerStages:
         return proceed(*arguments)
 
     def _notice_last_epoch(self, proceed: Handler, *arguments: Any, **keywords: Any) -> None:
+        """Wraps `_maybe_log_save_evaluate`, to run the actions of `after_last_epoch` after its last call.
+
+        The loop calls that method after every step, and once more after each `on_epoch_end`.
+        """
         proceed(*arguments, **keywords)
         trainer = self._trainer
-        loss, _, _, _, epoch, *_ = arguments
+        loss, _grad_norm, _model, _trial, epoch, *_ = arguments
         is_last = trainer.control.should_training_stop or epoch == trainer.state.num_train_epochs - 1
         if self._has_epoch_ended and is_last:
             for client in sorted(self._after_last_epoch, key=_AFTER_LAST_EPOCH.index):
@@ -203,7 +229,11 @@ class TrainerStages:
 
 
 def _pretend_step(state: Any, step: int) -> None:
-    """Changes the step until the loop has derived its position from it."""
+    """Makes a resuming loop continue at the data of `step`, but keep its true count of steps.
+
+    The loop derives its position in the data from `state.global_step`, and then calls `state.init_training_references`.
+    The step is therefore changed now, and restored in that call.
+    """
     true_step = state.global_step
 
     def restore(*arguments: Any) -> None:
@@ -216,7 +246,10 @@ def _pretend_step(state: Any, step: int) -> None:
 
 
 def keeping_epoch_when_skipping(trainer: Any) -> AbstractContextManager[None]:
-    """Makes a resumed epoch continue its own order. Under version 4, it would continue that of the first epoch."""
+    """Returns a context in which a loader keeps its epoch when the trainer skips batches after resuming.
+
+    Under version 4 of Transformers, the rest of that epoch would otherwise have the order of the first epoch.
+    """
 
     def skip(original: Callable[..., Any], loader: Any, num_batches: int) -> Any:
         rest = original(loader, num_batches)
@@ -224,13 +257,17 @@ def keeping_epoch_when_skipping(trainer: Any) -> AbstractContextManager[None]:
             rest.set_epoch(loader.iteration)
         return rest
 
-    return nullcontext() if _has_stages(trainer) else wrapping(transformers.trainer, skip_first_batches=skip)
+    return (
+        nullcontext()
+        if _has_stage_methods(trainer)
+        else wrapping(transformers.trainer, skip_first_batches=skip)
+    )
 
 
 @contextmanager
 def without_epochs(trainer: Any) -> Iterator[None]:
     """Lets a loop that has been told to stop before its first step go straight to its end."""
-    skipped = "_run_epoch" if _has_stages(trainer) else "_maybe_log_save_evaluate"
+    skipped = "_run_epoch" if _has_stage_methods(trainer) else "_maybe_log_save_evaluate"
     with (
         stages_of(trainer).serving(
             "finished job",
@@ -246,27 +283,31 @@ def without_epochs(trainer: Any) -> Iterator[None]:
 def _unless_about_empty_epoch(
     warn: Callable[..., None], message: Any, *arguments: Any, **keywords: Any
 ) -> None:
+    """Passes a warning on, unless it is the trainer's complaint that an epoch had no samples."""
     if "a single sample" not in str(message):
         warn(message, *arguments, **keywords)
 
 
 def counting_tokens_once(trainer: Any, num_ranks: int) -> AbstractContextManager[None]:
     """Corrects `num_input_tokens_seen`, which the trainer adds up over ranks that all see every micro-batch."""
-    if _has_stages(trainer):
+    if _has_stage_methods(trainer):
 
         def track(proceed: Handler, inputs: Any) -> None:
             with overriding(trainer.accelerator, gather=torch.atleast_1d):
                 proceed(inputs)
 
         return stages_of(trainer).serving("token count", _track_num_input_tokens=track)
-    before = 0
+
+    # Older releases count inside the loop, so each event corrects what has been added since the previous one.
+    corrected_total = 0
 
     def at_event(proceed: Handler, event: str, *arguments: Any, **keywords: Any) -> Any:
-        nonlocal before
+        nonlocal corrected_total
         state = trainer.state
         if event != "on_train_begin":
-            state.num_input_tokens_seen = before + (state.num_input_tokens_seen - before) // num_ranks
-        before = state.num_input_tokens_seen
+            num_added = state.num_input_tokens_seen - corrected_total
+            state.num_input_tokens_seen = corrected_total + num_added // num_ranks
+        corrected_total = state.num_input_tokens_seen
         return proceed(event, *arguments, **keywords)
 
     return stages_of(trainer).serving("token count", call_event=at_event)
