@@ -13,5 +13,6 @@ algorithm can take over stays with DDP, and so gives DDP's result.
 | `training` | Decides what happens in each call of an optimizer's `step` |
 | `optimizer` | The algorithm behind one of the script's optimizers |
 | `overflows` | Makes all ranks skip a step if the gradient of one is not finite |
+| `own_calls` | Counts the collective calls that the script makes by itself |
 | `resumption` | Refuses ranks that have resumed from different steps |
 """

@@ -21,8 +21,8 @@ from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.integrations.attached import facts
 from pushreduce.integrations.ddp.request import Request
 
-_num_own_calls: int | None = None
-"""The collective calls that connecting has taken. It is None until the ranks are connected."""
+_num_setup_calls: int | None = None
+"""The number of collective calls that pushreduce has made to connect the ranks, or None until they are connected."""
 
 
 def start(
@@ -39,13 +39,14 @@ def start(
     shutdown.install_exception_hook(usage_errors_in_one_line=True)
     _check_position(request, inspect.signature(original).bind(*arguments, **keywords).arguments)
     # The ranks stay connected if the script destroys its group and starts another.
-    if _num_own_calls is None:
+    if _num_setup_calls is None:
         _connect(request)
     ranks = process.own_communicator()
     original(process_group.BACKEND, store=dist.HashStore(), rank=ranks.rank, world_size=ranks.size)
 
 
 def _check_position(request: Request, given: Mapping[str, Any]) -> None:
+    """Raises UsageError if the arguments `given` to `init_process_group` mean another rank or size than `run`'s."""
     rank = _number_in(given, "rank", "RANK")
     size = _number_in(given, "world_size", "WORLD_SIZE")
     if (rank, size) != (request.rank, request.size):
@@ -57,20 +58,21 @@ def _check_position(request: Request, given: Mapping[str, Any]) -> None:
 
 
 def _number_in(given: Mapping[str, Any], argument: str, variable: str) -> int:
-    """Returns an argument of `init_process_group`, which takes it from the variable unless it is given."""
+    """Returns an argument of `init_process_group`, or else the environment variable that is its default, or else -1."""
     value = int(given.get(argument, -1))
     return value if value >= 0 else int(os.environ.get(variable, -1))
 
 
 def has_made_calls() -> bool:
     """Returns whether the script has made a collective call."""
-    if _num_own_calls is None:
+    if _num_setup_calls is None:
         return False
-    return coordinator_of(process.own_communicator()).num_calls > _num_own_calls
+    return coordinator_of(process.own_communicator()).num_calls > _num_setup_calls
 
 
 def _connect(request: Request) -> None:
-    global _num_own_calls
+    """Connects the ranks, registers pushreduce's backend with torch, and compares the code that the ranks run."""
+    global _num_setup_calls
     if has_agent():
         client().is_attached = True
     placeholders = {name: os.environ.pop(name) for name in request.placeholders if name in os.environ}
@@ -78,7 +80,7 @@ def _connect(request: Request) -> None:
     os.environ.update(placeholders)
     process_group.register(coordinator_of(ranks))
     facts.compare(own_code.facts(), ranks, "init_process_group()")
-    _num_own_calls = coordinator_of(ranks).num_calls
+    _num_setup_calls = coordinator_of(ranks).num_calls
     if ranks.rank == 0:
         shutdown.say(
             f"pushreduce: with --ddp, the reference is this script under torchrun on {ranks.size} "

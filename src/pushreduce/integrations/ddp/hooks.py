@@ -15,21 +15,24 @@ if TYPE_CHECKING:
     from pushreduce.integrations.ddp.training import Training
 
 _MARK = "passes_through_pushreduce"
+"""The name of the attribute that marks a `step` as wrapped, so that it is not wrapped twice."""
 
 
 def install() -> None:
-    """Prepares this process. Nothing is replaced until the script imports torch."""
+    """Arranges for torch's functions to be replaced as soon as the script imports torch."""
     patches.after_import("torch", _Hooks(this_request()).install)
     patches.after_import("accelerate.state", _select_cpus_in_accelerate)
 
 
 class _Hooks:
-    """The replacements. Each gets the original function first."""
+    """The replacements for torch's functions. Each receives the replaced function as `original`."""
 
     def __init__(self, request: Request) -> None:
         self._request = request
         self._training = cache(partial(_new_training, request))
+        """A function that returns this rank's `Training`, which it imports and creates at its first call."""
         self._last_file = ""
+        """The name of the file that `torch.load` has read last."""
 
     def install(self) -> None:
         replacements: dict[str, Callable[..., Any]] = {
@@ -51,6 +54,7 @@ class _Hooks:
         connection.start(self._request, original, arguments, keywords)
 
     def _destroy_process_group(self, original: Callable[..., None], group: Any = None) -> None:
+        """Destroys a process group. If it is the default one, the algorithms finish first."""
         if group in (None, sys.modules["torch.distributed"].group.WORLD):
             self._training().finish()
         original(group)
@@ -87,7 +91,7 @@ class _Hooks:
         return original(*arguments, **keywords)
 
     def _load(self, original: Callable[..., Any], f: Any, *arguments: Any, **keywords: Any) -> Any:
-        """Notes the file's name, for the message about a checkpoint that another host lacks."""
+        """Runs `torch.load`, and notes the file's name for the message about a checkpoint that another host lacks."""
         name = f if isinstance(f, str | os.PathLike) else getattr(f, "name", "")
         self._last_file = str(name)
         return original(f, *arguments, **keywords)

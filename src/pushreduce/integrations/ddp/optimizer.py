@@ -1,4 +1,4 @@
-"""The algorithm behind one of a DDP script's optimizers, which itself stays the object that the script has made."""
+"""Runs an algorithm behind one of a DDP script's optimizers. The script keeps using the object that it has made."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from pushreduce.integrations.ddp.request import Request
 from pushreduce.integrations.overrides import overriding
 
 _SAMPLED_WEIGHTS = 1 << 14
+"""The approximate number of weights from which the distance between two models is estimated."""
 
 
 class AttachedOptimizer(DistributedOptimizer):
@@ -41,16 +42,19 @@ class AttachedOptimizer(DistributedOptimizer):
         self.batches.follow_ddp(SharedOverflows(self._worker))
         self._worker.around_drain = self.as_in_training
         if self._automatic is not None:
-            is_exact = self._automatic.chosen[:2] == (ALL_REDUCE.algorithm, ALL_REDUCE.settings)
+            chosen = self._automatic.chosen
+            is_exact = chosen.algorithm == ALL_REDUCE.algorithm and chosen.settings == ALL_REDUCE.settings
             self._automatic.describe(has_inexact_start=not is_exact)
         self._model = model
         self._sampled = list(self._worker.parameters)
         self._first_sample = self.sample()
 
     def _first_job(self, ranks: Communicator) -> Job:
+        """Returns what `auto` knows from the start: the job is DDP's, and whether it compares the ranks' features."""
         return Job.of_ddp(ranks.size)._replace(compares_ranks=self.compares_features)
 
     def _register(self, *, has_loaded_part: bool) -> None:
+        """Makes this optimizer known to the trainers' adapters, but not to the code that saves optimizers' states."""
         trainers.optimizers.add(self)
         # Accelerate's clipping must reach torch's, which is deferred to the mean gradient.
         patches.after_import(
@@ -69,7 +73,8 @@ class AttachedOptimizer(DistributedOptimizer):
 
     def sample(self) -> torch.Tensor:
         """Returns some thousand evenly spaced weights, on the CPU."""
-        stride = sum(each.numel() for each in self._sampled) // _SAMPLED_WEIGHTS | 1
+        num_weights = sum(each.numel() for each in self._sampled)
+        stride = (num_weights // _SAMPLED_WEIGHTS) | 1  # The lowest bit makes the stride odd, and never 0.
         return torch.cat([each.detach().flatten()[::stride].cpu().double() for each in self._sampled])
 
     @contextmanager
@@ -87,9 +92,10 @@ class AttachedOptimizer(DistributedOptimizer):
             yield
 
     def finish_and_measure(self, own: torch.Tensor) -> float:
-        """Drains the algorithm, and returns how far an earlier `sample` is from the shared weights. It is collective.
+        """Drains the algorithm, and returns how far `own`, an earlier `sample`, is from the shared weights.
 
-        The distance is a share of the distance that the shared weights have moved.
+        The result is relative: 0.02 means 2 % of the distance that the shared weights have moved since the algorithm
+        took over. The call is collective.
         """
         self.finish()
         final_consensus.note_consensus(self._model)
@@ -100,11 +106,16 @@ class AttachedOptimizer(DistributedOptimizer):
 
 @contextmanager
 def _moved_like(buffer: torch.Tensor, parameter: nn.Parameter, state: dict[str, Any]) -> Iterator[None]:
+    """Returns a context in which the parameter is a copy with the device and dtype of `buffer`.
+
+    Afterwards the parameter has its earlier values again, and no gradient. The optimizer's `state` for it moves to the
+    buffer's device, and stays there.
+    """
     data = parameter.data
     parameter.grad = None
     parameter.data = data.to(buffer)
     for key, value in state.items():
-        if torch.is_tensor(value) and key != "step":  # Lightning leaves that one where it is.
+        if torch.is_tensor(value) and key != "step":  # Lightning leaves the step count where it is.
             state[key] = value.to(buffer.device)
     try:
         yield

@@ -21,11 +21,25 @@ from pushreduce.engine.collectives.direct import Arrival
 from pushreduce.engine.guards.worker import GuardedWorker
 
 _STEPS_BETWEEN_LOCAL_REPORTS = 4
-"""Ranks that average weights may be some steps apart, and a report in every step would make them wait."""
+"""The number of steps between two reports if each rank has its own weights.
+
+Such ranks may be some steps apart, and a report in every step would make them wait for each other.
+"""
 
 
 class SharedOverflows(BatchSource):
-    """Takes a rank's steps, and edits its gradients at the end of each backward pass. The constructor is collective."""
+    """Takes a rank's steps, and edits its gradients after each backward pass, so that all ranks overflow together.
+
+    An overflow goes through three states:
+
+    1. Hidden. The rank zeroes its gradients, and sets `_has_overflowed`.
+    2. Reported. Each rank regularly sends that flag to all, as a *report* of one byte, and then reads the previous
+       round of reports. If any of those is set, every rank sets `_num_passes_to_spoil` and clears its flag.
+    3. Shown. Every rank *spoils* that many backward passes, by filling their gradients with NaN. The round of reports
+       that is still in flight repeats the same overflow, and is ignored.
+
+    The constructor is collective.
+    """
 
     def __init__(self, worker: GuardedWorker) -> None:
         self._worker = worker
@@ -42,14 +56,22 @@ class SharedOverflows(BatchSource):
         self._has_overflowed = False
         """Whether this rank has hidden an overflow that the scripts have yet to see."""
         self._is_step_lost = False
+        """Whether this rank has zeroed its gradients in the current step, and so contributes none."""
         self._num_passes = 0
         """The backward passes since the last step after which DDP would have averaged."""
         self._num_passes_to_spoil = 0
+        """The number of coming backward passes whose gradients are to be filled with NaN."""
         self._is_spoilt = False
-        self._culprit = 0
+        """Whether the latest backward pass of the current step was spoilt."""
+        self._overflowed_rank = 0
+        """The first rank that has reported the latest overflow, for the error message."""
         worker.passes.listen(self._after_pass)
 
     def _after_pass(self) -> None:
+        """Spoils the gradients if an overflow is due to be shown, and otherwise hides a new overflow of this rank.
+
+        Nothing needs hiding if the algorithm averages the gradients during `backward()`, as DDP does.
+        """
         worker = self._worker
         if not worker.syncs_after_backward:
             return
@@ -71,13 +93,19 @@ class SharedOverflows(BatchSource):
                 self._is_step_lost = True
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        """Takes the worker's step, and exchanges reports if they are due.
+
+        Raises:
+            FloatingPointError: If the script steps with spoilt gradients, instead of skipping the step.
+        """
         worker = self._worker
         if self._is_spoilt and not worker.algorithm.updater.gradients_are_finite():
             raise FloatingPointError(
-                f"the gradient of rank {self._culprit} was not finite a few steps ago, and the script does not skip "
-                "such steps: lower the learning rate, or warm it up"
+                f"the gradient of rank {self._overflowed_rank} was not finite a few steps ago, and the script "
+                "does not skip such steps: lower the learning rate, or warm it up"
             )
-        worker.step(1 if is_usable and not self._is_step_lost else None)
+        has_gradient = is_usable and not self._is_step_lost
+        worker.step(1 if has_gradient else None)
         if not worker.has_dropped_step:  # Only this rank drops it, so the others would send no report for it.
             self._num_unreported_steps += 1
         period = 1 if worker.algorithm.replicas_are_identical else _STEPS_BETWEEN_LOCAL_REPORTS
@@ -101,13 +129,17 @@ class SharedOverflows(BatchSource):
         if self._are_reports_outdated:
             self._are_reports_outdated = False
         elif any(reports):
-            self._culprit = reports.index(True)
+            self._overflowed_rank = reports.index(True)
             # In a GAN, the other network's pass may come first, and a script may accumulate without `no_sync()`.
             self._num_passes_to_spoil = max(self._num_passes, 1)
             self._are_reports_outdated = True
             self._has_overflowed = False
 
     def _await(self, reports: Arrival | None) -> list[bool]:
+        """Waits for a round of reports, and returns for each rank whether it had an overflow.
+
+        The list is empty if no round is in flight, or if a rank has run out of batches and will not report.
+        """
         if reports is None:
             return []
         coordinator = self._worker.coordinator
@@ -116,6 +148,7 @@ class SharedOverflows(BatchSource):
         return [] if self._is_alone else [any(each) for each in reports.wait()]
 
     def at_drain(self) -> None:
+        """Forgets the reports in flight, and starts afresh under a new topic."""
         self._num_drains += 1
         self._num_unreported_steps = 0
         self._reports = None

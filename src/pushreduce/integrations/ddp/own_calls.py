@@ -6,19 +6,19 @@ from pushreduce.engine.collectives.coordinator import Coordinator
 
 
 class OwnCalls:
-    """What the script has reduced and gathered between the steps of one optimizer."""
+    """Tracks how regularly the script itself reduces and gathers tensors between the steps of one optimizer."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._total_reduced = coordinator.num_reduced_elements
         self._total_gathered = coordinator.num_gathered_matrices
         self.reducing_streak = 0
-        """The number of the latest steps in a row for which it has reduced as many values as there are weights."""
+        """The number of consecutive steps, up to now, in which the script has reduced a model's worth of values."""
         self.gathering_streak = 0
-        """The number of the latest steps in a row for which it has gathered a matrix."""
+        """The number of consecutive steps, up to now, in which the script has gathered a matrix."""
 
     def count_step(self, num_weights: int) -> None:
-        """Attributes all calls since the last step to the one that begins now."""
+        """Extends or resets the streaks, from the calls since the last step. `num_weights` is the model's size."""
         coordinator = self._coordinator
         has_reduced = coordinator.num_reduced_elements - self._total_reduced >= num_weights
         self.reducing_streak = self.reducing_streak + 1 if has_reduced else 0

@@ -1,4 +1,4 @@
-"""The variables of a rank under `pushreduce run --ddp`: those of torchrun, and what the user has asked for."""
+"""The environment variables of a rank under `pushreduce run --ddp`: torchrun's, and one with the user's options."""
 
 from __future__ import annotations
 
@@ -23,10 +23,20 @@ class Position(NamedTuple):
 
     @classmethod
     def among(cls, hosts: Sequence[str], rank: int) -> Position:
-        """Returns the position of a rank, given the name of each rank's host."""
-        own = hosts[rank]
-        names = list(dict.fromkeys(hosts))
-        return cls(rank, len(hosts), hosts[:rank].count(own), hosts.count(own), names.index(own), len(names))
+        """Returns the position of a rank, given the name of each rank's host.
+
+        With the hosts ["a", "b", "b"], rank 1 has the local rank 0 of 2, and the group rank 1 of 2.
+        """
+        own_host = hosts[rank]
+        distinct_hosts = list(dict.fromkeys(hosts))
+        return cls(
+            rank=rank,
+            size=len(hosts),
+            local_rank=hosts[:rank].count(own_host),
+            local_size=hosts.count(own_host),
+            group_rank=distinct_hosts.index(own_host),
+            num_groups=len(distinct_hosts),
+        )
 
     def variables(self) -> dict[str, str]:
         """Returns the variables that torchrun would set."""
@@ -50,17 +60,17 @@ class Position(NamedTuple):
 
 
 class Request(msgspec.Struct, frozen=True):
-    """The options of `run`, and the rank as which it has started the process."""
+    """What `pushreduce run` tells a process that it starts: the user's algorithm and settings, and its rank."""
 
     algorithm: str
     settings: dict[str, Any]
     rank: int
     size: int
     placeholders: tuple[str, ...] = ()
-    """The variables of torchrun's address that the launcher has not set. A backend must not take them for real."""
+    """The names of those of torchrun's address variables that hold dummy values, which a backend must not use."""
 
     def variables(self) -> dict[str, str]:
-        """Returns the variable from which `this_request` reads it."""
+        """Returns the environment variable from which `this_request` reads this request."""
         return {DDP_VARIABLE: msgspec.json.encode(self).decode()}
 
 

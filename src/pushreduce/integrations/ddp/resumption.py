@@ -14,8 +14,9 @@ class Origin(NamedTuple):
     """The state from which a rank's optimizer starts."""
 
     num_loads: int = 0
+    """The number of times that the script has called the optimizer's `load_state_dict`."""
     num_steps: float = 0.0
-    """The steps that the loaded state has counted. Some optimizers count none."""
+    """The step count in the loaded state. It is 0 for an optimizer that does not count its steps."""
     file: str = ""
     """The last file that `torch.load` had read when the state was loaded."""
 

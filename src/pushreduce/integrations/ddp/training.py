@@ -35,13 +35,14 @@ from pushreduce.integrations.ddp.resumption import Origin, refuse_differing
 from pushreduce.integrations.overrides import overriding
 
 _STEP_OF_REVIEW = 3
+"""The optimizer step at which `Training._review` checks how the script trains, which is evident by then."""
 _PASS_OF_REVIEW = 100
-"""By that step it is known how a script trains. One that updates its weights without an optimizer has only passes."""
-_STEPS_OF_HABIT = 3
-"""A call that comes in this many steps in a row belongs to training, and not to an evaluation."""
-_OF_SCRIPT = ("step", "grad_scale", "found_inf")
-"""What a scheduler, Accelerate or a `GradScaler` puts on an optimizer for the script's call of `step`."""
-_LEFT_TO_DDP = f"leave all to DDP with {ALL_REDUCE.options}"
+"""The backward pass at which a script is checked if no optimizer has stepped, as when it updates weights by hand."""
+_MIN_STREAK = 3
+"""The number of consecutive steps after which a script's collective call counts as training, and not as evaluation."""
+_STEP_ATTRIBUTES = ("step", "grad_scale", "found_inf")
+"""The attributes that a scheduler, Accelerate or a `GradScaler` sets on an optimizer for the script's `step()`."""
+_DDP_REMEDY = f"leave all to DDP with {ALL_REDUCE.options}"
 
 
 class _Call(NamedTuple):
@@ -49,21 +50,30 @@ class _Call(NamedTuple):
 
     closure: Callable[[], Any] | None
     has_further_arguments: bool
+    """Whether the script has passed anything besides a closure."""
 
     @classmethod
     def of(cls, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> _Call:
         first = arguments[0] if arguments else keywords.get("closure")
         is_closure = first is None or callable(first)
         has_others = len(arguments) > 1 or bool(keywords.keys() - {"closure"})
-        return cls(first if is_closure else None, has_others or not is_closure)
+        if not is_closure:
+            return cls(closure=None, has_further_arguments=True)
+        return cls(closure=first, has_further_arguments=has_others)
 
 
 class Training:
-    """One rank's wrappers and optimizers.
+    """Tracks one rank's DDP wrappers and optimizers, and hands each optimizer over to an algorithm when it can.
 
-    An optimizer is plain until it steps parameters of a wrapper that the script has called. It then gets an
-    `AttachedOptimizer`, unless there is an obstacle, in which case DDP goes on averaging. All ranks decide alike,
-    because DDP already needs them to use their wrappers in the same order.
+    Each of the script's optimizers is in one of two states:
+
+    - *Plain*: DDP averages the gradients, and `step` is the optimizer's own. Every optimizer starts like this.
+    - *Attached*: an `AttachedOptimizer` runs an algorithm in `step`. The DDP wrappers of its parameters are *passive*,
+      which means that they send nothing. There is no way back.
+
+    An optimizer becomes attached when it steps parameters of a wrapper that the script has called, unless there is an
+    obstacle, such as a communication hook. All ranks decide alike, because DDP already needs them to use their wrappers
+    in the same order.
     """
 
     def __init__(self, request: Request) -> None:
@@ -73,16 +83,23 @@ class Training:
         self._origins = WeakIdKeyDictionary()
         """The `Origin` of each optimizer that has loaded a state."""
         self._have_compared_origins = False
-        self._has_met_wrapper = False
+        self._has_stepped_wrapper = False
+        """Whether an optimizer has stepped the parameters of a DDP wrapper that the script calls."""
         self._is_in_algorithm = False
+        """Whether an algorithm is taking a step, so that a call of `step` comes from it, and not from the script."""
         self._is_in_plain_step = False
+        """Whether a plain optimizer is taking a step, in which it may step inner optimizers."""
         self._num_steps = 0
         self._num_passes = 0
         self._is_finished = True
+        """Whether `finish` has nothing to do, because no algorithm has taken a step since it last ran."""
 
     @uncompiled
     def step(self, plain: Callable[..., Any], optimizer: Optimizer, *arguments: Any, **keywords: Any) -> Any:
-        """Replaces `plain`, which is the `step` of the optimizer's class."""
+        """Handles a call of an optimizer's `step`: it runs the algorithm if there is one, and otherwise `plain`.
+
+        `plain` is the original `step` of the optimizer's class.
+        """
         if self._is_in_algorithm or any(each.is_updating for each in self._attached.values()):
             return plain(optimizer, *arguments, **keywords)
         call = _Call.of(arguments, keywords)
@@ -92,7 +109,7 @@ class Training:
                 return self._step_algorithm(optimizer, call)
         if _is_any_passive(self.wrappers.around(parameters_of(optimizer))):
             raise UsageError(
-                f"an algorithm trains this model already, but cannot run its {type(optimizer).__name__}: {_LEFT_TO_DDP}"
+                f"an algorithm trains this model already, but cannot run its {type(optimizer).__name__}: {_DDP_REMEDY}"
             )
         with overriding(self, _is_in_plain_step=True):
             return plain(optimizer, *arguments, **keywords)
@@ -103,29 +120,30 @@ class Training:
             self._review()
 
     def _step_algorithm(self, optimizer: Optimizer, call: _Call) -> Any:
+        """Runs the script's closure and a step of the algorithm. Returns the closure's loss, or None without one."""
         attached = self._attached[optimizer]
         if call.has_further_arguments:
-            raise UsageError(f"the script passes further arguments to its optimizer's step(): {_LEFT_TO_DDP}")
+            raise UsageError(f"the script passes further arguments to its optimizer's step(): {_DDP_REMEDY}")
         if attached.is_closed:
-            raise UsageError(f"two of the script's optimizers train the same parameter: {_LEFT_TO_DDP}")
-        # It runs outside the algorithm, because it may step other optimizers.
+            raise UsageError(f"two of the script's optimizers train the same parameter: {_DDP_REMEDY}")
+        # The closure runs outside the algorithm, because it may step other optimizers.
         with torch.enable_grad():
             loss = None if call.closure is None else call.closure()
         self._watch_own_calls(attached)
-        with _set_aside(optimizer) as of_script, overriding(self, _is_in_algorithm=True):
-            if not of_script.get("found_inf"):  # All ranks see such an overflow in the same step.
+        with _set_aside(optimizer) as removed, overriding(self, _is_in_algorithm=True):
+            if not removed.get("found_inf"):  # All ranks see such an overflow in the same step.
                 self._is_finished = False
-                attached.step_for_script(of_script.get("grad_scale"))
+                attached.step_for_script(removed.get("grad_scale"))
         return loss
 
     def before_backward(self) -> None:
-        """Counts a backward pass."""
+        """Counts a backward pass, and checks a script that has made many of them without an optimizer step."""
         self._num_passes += 1
         if self._num_passes != _PASS_OF_REVIEW or self._num_steps:
             return
         if not self.wrappers:
             self._review()
-        elif self._request.size > 1:  # It updates its weights by hand, or it is still accumulating.
+        elif self._request.size > 1:  # The script updates its weights by hand, or is still accumulating.
             _say_once(
                 f"no optimizer has taken a step in {_PASS_OF_REVIEW} backward passes. Until one does, DDP itself "
                 "averages the gradients, and no communication is hidden"
@@ -142,39 +160,40 @@ class Training:
 
     def _attach(self, optimizer: Optimizer, call: _Call) -> bool:
         """Gives the optimizer an algorithm if possible, and returns whether it has one. It may be collective."""
-        own = self.wrappers.around(parameters_of(optimizer))
-        if not own or process.size() == 1:
+        ddp_wrappers = self.wrappers.around(parameters_of(optimizer))
+        if not ddp_wrappers or process.size() == 1:
             return False
-        is_in_use = all(map(wrappers.has_averaged, own))
+        is_in_use = all(map(wrappers.has_averaged, ddp_wrappers))
         if is_in_use or call.closure is not None:  # A closure is about to call the wrapper.
             self._compare_origins(optimizer)
         if not is_in_use:
             return False
-        self._has_met_wrapper = True
+        self._has_stepped_wrapper = True
         if (self._request.algorithm, self._request.settings) == (ALL_REDUCE.algorithm, ALL_REDUCE.settings):
             _say_once("you get the same model as DDP's, because DDP itself averages the gradients")
             return False
-        obstacles = [*map(wrappers.obstacle_in, own), _obstacle_in(optimizer, call)]
+        obstacles = [*map(wrappers.obstacle_in, ddp_wrappers), _obstacle_in(optimizer, call)]
         if obstacle := next(filter(None, obstacles), ""):
-            if not _is_any_passive(own):  # Otherwise the step is refused.
+            if not _is_any_passive(ddp_wrappers):  # Otherwise `step` raises an error.
                 _say_nothing_is_hidden(obstacle)
             return False
-        for each in own:
+        for each in ddp_wrappers:
             wrappers.make_passive(each)
         with (
             _set_aside(optimizer),
-            unfrozen(self.wrappers.trained_in(own)),
-            keeping(wrappers.own_buffers_in(own)),
+            unfrozen(self.wrappers.trained_in(ddp_wrappers)),
+            keeping(wrappers.own_buffers_in(ddp_wrappers)),
         ):
-            attached = AttachedOptimizer(optimizer, wrappers.model_in(own), self._request)
+            attached = AttachedOptimizer(optimizer, wrappers.model_in(ddp_wrappers), self._request)
         if not self._attached:
             atexit.register(self._finish_at_exit)
         self._attached[optimizer] = attached
-        if self._request.algorithm != AUTO:  # Its own line says what the user gets.
+        if self._request.algorithm != AUTO:  # `auto` prints its own line about what the user gets.
             _say_once(_what_you_get(self._request.algorithm, attached))
         return True
 
     def _compare_origins(self, optimizer: Optimizer) -> None:
+        """Raises UsageError if the ranks have resumed from different steps. Only the first call compares them."""
         if not self._have_compared_origins:
             self._have_compared_origins = True
             own = self._origins.get(optimizer, Origin())
@@ -183,7 +202,11 @@ class Training:
     # -- scripts whose communication no algorithm can hide ---------------------------------------------------------
 
     def _review(self) -> None:
-        """Ends a script whose ranks each train alone, and names one that communicates by itself."""
+        """Checks that the script trains through DDP.
+
+        It raises UsageError if the ranks have not communicated at all, so that each trains alone. If they communicate
+        in another way, it tells the user that no communication is hidden.
+        """
         if self._request.size == 1:
             return
         if not connection.has_made_calls():
@@ -193,22 +216,22 @@ class Training:
                 "would get its own model: give it the options that it needs under torchrun, such as Lightning's "
                 "num_nodes, or remove --ddp if it has a Trainer for one GPU"
             )
-        if not self._has_met_wrapper:
+        if not self._has_stepped_wrapper:
             _say_nothing_is_hidden("no optimizer steps the parameters of a DDP wrapper that the script calls")
 
     def _watch_own_calls(self, attached: AttachedOptimizer) -> None:
-        """Counts a step, and names the script's own calls if they do not go well with an algorithm."""
+        """Warns if the script gathers a matrix or all-reduces a model's worth of values in step after step."""
         calls = attached.own_calls
         num_trained = sum(each.algorithm.parameters.num_elements for each in self._attached.values())
         calls.count_step(num_trained)
-        may_compare = calls.gathering_streak >= _STEPS_OF_HABIT and not attached.compares_features
+        may_compare = calls.gathering_streak >= _MIN_STREAK and not attached.compares_features
         if may_compare and not attached.algorithm.holds_shared_weights:
             _say_once(
                 "warning: the script gathers a matrix from all ranks in every step, but each rank computes with its "
                 "own weights. That is harmless for metrics. If the loss compares the ranks' features, it may learn "
-                f"nothing: then {_LEFT_TO_DDP}"
+                f"nothing: then {_DDP_REMEDY}"
             )
-        if calls.reducing_streak >= _STEPS_OF_HABIT and self.wrappers.are_passive:
+        if calls.reducing_streak >= _MIN_STREAK and self.wrappers.are_passive:
             _say_once(
                 "warning: the script itself all-reduces as many values in a step as the model has weights, and no "
                 "algorithm can hide that: remove that call if it averages the gradients, which DDP does too"
@@ -237,19 +260,22 @@ class Training:
             )
 
     def _finish_at_exit(self) -> None:
-        """Reports an error like any uncaught one. Python would only print it, and exit with code 0."""
+        """Runs `finish` when Python exits, and reports its error like any uncaught one.
+
+        Python would only print an error of an exit handler, and then exit with code 0.
+        """
         try:
             self.finish()
         except Exception as error:
             sys.excepthook(type(error), error, error.__traceback__)
 
 
-def _is_any_passive(own: Sequence[torch.nn.Module]) -> bool:
-    return any(isinstance(each, PassiveDDP) for each in own)
+def _is_any_passive(ddp_wrappers: Sequence[torch.nn.Module]) -> bool:
+    return any(isinstance(each, PassiveDDP) for each in ddp_wrappers)
 
 
 def _what_you_get(name: str, attached: AttachedOptimizer) -> str:
-    """Returns the line for an algorithm that the user has named."""
+    """Returns the message that says how the model of the algorithm that the user has named compares with DDP's."""
     algorithm = attached.algorithm
     if attached.compares_features and not algorithm.holds_shared_weights:
         return (
@@ -275,13 +301,16 @@ def _obstacle_in(optimizer: Optimizer, call: _Call) -> str:
 
 @contextmanager
 def _set_aside(optimizer: Optimizer) -> Iterator[dict[str, Any]]:
-    """Removes and yields what belongs to the script's call of `step`, since an algorithm may make any number."""
+    """Returns a context in which the optimizer lacks the `_STEP_ATTRIBUTES`. It yields their values by name.
+
+    They are meant for the script's one call of `step`, whereas an algorithm may call `step` any number of times.
+    """
     attributes = vars(optimizer)
-    of_script = {name: attributes.pop(name) for name in _OF_SCRIPT if name in attributes}
+    removed = {name: attributes.pop(name) for name in _STEP_ATTRIBUTES if name in attributes}
     try:
-        yield of_script
+        yield removed
     finally:
-        attributes.update(of_script)
+        attributes.update(removed)
 
 
 def _say_nothing_is_hidden(cause: str) -> None:
@@ -290,5 +319,6 @@ def _say_nothing_is_hidden(cause: str) -> None:
 
 @cache
 def _say_once(line: str) -> None:
+    """Prints a line on rank 0. The cache keeps the same line from being printed again."""
     if process.rank() == 0:
         shutdown.say(f"pushreduce: {line}")

@@ -24,11 +24,14 @@ from pushreduce.engine.guards.parameters import layout_of_tensors
 
 
 class Wrappers:
-    """The wrappers that the script has built. They are real until `make_passive`."""
+    """The DDP wrappers that the script has built. Each averages its gradients as usual until `make_passive`."""
 
     def __init__(self) -> None:
         self._trained: WeakKeyDictionary[DistributedDataParallel, list[nn.Parameter]] = WeakKeyDictionary()
-        """The parameters that each wrapper averages. A GAN freezes some of them for a part of every step."""
+        """The parameters that each wrapper averages, which are those that were trainable when it was built.
+
+        They are stored because `requires_grad` may change: a GAN freezes some of them for a part of every step.
+        """
 
     def __len__(self) -> int:
         return len(self._trained)
@@ -56,7 +59,7 @@ class Wrappers:
         if isinstance(wrapper, PassiveDDP):  # An algorithm synchronises its model already.
             wrapper.reducer = _IdleReducer()  # type: ignore[assignment]
         elif copies_from_rank_0:
-            _copy_from_rank_0(wrapper, _copies_first_buffers(given.arguments))
+            _copy_from_rank_0(wrapper, _copies_initial_buffers(given.arguments))
 
     @property
     def are_passive(self) -> bool:
@@ -90,7 +93,10 @@ def obstacle_in(wrapper: DistributedDataParallel) -> str:
 
 
 def make_passive(wrapper: DistributedDataParallel) -> None:
-    """Makes a wrapper only call its module. It keeps its identity, and the methods of a script's subclass."""
+    """Stops a wrapper's communication, so that it only calls its module.
+
+    The wrapper is changed in place, because the script holds it. It keeps the methods of a script's subclass.
+    """
     if isinstance(wrapper, PassiveDDP):
         return
     torch_private.remove_reducer_hooks(wrapper)
@@ -98,6 +104,7 @@ def make_passive(wrapper: DistributedDataParallel) -> None:
     wrapper.logger = None
     kind = type(wrapper)
     is_subclass = kind is not DistributedDataParallel
+    # For a script's subclass, a new class puts `PassiveDDP` between that subclass and DDP.
     wrapper.__class__ = type(kind.__name__, (kind, PassiveDDP), {}) if is_subclass else PassiveDDP
 
 
@@ -127,12 +134,13 @@ class _IdleReducer:
         return lambda *_, **__: None
 
 
-def _copies_first_buffers(given: dict[str, Any]) -> bool:
+def _copies_initial_buffers(given: dict[str, Any]) -> bool:
     """Returns whether DDP's constructor would copy the buffers, given its arguments."""
     return given.get("forward_sync_buffers") is not None or given.get("broadcast_buffers") is not False
 
 
 def _copy_from_rank_0(wrapper: DistributedDataParallel, with_buffers: bool) -> None:
+    """Gives all ranks the model of rank 0, and sends only the tensors that differ. It is collective."""
     ranks = process.own_communicator()
     tensors = [
         each for each in shared_tensors(wrapper.module) if with_buffers or isinstance(each, nn.Parameter)
