@@ -25,18 +25,26 @@ from pushreduce.communication.interface.communicator import Handle
 
 _MEMORY = 0.5
 """The weight that the earlier times keep at each exchange."""
-_SECONDS_BETWEEN_EXCHANGES, _MAX_STEPS_BETWEEN_EXCHANGES = 1.0, 50
-_MIN_GAIN, _MIN_SAVED_SECONDS = 1.03, 0.005
-"""A new division must shorten the step by this much, so that noise leaves the parts of equal ranks equal."""
-_NUM_HURRIED_STEPS, _NUM_KEPT_DIVISIONS = 3, 256
+_SECONDS_BETWEEN_EXCHANGES = 1.0
+_MAX_STEPS_BETWEEN_EXCHANGES = 50
+_MIN_GAIN = 1.03
+"""The factor by which a new division must speed up a step, so that noise leaves the parts of equal ranks equal."""
+_MIN_SAVED_SECONDS = 0.005
+"""The time that a new division must also save in a step."""
+_NUM_HURRIED_STEPS = 3
+"""The number of steps at the start of a job that each end with an exchange, for which the next draw waits."""
+_NUM_KEPT_DIVISIONS = 256
 _MIN_NORMALISED_ROWS = 16
-"""BatchNorm over fewer samples harms the model, so only equal parts may be smaller."""
+"""The fewest rows of a part under BatchNorm, unless equal parts are smaller too. Fewer harm the model."""
 _RETRY_SHARE = 0.02
-"""A rank that was too slow for any part is timed again when that costs the others this share of their time."""
+"""The share of the job's time that may be lost by timing a rank again that was too slow for any part."""
 
 
 class Speed(NamedTuple):
-    """A rank needs `fixed_seconds` + rows x `seconds_per_row` for a step. A row is a sample, or a group of them."""
+    """A linear model of the time of one rank's step.
+
+    A rank needs `fixed_seconds` + rows x `seconds_per_row` for a step. A row is a sample, or a group of them.
+    """
 
     seconds_per_row: float = 1.0
     fixed_seconds: float = 0.0
@@ -54,11 +62,14 @@ class StepTime(NamedTuple):
 
 @lru_cache
 def divide(num_rows: int, speeds: tuple[Speed, ...], min_rows: int = 1, least: int = 0) -> tuple[int, ...]:
-    """Returns each rank's rows, such that the last rank finishes as early as possible.
+    """Returns each rank's number of rows, such that the last rank finishes as early as possible.
+
+    Two ranks that need 1 s and 3 s for a row divide 32 rows into (24, 8), and both finish after 24 s. If the second
+    needs 100 s for a row, the result is (32, 0), or (30, 2) with `least=2`.
 
     Args:
-        min_rows: a rank gets at least this many or none.
-        least: every rank gets at least this many, as far as there are enough.
+        min_rows: The size of the smallest part. A rank gets at least this many rows, or none.
+        least: The rows that even the slowest rank gets, as far as there are enough. A large value gives equal parts.
     """
     min_rows = min(min_rows, num_rows)
     counts = _divide_greedily(num_rows, speeds, min_rows, min(least, num_rows // len(speeds)))
@@ -67,8 +78,10 @@ def divide(num_rows: int, speeds: tuple[Speed, ...], min_rows: int = 1, least: i
     # The faster ranks may have taken single rows until too few were left for a further rank's first part.
     seconds = seconds_of_step(counts, speeds)
     by_time = sorted((each.seconds_for(min_rows), rank) for rank, each in enumerate(speeds))
-    useful = [rank for its, rank in by_time[: num_rows // min_rows] if its < seconds]
-    if len(useful) <= sum(map(bool, counts)):
+    max_num_parts = num_rows // min_rows
+    useful = [rank for seconds_of_part, rank in by_time[:max_num_parts] if seconds_of_part < seconds]
+    num_busy_ranks = len(counts) - counts.count(0)
+    if len(useful) <= num_busy_ranks:
         return counts
     rows = _divide_greedily(num_rows, tuple(speeds[rank] for rank in useful), min_rows, min_rows)
     by_rank = dict(zip(useful, rows, strict=True))
@@ -76,15 +89,19 @@ def divide(num_rows: int, speeds: tuple[Speed, ...], min_rows: int = 1, least: i
 
 
 def _divide_greedily(num_rows: int, speeds: tuple[Speed, ...], min_rows: int, least: int) -> tuple[int, ...]:
-    counts, num_rows = [least] * len(speeds), num_rows - least * len(speeds)
-    ends = sorted(
-        (each.seconds_for(least + 1 if least else min_rows), rank) for rank, each in enumerate(speeds)
-    )
-    while num_rows:
-        _, rank = heapq.heappop(ends)
-        if (more := 1 if counts[rank] else min_rows) <= num_rows:
-            counts[rank], num_rows = counts[rank] + more, num_rows - more
-            heapq.heappush(ends, (speeds[rank].seconds_for(counts[rank] + 1), rank))
+    """Gives every rank `least` rows, and then each further row to the rank that would finish it first."""
+    counts = [least] * len(speeds)
+    num_left = num_rows - least * len(speeds)
+    next_count = least + 1 if least else min_rows
+    # This heap holds the time at which each rank would finish if it got the next rows.
+    finish_times = sorted((speed.seconds_for(next_count), rank) for rank, speed in enumerate(speeds))
+    while num_left:
+        _, rank = heapq.heappop(finish_times)
+        num_added = 1 if counts[rank] else min_rows
+        if num_added <= num_left:
+            counts[rank] += num_added
+            num_left -= num_added
+            heapq.heappush(finish_times, (speeds[rank].seconds_for(counts[rank] + 1), rank))
     return tuple(counts)
 
 
@@ -94,6 +111,7 @@ def seconds_of_step(counts: tuple[int, ...], speeds: tuple[Speed, ...]) -> float
 
 
 def has_batch_statistics(model: nn.Module) -> bool:
+    """Returns whether the model has a BatchNorm layer."""
     return any(isinstance(each, torch_private.BatchNorm) for each in model.modules())
 
 
@@ -103,21 +121,57 @@ def fewest_rows(model: nn.Module, equal_rows: int) -> int:
 
 
 class _Division(NamedTuple):
+    """The speeds by which the batches are divided, from the batch with the number `first_step` on."""
+
     first_step: int
     speeds: tuple[Speed, ...]
     retried: frozenset[int] = frozenset()
     """The ranks that get a part of the first step, however slow they were."""
 
 
-class Shares:
-    """One rank's side. All ranks draw the same batches, and call `end_step` after each.
+class _Report(NamedTuple):
+    """What one rank tells the others in an exchange. All fields are floats, because they travel in one tensor."""
 
+    seconds_per_row: float
+    """The rank's recent time for a row, or 0 if it has not been timed yet."""
+    fixed_seconds: float
+    asks_for_retry: float
+    """1 if the rank wants a part in order to be timed again, and otherwise 0."""
+    first_open_step: float
+    """The number of the first batch to which the rank can apply a new division."""
+    loss_sum: float
+    loss_samples: float
+    waiting_seconds: float
+    """The mean time that the rank has waited in a step since the last exchange."""
+
+    @property
+    def is_timed(self) -> bool:
+        return self.seconds_per_row > 0
+
+    @property
+    def speed(self) -> Speed:
+        return Speed(self.seconds_per_row, self.fixed_seconds)
+
+
+class Shares:
+    """Keeps track of the ranks' speeds, and divides each batch by them. Every rank has one instance.
+
+    All ranks call `draw` for the same batches, and `end_step` after each step. Each gives its own times to `add_times`.
     The parts stay equal unless the algorithm `follows_shares`.
 
+    An instance alternates between two states:
+
+    - No exchange is in flight. `draw` never waits. When an exchange is due, `end_step` starts it.
+    - An exchange is in flight. Its result cannot affect the batches before `_first_open_step`, so `draw` divides those
+      at once. A later batch, or the next exchange, first calls `settle`, which waits for the result.
+
+    For example, if two ranks report 12 and 14 as their first open steps, both use the old speeds up to batch 13 and the
+    new ones from batch 14 on.
+
     Args:
-        typical_rows: the size of the batch by which two divisions are compared.
-        min_rows: see `divide`.
-        wait: waits for an exchange, and may raise if it knows that a rank will not take part.
+        typical_rows: The size of the batch by which two divisions are compared.
+        min_rows: The size of the smallest part. See `divide`.
+        wait: Waits for an exchange, and may raise if it knows that a rank will not take part.
     """
 
     def __init__(
@@ -128,45 +182,79 @@ class Shares:
         *,
         wait: Callable[[Handle], object] = lambda _: None,
     ) -> None:
-        self._ranks, self._wait = algorithm.communicator, wait
-        self.typical_rows, self.min_rows = typical_rows, min_rows
+        self._ranks = algorithm.communicator
+        self._wait = wait
+        self.typical_rows = typical_rows
+        self.min_rows = min_rows
         self.least = 0
-        """See `divide`."""
+        """The rows that even the slowest rank gets. See `divide`."""
         self.continue_with(algorithm)
-        self._divisions = deque([_Division(0, (Speed(),) * self._ranks.size)], _NUM_KEPT_DIVISIONS)
-        self._agreed = self._divisions[0].speeds
-        self.num_drawn = self.num_steps = self._first_open_step = 0
+
+        equal_speeds = (Speed(),) * self._ranks.size
+        self._divisions = deque([_Division(0, equal_speeds)], _NUM_KEPT_DIVISIONS)
+        self._agreed_speeds = equal_speeds
+        """The newest speeds that all ranks are sure to know at this step. `_divisions` may have newer ones."""
+        self.num_drawn = 0
+        self.num_steps = 0
         self.first_timed_batch: int | None = None
         """The number of the first batch that is divided by the times of steps, once the ranks have agreed on it."""
+
         self._pending: Handle | None = None
-        self._next_exchange, self._interval, self._sent_at = 1, 1, 0
-        self._num_timed, self._timed_at = 0, self._ranks.clock.now()
-        self._rows = self._seconds = self._steps = self._fixed_seconds = self._step_seconds = 0.0
+        """The exchange in flight."""
+        self._first_open_step = 0
+        """The number of the first batch whose division the exchange in flight may change."""
+        self._sent_at_step = 0
+        self._next_exchange = 1
+        """The value of `num_steps` at which the next exchange starts."""
+        self._interval = 1
+        """The number of steps between two exchanges."""
+
+        # These are sums over this rank's timed steps, in which older steps count less.
+        self._rows = 0.0
+        self._seconds = 0.0
+        self._steps = 0.0
+        self._fixed_seconds = 0.0
+
+        self._num_timed = 0
+        self._timed_at = self._ranks.clock.now()
+        """The time at which this rank was last timed, or last asked for a retry."""
         self._has_retried = False
-        self._loss_sum = self._loss_samples = 0.0
+        """Whether this rank has asked for a retry because only its warm-up had been timed."""
+        self._step_seconds = 0.0
+        """The predicted time of a typical batch under the best division."""
+
+        self._loss_sum = 0.0
+        self._loss_samples = 0.0
         self.recent_loss = math.nan
         """The mean of what all ranks gave to `add_loss` before the last exchange."""
         self._blocked_seconds = algorithm.stats.blocked_seconds
+        """The total time that this rank had waited when the last exchange started."""
         self._latest_step: StepTime | None = None
+        """The next value of `recent_step`. It is held back, because the ranks may `settle` at different steps."""
         self.recent_step: StepTime | None = None
-        """The times between two recent exchanges. After `end_step`, they are the same on all ranks."""
+        """The times of a step between two recent exchanges. After `end_step`, they are the same on all ranks."""
 
     def continue_with(self, algorithm: Algorithm) -> None:
         """Takes an algorithm that may have replaced the earlier one. All ranks call it before the same draw."""
         self._algorithm = algorithm
-        settings, workers = getattr(algorithm, "settings", None), algorithm.worker_of_rank
-        self._of_only_worker: tuple[Speed, ...] = ()
-        if (only := getattr(settings, "only_worker", None)) is not None:
-            only = min(only, max(workers))  # The run may have been resumed with fewer workers.
-            self._of_only_worker = tuple(Speed(1.0 if each == only else math.inf) for each in workers)
-        self.follow_speeds = algorithm.follows_shares and len(workers) > 1 and only is None
+        settings = getattr(algorithm, "settings", None)
+        workers = algorithm.worker_of_rank
+        self._forced_speeds: tuple[Speed, ...] = ()
+        """Speeds that give all rows to the algorithm's `only_worker`, if it has one."""
+        only_worker = getattr(settings, "only_worker", None)
+        if only_worker is not None:
+            only_worker = min(only_worker, max(workers))  # The run may have been resumed with fewer workers.
+            self._forced_speeds = tuple(Speed(1.0 if each == only_worker else math.inf) for each in workers)
+        self.follow_speeds = algorithm.follows_shares and len(workers) > 1 and only_worker is None
+        """Whether the ranks exchange their speeds and divide by them."""
         # An exchange may queue behind the algorithm's messages, and must arrive before a step needs it.
         self._lag = 1 + int(getattr(settings, "delay_steps", 0))
+        """The number of steps that an exchange is given to arrive."""
 
     @property
     def recent_shares(self) -> list[float]:
         """Each rank's share of a typical batch at about this step. It is the same on all ranks."""
-        return [each / self.typical_rows for each in self._divide(self.typical_rows, self._agreed)]
+        return [each / self.typical_rows for each in self._divide(self.typical_rows, self._agreed_speeds)]
 
     def of_own_worker(self, algorithm: Algorithm) -> float:
         """Returns the sum of `recent_shares` over the ranks that form one worker with this one."""
@@ -181,16 +269,14 @@ class Shares:
         )
 
     def _divide(self, num_rows: int, speeds: tuple[Speed, ...]) -> tuple[int, ...]:
-        return divide(num_rows, self._of_only_worker or speeds, self.min_rows, self.least)
+        return divide(num_rows, self._forced_speeds or speeds, self.min_rows, self.least)
 
     @property
     def own_speed(self) -> Speed:
         """This rank's recent speed. Its times are 0 until a step has been timed."""
-        return (
-            Speed(self._seconds / self._rows, self._fixed_seconds / self._steps)
-            if self._steps
-            else Speed(0.0)
-        )
+        if not self._steps:
+            return Speed(0.0)
+        return Speed(self._seconds / self._rows, self._fixed_seconds / self._steps)
 
     def change_unit(self, typical_rows: int) -> None:
         """Counts the same typical batch as another number of rows, such as samples instead of micro-batches."""
@@ -201,54 +287,67 @@ class Shares:
         """Divides the first batches by the times in which the ranks would each compute a typical one."""
         if self.follow_speeds and min(seconds_by_rank, default=0.0) > 0:
             speeds = tuple(Speed(each / self.typical_rows) for each in seconds_by_rank)
-            self._rows, self._seconds, self._steps = 1.0, speeds[self._ranks.rank].seconds_per_row, 1.0
+            # The estimate counts as one timed step of one row.
+            self._rows = 1.0
+            self._seconds = speeds[self._ranks.rank].seconds_per_row
+            self._steps = 1.0
             self._add_division(0, speeds)
 
     def draw(self, num_rows: int, step: int | None = None) -> tuple[int, ...]:
         """Returns each rank's rows of a batch. It may wait until all ranks have ended this one's last step.
 
         Args:
-            step: the batch's number, if it is not the next. All ranks get the same result for the same number.
+            step: The batch's number, if it is not the next. All ranks get the same result for the same number.
         """
         step = self.num_drawn if step is None else step
         self.num_drawn = max(self.num_drawn, step + 1)
         if step >= self._first_open_step:
             self.settle()
         begun = (each for each in reversed(self._divisions) if each.first_step <= step)
-        first_step, speeds, retried = next(begun, self._divisions[0])
-        counts = list(self._divide(num_rows, speeds))
-        for rank in sorted(retried) if step == first_step and self.follow_speeds else ():
-            if not counts[rank] and max(counts) >= self.min_rows:
-                largest = counts.index(max(counts))
-                counts[rank] = self.min_rows if counts[largest] >= 2 * self.min_rows else counts[largest]
-                counts[largest] -= counts[rank]
+        division = next(begun, self._divisions[0])
+        counts = list(self._divide(num_rows, division.speeds))
+        if step == division.first_step and self.follow_speeds:
+            for rank in sorted(division.retried):
+                self._give_part_if_idle(rank, counts)
         return tuple(counts)
+
+    def _give_part_if_idle(self, rank: int, counts: list[int]) -> None:
+        """Moves `min_rows` of the largest part to an idle rank, or the whole part if the rest would be too small."""
+        if not counts[rank] and max(counts) >= self.min_rows:
+            donor = counts.index(max(counts))
+            counts[rank] = self.min_rows if counts[donor] >= 2 * self.min_rows else counts[donor]
+            counts[donor] -= counts[rank]
 
     def add_times(self, num_rows: float, seconds: float, fixed_seconds: float) -> None:
         """Counts one of this rank's steps, without its waiting. That may happen some steps after `end_step`."""
         if not num_rows:
             return
-        self._num_timed, self._timed_at = self._num_timed + 1, self._ranks.clock.now()
-        if self._num_timed <= 2:  # A trial and the first step include a warm-up.
-            self._forget(0.0)
-        self._rows, self._seconds = self._rows + num_rows, self._seconds + seconds
-        self._steps, self._fixed_seconds = self._steps + 1, self._fixed_seconds + fixed_seconds
+        self._num_timed += 1
+        self._timed_at = self._ranks.clock.now()
+        if self._num_timed <= 2:  # The estimate of `begin_with` and the first step include a warm-up.
+            self._decay_times(0.0)
+        self._rows += num_rows
+        self._seconds += seconds
+        self._steps += 1
+        self._fixed_seconds += fixed_seconds
 
     def add_loss(self, loss: float, num_samples: int) -> None:
-        self._loss_sum, self._loss_samples = (
-            self._loss_sum + loss * num_samples,
-            self._loss_samples + num_samples,
-        )
+        """Counts this rank's mean loss over some samples towards the next `recent_loss`."""
+        self._loss_sum += loss * num_samples
+        self._loss_samples += num_samples
 
-    def _forget(self, kept: float) -> None:
-        self._rows, self._seconds = kept * self._rows, kept * self._seconds
-        self._steps, self._fixed_seconds = kept * self._steps, kept * self._fixed_seconds
+    def _decay_times(self, factor: float) -> None:
+        """Multiplies the weight of the steps that have been timed so far. A factor of 0 forgets them."""
+        self._rows *= factor
+        self._seconds *= factor
+        self._steps *= factor
+        self._fixed_seconds *= factor
 
     def end_step(self, after: Callable[[int, int], int] = add) -> None:
-        """Counts a step.
+        """Counts a step, and starts an exchange of speeds if one is due.
 
         Args:
-            after: takes the number of the next batch and a number of steps, and returns the first batch of a step that
+            after: Takes the number of the next batch and a number of steps, and returns the first batch of a step that
                 is so much later. It is needed if a step has several batches, or if `draw` is given their numbers.
         """
         self.num_steps += 1
@@ -256,33 +355,51 @@ class Shares:
             return
         self.settle()
         self.recent_step = self._latest_step
-        blocked_seconds = self._algorithm.stats.blocked_seconds
-        waiting = (blocked_seconds - self._blocked_seconds) / (self.num_steps - self._sent_at)
-        self._blocked_seconds = blocked_seconds
-        self._agreed, self._sent_at = self._divisions[-1].speeds, self.num_steps
+        self._agreed_speeds = self._divisions[-1].speeds
         # The first divisions are guesses, so waiting for a better one costs less than another step with them.
-        self._first_open_step = after(self.num_drawn, self._lag * (self.num_steps > _NUM_HURRIED_STEPS))
-        rows = torch.zeros(self._ranks.size, 7, dtype=torch.float64, device="cpu")
-        rows[self._ranks.rank] = rows.new_tensor(
-            [
-                *self.own_speed,
-                self._asks_for_retry(),
-                self._first_open_step,
-                self._loss_sum,
-                self._loss_samples,
-                waiting,
-            ]
-        )
-        self._loss_sum = self._loss_samples = 0.0
-        self._pending = self._ranks.average_async(rows.flatten(), f"shares.{self._algorithm.number}")
+        lag = self._lag if self.num_steps > _NUM_HURRIED_STEPS else 0
+        self._first_open_step = after(self.num_drawn, lag)
+        self._start_exchange(self._take_report())
         self._next_exchange = self.num_steps + (self._interval if self.num_steps >= _NUM_HURRIED_STEPS else 1)
-        self._forget(_MEMORY if self._steps > 1e-9 else 1.0)  # The times of an idle rank must not underflow.
+        if self._steps > 1e-9:  # The times of an idle rank must not underflow.
+            self._decay_times(_MEMORY)
+
+    def _take_report(self) -> _Report:
+        """Returns this rank's report, and begins to count its loss and its waiting anew."""
+        blocked_seconds = self._algorithm.stats.blocked_seconds
+        speed = self.own_speed
+        report = _Report(
+            seconds_per_row=speed.seconds_per_row,
+            fixed_seconds=speed.fixed_seconds,
+            asks_for_retry=float(self._asks_for_retry()),
+            first_open_step=self._first_open_step,
+            loss_sum=self._loss_sum,
+            loss_samples=self._loss_samples,
+            waiting_seconds=(blocked_seconds - self._blocked_seconds) / (self.num_steps - self._sent_at_step),
+        )
+        self._blocked_seconds = blocked_seconds
+        self._sent_at_step = self.num_steps
+        self._loss_sum = 0.0
+        self._loss_samples = 0.0
+        return report
+
+    def _start_exchange(self, report: _Report) -> None:
+        """Starts to gather the reports, by averaging a table of zeros in which each rank fills its own line."""
+        table = torch.zeros(self._ranks.size, len(report), dtype=torch.float64, device="cpu")
+        table[self._ranks.rank] = table.new_tensor(list(report))
+        self._pending = self._ranks.average_async(table.flatten(), f"shares.{self._algorithm.number}")
 
     def _asks_for_retry(self) -> bool:
-        """The answer matters only while this rank gets no part."""
-        now, delay = self._ranks.clock.now(), self.own_speed.seconds_for(self.min_rows) - self._step_seconds
+        """Decides whether this rank asks for a part in order to be timed again, and records the request.
+
+        The answer matters only while the rank is too slow to get a part. If its smallest part would delay a step by
+        1 s, it asks every 50 s (`_RETRY_SHARE`). It also asks once if only its warm-up has been timed.
+        """
+        now = self._ranks.clock.now()
+        delay = self.own_speed.seconds_for(self.min_rows) - self._step_seconds
         is_cold = self._num_timed == 1 and not self._has_retried
-        if asks := is_cold or _RETRY_SHARE * (now - self._timed_at) >= delay:
+        asks = is_cold or _RETRY_SHARE * (now - self._timed_at) >= delay
+        if asks:
             self._timed_at = now  # The retry may be many steps away.
         self._has_retried |= is_cold
         return asks
@@ -291,45 +408,59 @@ class Shares:
         """Completes the exchange in flight, if there is one. Call it before the job ends."""
         if (pending := self._pending) is None:
             return
-        algorithm, size, self._pending = self._algorithm, self._ranks.size, None
-        with Timed(algorithm.stats, "blocked_seconds", self._ranks.clock, algorithm.device_timer):
-            self._wait(pending)
-            rows = (size * pending.wait()).view(size, -1).tolist()
+        self._pending = None
+        reports = self._wait_for_reports(pending)
         self._interval = self._lag + 1
-        if num_samples := sum(each[5] for each in rows):
-            self.recent_loss = sum(each[4] for each in rows) / num_samples
-        if not (known := [Speed(*each[:2]) for each in rows if each[0] > 0]):
+        if num_samples := sum(each.loss_samples for each in reports):
+            self.recent_loss = sum(each.loss_sum for each in reports) / num_samples
+        if not any(each.is_timed for each in reports):
             return
-        # A rank that has had no part yet is taken for as slow as the slowest, until it has been timed.
-        own_speeds = [Speed(*each[:2]) if each[0] > 0 else max(known) for each in rows]
-        # The ranks of a host that is one worker all wait for their leader's update.
-        workers = algorithm.worker_of_rank
-        fixed = dict(sorted(zip(workers, (each.fixed_seconds for each in own_speeds), strict=True)))
-        speeds = tuple(
-            Speed(each.seconds_per_row, fixed[worker])
-            for each, worker in zip(own_speeds, workers, strict=True)
-        )
-        first_step = round(max(each[3] for each in rows))
+
+        # The average may have rounded the whole numbers of a report.
+        first_step = round(max(each.first_open_step for each in reports))
+        retried = frozenset(rank for rank, each in enumerate(reports) if each.asks_for_retry > 0.5)
         self.first_timed_batch = self.first_timed_batch or first_step
-        retried = frozenset(rank for rank, each in enumerate(rows) if each[2] > 0.5)
-        self._add_division(first_step, speeds, retried)
+        self._add_division(first_step, self._speeds_from(reports), retried)
         # The rank that finishes last waits only for the link.
-        self._latest_step = StepTime(self._step_seconds, min(each[6] for each in rows))
-        wanted = math.ceil(_SECONDS_BETWEEN_EXCHANGES / self._step_seconds)
-        self._interval = max(
-            self._interval, min(wanted, _MAX_STEPS_BETWEEN_EXCHANGES, self._sent_at + self._lag)
-        )
+        self._latest_step = StepTime(self._step_seconds, min(each.waiting_seconds for each in reports))
+
+        wanted_interval = math.ceil(_SECONDS_BETWEEN_EXCHANGES / self._step_seconds)
+        # Early in a job, the interval grows with the number of steps so far.
+        longest_interval = min(_MAX_STEPS_BETWEEN_EXCHANGES, self._sent_at_step + self._lag)
+        self._interval = max(self._interval, min(wanted_interval, longest_interval))
+
+    def _wait_for_reports(self, exchange: Handle) -> list[_Report]:
+        """Returns the reports of an exchange in rank order, and counts the wait as blocked time."""
+        algorithm = self._algorithm
+        num_ranks = self._ranks.size
+        with Timed(algorithm.stats, "blocked_seconds", self._ranks.clock, algorithm.device_timer):
+            self._wait(exchange)
+            table = (num_ranks * exchange.wait()).view(num_ranks, -1).tolist()
+        return [_Report(*line) for line in table]
+
+    def _speeds_from(self, reports: Sequence[_Report]) -> tuple[Speed, ...]:
+        """Returns the speed to assume for each rank. At least one rank must have been timed."""
+        # A rank that has had no part yet is taken for as slow as the slowest, until it has been timed.
+        slowest = max(each.speed for each in reports if each.is_timed)
+        speeds = [each.speed if each.is_timed else slowest for each in reports]
+        # The ranks of a host that is one worker all wait for their leader's update, so its longest fixed time counts.
+        pairs = list(zip(self._algorithm.worker_of_rank, speeds, strict=True))
+        fixed_seconds: dict[int, float] = {}
+        for worker, speed in pairs:
+            fixed_seconds[worker] = max(speed.fixed_seconds, fixed_seconds.get(worker, -math.inf))
+        return tuple(Speed(speed.seconds_per_row, fixed_seconds[worker]) for worker, speed in pairs)
 
     def _add_division(
         self, first_step: int, speeds: tuple[Speed, ...], retried: frozenset[int] = frozenset()
     ) -> None:
-        old = self._divisions[-1].speeds
-        before, after = (
-            seconds_of_step(self._divide(self.typical_rows, each), speeds) for each in (old, speeds)
-        )
-        is_better = before >= max(_MIN_GAIN * after, after + _MIN_SAVED_SECONDS)
-        if is_better or (retried and not self.least):
+        """Adopts new speeds from `first_step` on if they shorten a step enough, and schedules the retries."""
+        old_speeds = self._divisions[-1].speeds
+        old_seconds = seconds_of_step(self._divide(self.typical_rows, old_speeds), speeds)
+        new_seconds = seconds_of_step(self._divide(self.typical_rows, speeds), speeds)
+        is_better = old_seconds >= max(_MIN_GAIN * new_seconds, new_seconds + _MIN_SAVED_SECONDS)
+        needs_retry = bool(retried) and not self.least  # With `least`, every rank gets a part anyway.
+        if is_better or needs_retry:
             if self._divisions[-1].first_step == first_step:
                 self._divisions.pop()
-            self._divisions.append(_Division(first_step, speeds if is_better else old, retried))
-        self._step_seconds = after
+            self._divisions.append(_Division(first_step, speeds if is_better else old_speeds, retried))
+        self._step_seconds = new_seconds
