@@ -18,6 +18,7 @@ from pushreduce.engine.batches.weighing import Part
 from pushreduce.engine.membership.description import describe_sample, short_hash
 
 Stage = Callable[[Iterator[tuple[Part, Any]]], Iterator[tuple[Part, Any]]]
+"""A trainer's wrapper around an iterator of parts, each of which comes with its loaded data."""
 
 
 class DividedLoader(PreparedLoader):
@@ -36,23 +37,31 @@ class DividedLoader(PreparedLoader):
         return self._begin(stage) if self.original.num_workers else self._begin_later(stage)
 
     def _begin_later(self, stage: Stage) -> Iterator[Any]:
+        """Yields the batches of an iteration that begins only when the script asks for the first one."""
         yield from self._begin(stage)
 
     def _begin(self, stage: Stage) -> Iterator[Any]:
+        """Begins an iteration now, and returns the iterator for the script."""
         iteration = self.loop.begin_iteration(self._generators.state())
+        parts: Iterator[tuple[Part, Any]]
         if iteration.epoch is None:  # An evaluation, or a look by one rank, gets whole batches.
-            return self.loop.iterations.hand_out(
-                iteration, stage((Part(1, 1), each) for each in self.original)
-            )
-        return self.loop.iterations.hand_out(
-            iteration, stage(self._parts(iteration, list(iteration.epoch.order)))
-        )
+            parts = ((Part(1, 1), each) for each in self.original)
+        else:
+            parts = self._parts(iteration, list(iteration.epoch.order))
+        return self.loop.iterations.hand_out(iteration, stage(parts))
 
     def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[Part, Any]]:
-        drawn: deque[Part] = deque()
+        """Starts the loader, and returns an iterator of this rank's parts, each with its loaded data.
+
+        Args:
+            shared: The random state from which all ranks draw the batches.
+        """
+        drawn: deque[Part] = deque()  # The parts whose data the loader has yet to yield.
         is_starting = True
 
         def own_indices(batches: Iterator[Any]) -> Iterator[list[Any]]:
+            # The batches that the loader prefetches as it starts are drawn inside the `continuing` below. Each later
+            # draw must enter the shared state by itself.
             later = self._generators.iterate(batches, shared)
             index = 0
             while (batch := next(batches if is_starting else later, None)) is not None:
@@ -74,6 +83,7 @@ class CollatingLoader(DividedLoader):
     def __init__(self, loader: DataLoader[Any], loop: DividedLoop) -> None:
         super().__init__(loader, loop)
         self._of_samples: Any = changed(loader, collate_fn=list, pin_memory=False)
+        """A copy of the script's loader that yields each batch as a list of samples."""
         if hasattr(self._of_samples, "state_dict") and hasattr(self._of_samples, "load_state_dict"):
             self.state_dict = self._of_samples.state_dict
             self.load_state_dict = self._of_samples.load_state_dict
@@ -85,6 +95,7 @@ class CollatingLoader(DividedLoader):
         return self._collated(iteration, self._generators.iterate(batches, shared))
 
     def _collated(self, iteration: Iteration, batches: Iterator[list[Any]]) -> Iterator[tuple[Part, Any]]:
+        """Yields this rank's part of each list of samples, with the collated data of that part."""
         checksum = ""
         is_pinned = self.original.pin_memory and torch.cuda.is_available()
         for index, samples in enumerate(batches):

@@ -33,21 +33,39 @@ from pushreduce.engine.step_clock import StepClock
 
 T = TypeVar("T")
 _NUM_RECENT_STEPS = 3
-"""The median of this many ignores a step that an evaluation has delayed."""
+"""The number of steps whose median time counts, so that a step that an evaluation has delayed does not."""
 _PARTS_OF_LOOP = (
     "each rank computes and logs the loss of its own part of a batch, which changes the model only if the loss "
     "compares samples, as in-batch negatives do, or draws random numbers"
 )
-"""A loop cannot be run again for a trial, so only its author knows whether this is a difference."""
+"""The clause that tells the user how a divided loop may differ from one machine's.
+
+A loop cannot be run again for a trial, so only its author knows whether this is a difference.
+"""
 
 
 class DividedLoop(DividedScript):
-    """One rank's side of a loop. The constructor is collective.
+    """The source of batches for a script's own loop. Every rank has one, and the constructor is collective.
+
+    For example, if rank 0 is three times as fast as rank 1, it gets 24 rows of a batch of 32, and rank 1 gets 8. Each
+    script computes the mean loss of its own rows. The step adds up the gradients with the weights 24/32 and 8/32, which
+    gives one machine's gradient. If the loss is a mean over tokens, the weights follow the tokens instead.
+
+    The script's actions arrive here in this order:
+
+    1. Iterating over the loader calls `begin_iteration`, in which the ranks agree on the order of the data.
+    2. The loader calls `cut` for each batch, perhaps far ahead of the script.
+    3. `loss.backward()` calls `run_pass`, which finds the weight of this rank's gradient.
+    4. `optimizer.step()` calls `take_step` and then `after_step`.
+
+    If the script skips a step that other ranks take, `SkippedSteps` calls `optimizer.step()` in its place. During that
+    call, `skipped.missed` is not None.
 
     Args:
         optimizer: The script's optimizer, whose `step` leads to `take_step`.
-        has_loader: Whether the parts come from a prepared loader. A sampler cannot see which the script holds.
-        is_strict: See `UnclearLoss`.
+        has_loader: Whether the parts come from a prepared loader. Otherwise they come from a sampler, which cannot see
+            which of them the script holds.
+        is_strict: Whether a loss that is an unmarked sum is an error. See `UnclearLoss`.
     """
 
     def __init__(
@@ -62,15 +80,18 @@ class DividedLoop(DividedScript):
         is_strict: bool,
     ) -> None:
         super().__init__(worker, clock, automatic, batch_size)
-        self._fewest_possible = 1 + has_batch_statistics(worker.model)
-        if self.ranks.size > 1 and batch_size < (needed := self._fewest_possible * self.ranks.size):
+        self._min_part_rows = 2 if has_batch_statistics(worker.model) else 1
+        """The rows of the smallest part that the script can compute at all."""
+        needed = self._min_part_rows * self.ranks.size
+        if self.ranks.size > 1 and batch_size < needed:
             raise UsageError(
                 f"each of the {self.ranks.size} ranks needs a part of every batch: raise batch_size from {batch_size} "
                 f"to {needed}, or use fewer ranks"
             )
-        if has_loader and batch_size >= 4 * self.ranks.size > 4:
-            self._fewest_possible = 2  # Code for one machine may squeeze or skip a batch of one sample.
+        if has_loader and self.ranks.size > 1 and batch_size >= 4 * self.ranks.size:
+            self._min_part_rows = 2  # Code for one machine may squeeze or skip a batch of one sample.
         self._earlier_workers = [each for each in workers_of(worker.coordinator) if each.has_stepped]
+        """The workers of optimizers that have trained before this loop, and are taken to have no part in it."""
         self._is_served = False
         """Whether other ranks take part in this step from inside a collective call."""
         worker.average_in_step()
@@ -87,10 +108,13 @@ class DividedLoop(DividedScript):
         self.num_rows = 0
         """The rows that this rank has trained on."""
         self._rows_of_step = 0.0
+        """This rank's rows per batch in the current step, by which its speed is measured."""
         self._samples_per_row = 0.0
-        self._vector_calls = worker.coordinator.num_vector_calls
-        # Under SyncBatchNorm, a rank's gradients also come from the others' losses.
+        """The samples that all ranks have counted in the first step, over the rows of a batch."""
+        self._vector_calls_at_start = worker.coordinator.num_vector_calls
+        """The collective calls on vectors before this iteration. More by the first pass show a coupled loss."""
         self._is_coupled = any(isinstance(each, nn.SyncBatchNorm) for each in worker.model.modules())
+        """Whether a rank's gradients also come from the other ranks' losses, as under SyncBatchNorm."""
         self._has_equal_parts = False
         self._choose_least_rows()
         worker.coordinator.callers.append(self)
@@ -100,6 +124,7 @@ class DividedLoop(DividedScript):
 
     @property
     def _other_workers(self) -> set[GuardedWorker]:
+        """The workers of the other optimizers that train in this loop, such as a GAN's second one."""
         return set(workers_of(self.worker.coordinator)) - {self.worker, *self._earlier_workers}
 
     @property
@@ -109,13 +134,15 @@ class DividedLoop(DividedScript):
 
     @property
     def _can_vary(self) -> bool:
-        has_spare_rows = self.batch_size // self.ranks.size > self._fewest_possible
+        """Whether the ranks' parts can become unequal."""
+        has_spare_rows = self.batch_size // self.ranks.size > self._min_part_rows
         return has_spare_rows and self.shares.follow_speeds and not self._has_equal_parts
 
     def _choose_least_rows(self) -> None:
+        """Decides whether the parts must be equal, and otherwise how small they may get."""
         self._has_equal_parts = self._is_coupled or self._has_other_mean
         fewest = fewest_rows(self.worker.model, self.batch_size // self.ranks.size)
-        self.give_each(sys.maxsize if self._has_equal_parts else max(fewest, self._fewest_possible))
+        self.give_each(sys.maxsize if self._has_equal_parts else max(fewest, self._min_part_rows))
 
     def share_metric(self, scheduler: object) -> object:
         """Returns a scheduler that decides alike on all ranks."""
@@ -126,19 +153,26 @@ class DividedLoop(DividedScript):
     # -- batches ----------------------------------------------------------------------------------------------------
 
     def begin_iteration(self, order: Any) -> Iteration:
-        """See `Iterations.begin`."""
+        """Begins an iteration over the loader, together with the other ranks if they begin one too.
+
+        Args:
+            order: The value that decides the order of the batches, such as a random state. Only rank 0's is used.
+        """
         iteration = self.iterations.begin(order, self.shares.num_drawn)
         if iteration is self.iterations.current:
-            self._vector_calls = self.worker.coordinator.num_vector_calls
+            self._vector_calls_at_start = self.worker.coordinator.num_vector_calls
             self.clock.begin_step()
         return iteration
 
     def cut(
         self, iteration: Iteration, index: int, batch: list[T], checksum: str = ""
     ) -> tuple[Part, list[T]]:
-        """Returns this rank's part of the batch with that index. A loader may call it far ahead of the script."""
+        """Returns this rank's part of an iteration's batch with that index, and the rows of that part.
+
+        A loader may call it far ahead of the script. Every rank gets all rows of a batch that is too small to divide.
+        """
         size = len(batch)
-        if size < self._fewest_possible * self.ranks.size:
+        if size < self._min_part_rows * self.ranks.size:
             return Part(size, size, self.ranks.size, checksum), batch
         if (epoch := iteration.epoch) is None:
             counts = list(self.shares.by_latest_speeds(size))
@@ -146,35 +180,40 @@ class DividedLoop(DividedScript):
             number = epoch.first_number + index
             counts = list(self.divide(size, number))
             if number == self.shares.first_timed_batch and not self._has_equal_parts:
-                self._vary(counts)
+                self._make_unequal(counts)
         rows = batch[self.own_rows(counts)]
         return Part(len(rows), size, 1, checksum), rows
 
-    def _vary(self, counts: list[int]) -> None:
-        """Makes equal parts unequal once, which reveals a loss that is a sum (`UnclearLoss`)."""
+    def _make_unequal(self, counts: list[int]) -> None:
+        """Changes nearly equal parts in place, such as [8, 8] to [9, 7].
+
+        This happens to one batch of a job, because only parts of two sizes reveal a loss that is a sum (`UnclearLoss`).
+        """
         if max(counts) - min(counts) <= 1:
             for rank in range(1, len(counts), 2):
-                if counts[rank] > self._fewest_possible:
+                if counts[rank] > self._min_part_rows:
                     counts[rank] -= 1
                     counts[rank - 1] += 1
 
     # -- passes and steps -------------------------------------------------------------------------------------------
 
     def run_pass(self, loss: torch.Tensor | None, run: RunPass) -> None:
-        """Runs one of the script's backward passes."""
+        """Runs one of the script's backward passes, and weighs it if it trains on a divided batch."""
         if self.iterations.current.epoch is None or self.iterations.is_alone or not self.iterations.may_train:
             run()
             return
         self.iterations.note_training()
         passes = self._passes
-        if not (self._events.num_steps or passes.count):
-            self._is_coupled |= self.worker.coordinator.num_vector_calls != self._vector_calls
+        is_first_pass_of_job = self._events.num_steps == 0 and passes.count == 0
+        if is_first_pass_of_job:
+            self._is_coupled |= self.worker.coordinator.num_vector_calls != self._vector_calls_at_start
             passes.mixes_gradients = self._is_coupled or self._has_other_mean
         if self.ranks.size == 1:
             run()
         elif self.is_exact:
             passes.run_exactly(loss, run, self.skipped.catch_up)
             if passes.mixes_gradients and passes.has_divisors:
+                # The loss has its weight already, so the other optimizers must not weigh the ranks again.
                 for each in self._other_workers:
                     each.equal_samples = self.batch_size // self.ranks.size
         else:
@@ -186,17 +225,19 @@ class DividedLoop(DividedScript):
             self._edits.after_pass(self._events.num_steps)
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        """Takes a step that the script has asked for, or one that `SkippedSteps` makes up for."""
         self._is_stepping = True
         self.iterations.note_training()
         if self.skipped.missed is None:
             count, weight, told = self._announce_step(num_samples, is_usable=is_usable)
         else:
             weight = self._passes.weight
-            counts = weight > 0 if self.is_exact else self._passes.count > 0
-            count = max(self._passes.num_rows, 1) if counts else 0
+            contributes = weight > 0 if self.is_exact else self._passes.count > 0
+            count = max(self._passes.num_rows, 1) if contributes else 0
             told = [self.skipped.missed]
         if not (count and self.worker.gradients):
             count = 0
+            # A rank without gradients must still clip the common gradient as the others do.
             limits = [each.clipping_limit for each in told if each.clipping_limit is not None]
             self.worker.clipping_limit = min(limits, default=self.worker.clipping_limit)
         if not self._events.num_steps:
@@ -210,65 +251,77 @@ class DividedLoop(DividedScript):
             self.step(count)
 
     def _announce_step(self, given: int | None, *, is_usable: bool) -> tuple[int, float, list[Announcement]]:
-        """Returns this rank's samples and weight, and the steps of all ranks if it has had to wait for those."""
+        """Tells the other ranks of this rank's step, and waits for their announcements only if it needs them.
+
+        Args:
+            given: The `num_samples` that the script has passed to `step`, if any.
+
+        Returns:
+            This rank's samples, the weight of its gradients, and the announcements that it knows, with its own first.
+        """
         if not self.has_loader:
             given = whole_number(given)
-        iteration = self.iterations.current
-        epoch = iteration.epoch
+        epoch = self.iterations.current.epoch
         passes = self._passes
         if not passes.count:  # The script may have set the gradients itself.
             passes.count_part()
         if self._events.num_passes:
             self._edits.before_step()
-        count = max(passes.num_rows, 1) if given is None else whole_number(given)
-        own = Announcement(
-            count if is_usable and self.worker.gradients else 0,
-            passes.num_rows,
-            passes.count,
-            self.worker.clipping_limit,
-            self._is_coupled,
-            iteration.num_requests,
-            passes.part.checksum,
-        )
+        own = self._describe_step(given, is_usable=is_usable)
         place = self._events.tell(Event.STEP, list(own))
-        is_weighed = passes.weight > 0 and (passes.has_divisors or given is None)
-        is_first = epoch is not None and not epoch.has_step
-        is_alone = self.has_loader and self.iterations.is_alone and self.iterations.may_train
+        # The script's own count overrides a weight that the passes have only guessed from the rows.
+        knows_weight = passes.weight > 0 and (passes.has_divisors or given is None)
+        is_first_of_epoch = epoch is not None and not epoch.has_step
         self._is_served = self.is_exact and self.skipped.num_taken > 0 and self._events.has_rank_in_call()
+        self._refuse_training_alone()
+        if own.num_samples and not is_first_of_epoch and (knows_weight or not self.is_exact):
+            return own.num_samples, passes.weight, [own]
+
+        told = [own, *(Announcement(*each) for each in self._events.hear(place).values())]
+        if is_first_of_epoch:
+            self.iterations.compare_first_steps(told)
+        if not passes.count and any(each.num_passes for each in told):
+            return 0, 0.0, told  # This rank's gradients are those of an earlier step.
+        begins_without_pass = epoch is not None and passes.count == 0 and self._events.num_steps == 0
+        if own.num_samples and begins_without_pass and given is None and len(told) > 1:
+            warnings.warn(
+                "the gradients do not come from backward(), so they are taken for a mean over this rank's samples: "
+                "make them a mean, and pass step() the num_samples that it is over",
+                stacklevel=1,
+            )
+        are_samples_rows = all(each.num_samples == each.num_rows for each in told)
+        if knows_weight or (passes.weight > 0 and passes.knows_part and are_samples_rows):
+            return own.num_samples, passes.weight, told
+        # If any rank has made a pass, those without one contribute nothing.
+        total = sum(each.num_samples for each in told if bool(each.num_passes) == bool(passes.count))
+        return own.num_samples, own.num_samples / (total or 1), told
+
+    def _describe_step(self, given: int | None, *, is_usable: bool) -> Announcement:
+        """Returns this rank's announcement. Its samples are its rows, unless the script has `given` a number."""
+        passes = self._passes
+        count = max(passes.num_rows, 1) if given is None else whole_number(given)
+        return Announcement(
+            num_samples=count if is_usable and self.worker.gradients else 0,
+            num_rows=passes.num_rows,
+            num_passes=passes.count,
+            clipping_limit=self.worker.clipping_limit,
+            is_coupled=self._is_coupled,
+            num_requests=self.iterations.current.num_requests,
+            checksum=passes.part.checksum,
+        )
+
+    def _refuse_training_alone(self) -> None:
+        """Raises CoordinationError if the other ranks are neither in this iteration nor serving this step."""
+        is_alone = self.has_loader and self.iterations.is_alone and self.iterations.may_train
         if is_alone and not self._is_served:
             raise CoordinationError(
                 f"rank {self.ranks.rank} trains on an iteration over the loader that the other ranks have not begun: "
                 "begin it outside any evaluation, and leave the loop by a count that all ranks share, such as "
                 "optimizer.global_samples"
             )
-        if own.num_samples and not is_first and (is_weighed or not self.is_exact):
-            return own.num_samples, passes.weight, [own]
-        told = [own, *(Announcement(*each) for each in self._events.hear(place).values())]
-        if is_first:
-            self.iterations.compare_first_steps(told)
-        if not passes.count and any(each.num_passes for each in told):
-            return 0, 0.0, told  # Its gradients are those of an earlier step.
-        if (
-            own.num_samples
-            and epoch
-            and not (passes.count or self._events.num_steps)
-            and given is None
-            and len(told) > 1
-        ):
-            warnings.warn(
-                "the gradients do not come from backward(), so they are taken for a mean over this rank's samples: "
-                "make them a mean, and pass step() the num_samples that it is over",
-                stacklevel=1,
-            )
-        is_weighed |= (
-            passes.weight > 0
-            and passes.knows_part
-            and all(each.num_samples == each.num_rows for each in told)
-        )
-        total = sum(each.num_samples for each in told if bool(each.num_passes) == bool(passes.count))
-        return own.num_samples, passes.weight if is_weighed else own.num_samples / (total or 1), told
 
     def _before_first_step(self, told: list[Announcement]) -> None:
+        """Learns from the first announcements what the script counts, and whether the parts must be equal."""
         self._samples_per_row = max(sum(each.num_samples for each in told), 1) / self.batch_size
         self._is_coupled = any(each.is_coupled for each in told)
         if self._is_coupled and self.shares.follow_speeds and not self._has_equal_parts:
@@ -279,6 +332,7 @@ class DividedLoop(DividedScript):
             self.skipped.find_schedulers()
 
     def after_step(self) -> None:
+        """Counts the step and its time, and clears the passes for the next one."""
         events = self._events
         events.num_steps += 1
         events.num_passes = 0
@@ -301,30 +355,39 @@ class DividedLoop(DividedScript):
         self._is_stepping = False
 
     def _add_time(self) -> None:
+        """Gives `shares` the time of this step, smoothed by the median of the recent ones."""
         if rows := self._rows_of_step:
             self._seconds_per_row.append(max(self.clock.last_seconds, 1e-9) / rows)
             self.shares.add_times(rows, rows * median_low(self._seconds_per_row), 0.0)
 
     def _first_batch_after(self, number: int, num_steps: int) -> int:
-        """The batches of a step are divided alike, because they get one weight if only `num_samples` tells it."""
+        """Rounds a batch's number up to the start of a step, and returns the number `num_steps` steps after that.
+
+        If steps begin at the batches 0, 4, 8 and so on, batch 5 and one step give 12. A division may change only at
+        such a batch, because the batches of a step get one weight if only `num_samples` tells it.
+        """
         per_step = self._passes.count or 1
         first = self.iterations.current.epoch.first_number if self.iterations.current.epoch else number
-        return number + (first - number) % per_step + num_steps * per_step
+        start_of_step = number + (first - number) % per_step
+        return start_of_step + num_steps * per_step
 
     # -- collective calls -------------------------------------------------------------------------------------------
 
     def before_call(self) -> None:
+        """Takes the steps that this rank has missed at the end of its last iteration."""
         self.iterations.confirm()
         if self.skipped.may_be_behind and not self._is_stepping and self.skipped.missed is None:
             self.iterations.end()
 
     def entering_call(self) -> None:
+        """Tells the other ranks that this one enters a collective call. The coordinator calls it."""
         if not self.worker.is_closed:  # A later optimizer may have taken its place.
             self.skipped.note_schedule()
             self._edits.at_call()
             self._events.tell_of_call()
 
     def at_drain(self) -> None:
+        """Brings this rank's counts and its loader level with the rank that has got furthest."""
         self.iterations.warn_if_unused()
         self.iterations.drop(self.skipped.level_after_drain())
         self.settle_at(self._events.num_steps)
@@ -337,7 +400,7 @@ class DividedLoop(DividedScript):
 
 
 def whole_number(num_samples: int | None) -> int:
-    """Returns the argument of `step`, or raises UsageError."""
+    """Returns the `num_samples` of `step` as an int. Raises UsageError if it is missing or has a fraction."""
     if num_samples is None:
         raise UsageError(
             "the ranks' parts of a batch differ in size, and a sampler cannot see which one the script holds: call "

@@ -11,7 +11,7 @@ from torch import nn
 from pushreduce.engine.worker import Worker
 
 _ROUNDING = 0.02
-"""Rounding in bfloat16 may change the binary logarithm of a norm this much."""
+"""The amount by which rounding in bfloat16 may change the binary logarithm of a norm."""
 
 
 class GradientEdits:
@@ -21,9 +21,12 @@ class GradientEdits:
         self._worker = worker
         self._norms: dict[nn.Parameter, torch.Tensor] = {}
         self._has_called = False
+        """Whether the script has made a collective call since its last backward pass."""
         self._first_exponent: float | None = None
+        """The binary logarithm of the factor by which the script is expected to scale its gradients."""
 
     def after_pass(self, step: int) -> None:
+        """Records the gradients' norms after a backward pass of the steps 0, 1, 3, 7, 15 and so on."""
         self._has_called = False
         is_checked = (step + 1).bit_count() == 1  # The check waits for a GPU, so it gets rarer.
         self._norms = (
@@ -31,16 +34,20 @@ class GradientEdits:
         )
 
     def at_call(self) -> None:
-        """A script that makes a collective call after its pass may scale by a value of all ranks."""
+        """Notes a collective call. The script may then scale by a new factor, which all ranks may share."""
         self._has_called = True
 
     def before_step(self) -> None:
-        """A constant factor is the same for a part as for the whole batch. A loss scale is a power of two."""
+        """Warns if the norms have changed since the last pass, except by a constant times a power of two.
+
+        A constant factor is the same for a part as for the whole batch, and a power of two may be a loss scale.
+        """
         before = self._norms
         self._norms = {}
         now = self._read_norms() if before else {}
         factors = (float(now[each] / norm) for each, norm in before.items() if each in now)
-        if not (exponents := [math.log2(each) for each in factors if 0 < each < math.inf]):
+        exponents = [math.log2(each) for each in factors if 0 < each < math.inf]
+        if not exponents:
             return
         if self._first_exponent is None or self._has_called:
             self._first_exponent = exponents[0]
@@ -53,9 +60,11 @@ class GradientEdits:
             )
 
     def _read_norms(self) -> dict[nn.Parameter, torch.Tensor]:
-        gradients = ((each, each.grad) for each in self._worker.parameters)
-        return {
-            each: torch.linalg.vector_norm(its.detach(), dtype=torch.promote_types(its.dtype, torch.float32))
-            for each, its in gradients
-            if its is not None and not its.is_sparse
-        }
+        """Returns the norm of each dense gradient, in at least single precision."""
+        norms = {}
+        for parameter in self._worker.parameters:
+            gradient = parameter.grad
+            if gradient is not None and not gradient.is_sparse:
+                dtype = torch.promote_types(gradient.dtype, torch.float32)
+                norms[parameter] = torch.linalg.vector_norm(gradient.detach(), dtype=dtype)
+        return norms

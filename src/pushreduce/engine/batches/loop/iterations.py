@@ -7,7 +7,7 @@ import traceback
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import nn
@@ -24,8 +24,20 @@ from pushreduce.engine.membership.description import short_hash
 
 T = TypeVar("T")
 _PATIENCE_SECONDS = 5.0
+"""How long rank 0 waits for the others to begin the first iteration, before it goes on without their answers."""
 _MAX_SKIPPED_AT_START = 64
-"""A script that skips more is finding its place after a resume, and should not wait for the others at each batch."""
+"""The number of requests before an epoch's first pass at which a rank checks whether it has missed a step.
+
+A script that skips more is finding its place after a resume, and should not wait for the others at each batch.
+"""
+
+
+class _Start(NamedTuple):
+    """What a rank tells the others when it begins an iteration. See `Epoch` for the first two fields."""
+
+    order: Any
+    first_number: int
+    stack_checksum: str
 
 
 @dataclass
@@ -37,14 +49,17 @@ class Epoch:
     first_number: int
     """The number of its first batch for `Shares`."""
     is_same_loop: bool
-    """Whether all have begun it from the same line. Otherwise some may only be looking at it."""
+    """Whether all ranks have begun the epoch from the same line. Otherwise some may only be looking at it."""
     counts_batches: bool
     """Whether all ranks ask for their batches at the same places in the loop."""
     num_counted: int = 0
     """The requests for batches that `LoopEvents.num_batches` includes."""
     num_to_drop: int = 0
+    """The number of coming batches that this rank leaves out, because the others have trained on them already."""
     is_trained: bool = False
+    """Whether this rank has begun to train on the epoch."""
     has_step: bool = False
+    """Whether this rank has completed a step in the epoch."""
 
 
 @dataclass
@@ -53,16 +68,28 @@ class Iteration:
 
     epoch: Epoch | None
     num_requests: int = 0
+    """How often the script has asked the iterator for a batch."""
     is_open: bool = False
+    """Whether the script has started the iterator, and has neither exhausted nor discarded it."""
     thread: int = field(default_factory=threading.get_ident)
 
 
 class Iterations:
     """One rank's iterations, and the batch that its script holds.
 
+    A script does not say whether it iterates to train, or only to look at some batches, as `next(iter(loader))` does.
+    So an iteration is in one of these states:
+
+    - Alone (`epoch` is None): the script evaluates, or not all ranks have begun an iteration here.
+    - Unconfirmed: rank 0 has waited in vain for the others before the first epoch, and assumes that they will follow.
+      `confirm` makes the iteration either alone or shared.
+    - Shared: all ranks have begun it and divide its batches, but it may still be a look.
+    - Trained (`epoch.is_trained`): `note_training` has seen a pass or a step. From now on, a request for a batch
+      without a step may mean that the script has skipped one, which `SkippedSteps` repairs.
+
     Args:
-        weigher: Runs the backward passes on those batches.
-        has_loader: See `DividedLoop`.
+        weigher: Runs the backward passes on the batches.
+        has_loader: Whether the batches come from a prepared loader, and not from a sampler.
     """
 
     def __init__(
@@ -85,25 +112,33 @@ class Iterations:
         self._thread = threading.get_ident()
         self._forward_hook: RemovableHandle | None = None
         self._has_completed = False
-        self._unconfirmed: tuple[Place, list[Any]] | None = None
+        """Whether the script has gone through a whole epoch."""
+        self._unconfirmed: tuple[Place, _Start] | None = None
+        """The place and the value of the event whose answers `begin` has gone on without."""
         self.current = Iteration(None)
         """The iteration whose batch the script holds."""
         self.is_alone = False
-        """Whether that is over, and the script's last batch is from an iteration without the other ranks."""
+        """Whether the script got its last batch from an iteration without the other ranks, outside any shared one."""
 
     @property
     def may_train(self) -> bool:
+        """Whether the script can take steps, which it cannot after `close()` or inside `consensus()`."""
         return not (self._worker.is_closed or self._worker.is_in_consensus)
 
     def begin(self, order: Any, num_drawn: int) -> Iteration:
-        """Finds out whether the other ranks begin an iteration too, and if so takes rank 0's `order`."""
+        """Returns a new iteration, which is shared if the other ranks begin one too.
+
+        Args:
+            order: The value that decides the order of the batches. Only rank 0's is used.
+            num_drawn: The number of batches that have been divided so far. Only rank 0's is used.
+        """
         is_evaluation = self._has_loader and is_evaluating(self._worker.model)
         if is_evaluation or not self.may_train:
             return Iteration(None)
         self.confirm()
         self.end()
-        own = [order if self._ranks.rank == 0 else None, num_drawn, _checksum_of_stack()]
-        place = self._events.tell(Event.ITERATION, own)
+        own = _Start(order if self._ranks.rank == 0 else None, num_drawn, _checksum_of_stack())
+        place = self._events.tell(Event.ITERATION, list(own))
         last = self.current.epoch
         # While a script sets up, rank 0 may look at a batch while the others wait for it in an unknown way.
         if (
@@ -136,19 +171,22 @@ class Iterations:
             self.current = Iteration(None)
             self.is_alone = True
 
-    def _hear_all(self, place: Place, own: list[Any]) -> dict[int, list[Any]]:
+    def _hear_all(self, place: Place, own: _Start) -> dict[int, _Start]:
         """Returns the values of all ranks if they all begin an iteration at this place, and otherwise none."""
-        told = self._events.hear(place) | {self._ranks.rank: own}
+        told = {rank: _Start(*each) for rank, each in self._events.hear(place).items()}
+        told[self._ranks.rank] = own
         if len(told) < self._ranks.size:
             return {}
         self._events.count_iteration()
         return told
 
-    def _epoch_of(self, told: dict[int, list[Any]]) -> Epoch:
-        order, first_number, stack = told[0]
-        is_same_loop = sum(its == stack for *_, its in told.values()) == self._ranks.size
+    def _epoch_of(self, told: dict[int, _Start]) -> Epoch:
+        """Returns the epoch that rank 0 has announced, given the announcements by rank."""
+        of_rank_0 = told[0]
+        stacks = [each.stack_checksum for each in told.values()]
+        is_same_loop = stacks.count(of_rank_0.stack_checksum) == self._ranks.size
         counts_batches = self._has_loader and threading.get_ident() == self._thread
-        return Epoch(order, first_number, is_same_loop, counts_batches)
+        return Epoch(of_rank_0.order, of_rank_0.first_number, is_same_loop, counts_batches)
 
     def end(self) -> None:
         """Takes the steps that this rank has missed in an iteration that is over."""
@@ -159,7 +197,7 @@ class Iterations:
             self._skipped.catch_up(has_ended=True)
 
     def hand_out(self, iteration: Iteration, parts: Iterator[tuple[Part, T]]) -> Iterator[T]:
-        """Yields the batches to the script."""
+        """Yields the batches to the script, and records each request and the part that the script then holds."""
         outer = self.current
         outer_part = self._passes.part
         iteration.is_open = True
@@ -170,7 +208,7 @@ class Iterations:
         try:
             self._request(iteration)
             for part, batch in parts:
-                epoch = iteration.epoch
+                epoch = iteration.epoch  # `confirm` may have removed it since the last batch.
                 if epoch is not None and epoch.num_to_drop:
                     epoch.num_to_drop -= 1
                     continue
@@ -192,7 +230,7 @@ class Iterations:
             self.remove_forward_hook()
 
     def _request(self, iteration: Iteration) -> None:
-        """Runs when the script asks for a batch, and so is done with the last one."""
+        """Counts the script's request for a batch, which shows that it is done with the last one."""
         iteration.num_requests += 1
         epoch = iteration.epoch
         if epoch is None or not epoch.counts_batches or not self.may_train:
@@ -204,6 +242,7 @@ class Iterations:
             self._request_before_training(iteration, epoch)
 
     def _request_before_training(self, iteration: Iteration, epoch: Epoch) -> None:
+        """Handles a request in an epoch without training so far, whose batches the script skips or only looks at."""
         if iteration.num_requests == 1:
             return
         if epoch.is_same_loop and iteration.num_requests <= _MAX_SKIPPED_AT_START:
@@ -213,6 +252,7 @@ class Iterations:
             self._forward_hook = nn.modules.module.register_module_forward_pre_hook(self._before_forward)
 
     def note_training(self) -> None:
+        """Records that the script trains on the current iteration, which is thus no look."""
         self.confirm()
         if (epoch := self.current.epoch) is not None:
             if not epoch.is_trained and self._skipped.missed is None:
@@ -222,11 +262,13 @@ class Iterations:
             self._count_requests(self.current, epoch)
 
     def _count_requests(self, iteration: Iteration, epoch: Epoch) -> None:
+        """Advances this rank's place in the loop by the requests that have not been counted yet."""
         if epoch.counts_batches and iteration.num_requests != epoch.num_counted:
             self._events.count_batches(iteration.num_requests - epoch.num_counted)
             epoch.num_counted = iteration.num_requests
 
     def _before_forward(self, module: nn.Module, _: object) -> None:
+        """Takes the missed steps before the model's first forward pass in training. It is a hook on all modules."""
         if torch.compiler.is_compiling() or not (torch.is_grad_enabled() and module.training):
             return
         if not set(module.parameters()).isdisjoint(self._worker.parameters):
@@ -239,7 +281,10 @@ class Iterations:
             self._forward_hook = None
 
     def compare_first_steps(self, told: list[Announcement]) -> None:
-        """Checks an epoch's order, and finds out whether the loaders of a sampler draw equally far ahead."""
+        """Compares the ranks' first steps of an epoch, and raises UsageError if their batches differ.
+
+        With a sampler, it also finds out whether the ranks' loaders draw ahead, and whether they do so equally far.
+        """
         iteration = self.current
         epoch = iteration.epoch
         assert epoch is not None
@@ -279,4 +324,5 @@ class Iterations:
 
 
 def _checksum_of_stack() -> str:
+    """Returns a checksum of the call stack, which is equal on ranks that have come here through the same lines."""
     return short_hash([(frame.f_code.co_name, line) for frame, line in traceback.walk_stack(None)])

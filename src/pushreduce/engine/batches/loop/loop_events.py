@@ -21,10 +21,15 @@ class Event(IntEnum):
     """What a rank is about to do. Between two backward passes, the events come in this order."""
 
     CALL = 0
+    """The rank enters a collective call."""
     NEXT_BATCH = 1
+    """The rank moves on from a batch, and asks whether it has missed a step."""
     ITERATION = 2
+    """The rank begins an iteration over a loader."""
     BACKWARD = 3
+    """The rank runs a backward pass. The event's value is its `Divisors`."""
     STEP = 4
+    """The rank takes a step. The event's value is its `Announcement`."""
 
 
 class Place(NamedTuple):
@@ -33,22 +38,34 @@ class Place(NamedTuple):
     num_calls: int
     num_iterations: int = 0
     has_ended: bool = False
+    """Whether the rank has left its iteration. That sorts after all batches of the iteration."""
     num_batches: int = 0
     num_steps: int = 0
     is_step: bool = False
-    """A step follows all passes, of which the ranks may make different numbers."""
+    """Whether the event is a step. That sorts after all passes, of which the ranks may make different numbers."""
     num_passes: int = 0
     event: int = int(Event.CALL)
 
 
 class _Message(NamedTuple):
+    """An event of another rank, with the positions of that rank's schedulers."""
+
     place: Place
     value: Any
     schedule: dict[str, int]
 
 
 class LoopEvents:
-    """One rank's place in the loop, and the events of the others. The constructor is collective."""
+    """One rank's place in the loop, and the events of the others. The constructor is collective.
+
+    A rank calls `tell` for each event, and then `hear` if it needs the others' values. It has an inbox for each other
+    rank, from which it drops the events that it has passed. The first remaining event is that rank's answer:
+
+    - There is none: the rank has not got here yet, so `hear` waits.
+    - It is at the same place: the rank does the same, and `hear` returns its value.
+    - It is at a later place: the rank has skipped this event, and `hear` leaves it out.
+    - It is at an earlier place: it is a step that this rank has yet to take, and `missed_step` returns its value.
+    """
 
     def __init__(self, worker: GuardedWorker) -> None:
         self._worker = worker
@@ -70,7 +87,8 @@ class LoopEvents:
     def tell(self, event: Event, value: Any = None) -> Place:
         """Sends an event without waiting, and returns its place."""
         is_step = event is Event.STEP
-        self.has_ended &= event < Event.BACKWARD
+        if event in (Event.BACKWARD, Event.STEP):
+            self.has_ended = False
         place = Place(
             self._num_calls,
             self._num_iterations,
@@ -91,6 +109,7 @@ class LoopEvents:
         self._send(Place(self._num_calls), None)
 
     def count_batches(self, count: int) -> None:
+        """Advances this rank's place by `count` batches."""
         self.num_batches += count
         self.num_passes = 0
 
@@ -108,9 +127,11 @@ class LoopEvents:
         return {rank: each.value for rank, each in self._next_messages().items() if each.place == place}
 
     def is_answered_within(self, place: Place, seconds: float) -> bool:
+        """Waits at most so many seconds for the answers to an event, and returns whether they have come."""
         return self._ranks.wait_until(lambda: self._is_answered(place), seconds)
 
     def _is_answered(self, place: Place) -> bool:
+        """Returns whether a wait can end: all ranks have answered, this one has missed a step, or one is exiting."""
         self._read_up_to(place)
         return (
             all(self._inboxes.values()) or self.missed_step(place) is not None or shutdown.has_exiting_rank()
@@ -129,6 +150,7 @@ class LoopEvents:
         return [each.schedule for each in self._next_messages().values()]
 
     def _next_messages(self) -> dict[int, _Message]:
+        """Returns the first event of each inbox that has one, by its sender."""
         return {rank: inbox[0] for rank, inbox in self._inboxes.items() if inbox}
 
     def _send(self, place: Place, value: Any) -> None:
@@ -137,13 +159,16 @@ class LoopEvents:
             self._read_up_to(place)
 
     def _read_up_to(self, place: Place) -> None:
-        """Drops the events before a place, except for steps that this rank has yet to take."""
-        for sender, data in self._direct.take_arrived(self._topic) if self._direct else ():
+        """Receives new events, and drops those before a place, except for steps that this rank has yet to take."""
+        arrived = self._direct.take_arrived(self._topic) if self._direct else ()
+        for sender, data in arrived:
             if sender in self._inboxes:
                 its_place, value, schedule = self._ranks.deserialise(data)
                 self._inboxes[sender].append(_Message(Place(*its_place), value, schedule))
         for inbox in self._inboxes.values():
-            while inbox and inbox[0].place < place:
-                if inbox[0].place.is_step and inbox[0].place.num_steps >= self.num_steps:
+            while inbox:
+                oldest = inbox[0].place
+                is_untaken_step = oldest.is_step and oldest.num_steps >= self.num_steps
+                if oldest >= place or is_untaken_step:
                     break
                 inbox.popleft()

@@ -25,30 +25,46 @@ from pushreduce.engine.batches.weighing import (
 from pushreduce.engine.worker import Worker
 
 _MAX_AHEAD = 1024
-"""No script reads more batches ahead."""
+"""The largest number of batches that a script is assumed to read ahead."""
 _MAX_COPIED_BYTES = 1 << 28
-"""A second set of gradients may take this much memory. A larger model's pass is long beside a link's latency."""
+"""The memory that a second set of gradients may take, so that a pass can run before its weight is known.
+
+A larger model waits for the weight instead. That costs little, because its pass is long beside a link's latency.
+"""
 
 
 class Passes:
-    """The passes of a rank that weighs them by itself, for a local step. See `UnclearLoss` for `is_strict`."""
+    """Counts the backward passes and the rows of a step, and weighs the passes without asking other ranks.
+
+    The loader calls `hand_out` for each part. For each pass, the loop calls `run_locally`, raises `count`, and calls
+    `count_part`. It calls `clear` once for each step.
+
+    Args:
+        is_strict: Whether a loss that is an unmarked sum is an error. See `UnclearLoss`.
+    """
 
     def __init__(self, worker: Worker, *, is_strict: bool) -> None:
         self._worker = worker
         self.unclear = UnclearLoss(is_strict=is_strict)
         self._uncounted: deque[Part] = deque(maxlen=_MAX_AHEAD)
+        """The parts that the script has got, and whose rows no step has counted yet."""
         self.part = Part(1, 1)
         """The part that the script has got last."""
         self._is_divided = False
+        """Whether any part so far has been smaller than its batch."""
         self.loss_scale = 1.0
+        """The factor by which a `GradScaler` has scaled the last loss."""
         self.clear()
 
     def clear(self) -> None:
         """Begins a new step."""
         self.count = 0
+        """The number of backward passes in this step."""
         self.num_rows = 0
+        """The rows that this rank has trained on in this step."""
 
     def hand_out(self, part: Part) -> None:
+        """Records that the script gets a part."""
         self.part = part
         self._uncounted.append(part)
         self._is_divided |= part.num_rows < part.rows_of_batch
@@ -62,17 +78,23 @@ class Passes:
             self._uncounted.pop()
 
     def count_part(self) -> None:
-        """Counts each part once, also if the script reads ahead or makes several passes over one."""
+        """Adds the rows of the newest uncounted part to the step.
+
+        Each part thus counts once, also if the script reads ahead or makes several passes over one.
+        """
         if self._uncounted:
             part = self._uncounted.pop()
             rank = self._worker.algorithm.communicator.rank
-            self.num_rows += len(range(part.num_rows)[rank % part.num_copies :: part.num_copies])
+            # Ranks that compute the same rows count them in turns, so that the job counts each row once.
+            self.num_rows += len(range(rank % part.num_copies, part.num_rows, part.num_copies))
 
     def run_locally(self, loss: torch.Tensor | None, run: RunPass) -> None:
+        """Runs a pass for a local step, in which this rank's gradient stands for that of the whole batch."""
         terms = self._read(loss)
         self._run_with(local_weights(terms, self.part), terms, loss, run)
 
     def _read(self, loss: torch.Tensor | None) -> list[Term]:
+        """Returns the terms of a loss. It also records the loss scale, and checks for an unmarked sum."""
         terms, self.loss_scale = read_loss(loss)
         if self._is_divided:
             self.unclear.add_pass(terms)
@@ -81,6 +103,7 @@ class Passes:
     def _run_with(
         self, weights: Sequence[float], terms: Sequence[Term], loss: torch.Tensor | None, run: RunPass
     ) -> None:
+        """Runs a pass with a weight for each term. A loss of None cannot be hooked, and counts as one term."""
         if loss is None:
             add_gradients(gradients_of_pass(self._worker.parameters, run), weights[0])
             return
@@ -91,16 +114,22 @@ class Passes:
 class DividedPasses(Passes):
     """The passes of ranks that tell each other their divisors, so that the step has one machine's gradient.
 
-    `.grad` holds this rank's term of that gradient divided by `weight`. It thus has the usual magnitude, and a step
-    with a single pass needs no further arithmetic.
+    `.grad` holds this rank's contribution to that gradient divided by `weight`. It thus has the usual magnitude, and a
+    step with a single pass needs no further arithmetic.
+
+    For example, a rank has 50 % of the tokens of a step's first batch, and 25 % of the second. The first pass sets
+    `weight` to 0.5 and leaves its gradient as it is. The second adds its gradient times 0.25 / 0.5. The step then
+    multiplies the sum by 0.5.
     """
 
     def __init__(self, worker: Worker, events: LoopEvents, *, is_strict: bool) -> None:
         super().__init__(worker, is_strict=is_strict)
         self._events = events
         self._exact = ExactWeights()
-        self._of_others: dict[int, Divisors] = {}
+        self._divisors_by_rank: dict[int, Divisors] = {}
+        """The other ranks' latest divisors for the current batch."""
         self._own_values: list[float] = []
+        """This rank's divisors in its last pass."""
         self.may_read_ahead = False
         """Whether the script has got several batches of a prepared loader before its first pass over them."""
         self.knows_part = True
@@ -111,17 +140,24 @@ class DividedPasses(Passes):
     def clear(self) -> None:
         super().clear()
         self.weight = 0.0
+        """The factor by which the step must multiply `.grad`. It is 0 until a pass has been weighed."""
         self.has_divisors = False
         """Whether the weights have come from the loss itself."""
 
     def run_exactly(self, loss: torch.Tensor | None, run: RunPass, catch_up: Callable[[], None]) -> None:
-        """Runs a pass. `catch_up` takes the steps that the other ranks have taken without this one."""
+        """Runs a pass with the weights that this rank's part has in the whole batch.
+
+        If possible, the pass runs first and its gradients are weighed afterwards, which hides the link's latency.
+
+        Args:
+            catch_up: Takes the steps that the other ranks have taken without this one.
+        """
         terms = self._read(loss)
         own = self._exact.describe(terms, self.part.num_rows)
         place = self._events.tell(Event.BACKWARD, list(own))
         is_large = sum(each.numel() * each.itemsize for each in self._worker.gradients) > _MAX_COPIED_BYTES
-        needs_weights = len(terms) > 1 or is_large or self.mixes_gradients
-        if needs_weights and (weights := self._weights(place, terms, own)):
+        needs_weights_first = len(terms) > 1 or is_large or self.mixes_gradients
+        if needs_weights_first and (weights := self._weights(place, terms, own)):
             self._run_with(weights, terms, loss, run)
             return
         # The others' divisors arrive during the pass.
@@ -132,16 +168,20 @@ class DividedPasses(Passes):
         add_gradients(gradients, weights[0])
 
     def _weights(self, place: Place, terms: Sequence[Term], own: Divisors) -> list[float]:
-        """Returns the terms' weights over `weight`, or none if the other ranks still wait in an earlier step."""
+        """Waits for the other ranks' divisors, and returns each term's weight divided by `weight`.
+
+        The result is empty if the others still wait in an earlier step, which this rank must take first.
+        """
         told = self._events.hear(place)
         if self._events.missed_step(place) is not None:
             return []
-        if not place.num_passes or not all(map(math.isclose, own.values, self._own_values)):
-            self._of_others = {}
+        continues_batch = place.num_passes > 0 and all(map(math.isclose, own.values, self._own_values))
+        if not continues_batch:
+            self._divisors_by_rank = {}
         self._own_values = own.values
         # A rank with a smaller part may need fewer micro-batches for it, which all have the same divisors.
-        self._of_others |= {rank: Divisors(*each) for rank, each in told.items()}
-        others = self._of_others.values()
+        self._divisors_by_rank |= {rank: Divisors(*each) for rank, each in told.items()}
+        others = self._divisors_by_rank.values()
         part = self.part if self.knows_part else self.part._replace(num_copies=1)
         weights = self._exact.of_terms(terms, part, own, others)
         known = [each for each in weights if each is not None]
@@ -152,14 +192,19 @@ class DividedPasses(Passes):
                 "loss = pushreduce.mark_loss(loss, len(inputs))",
                 stacklevel=1,
             )
+        # A term without a weight gets the part's share of the rows, or else another term's weight or an equal share.
         if self.knows_part:
-            usual = own.num_rows / (own.num_rows + sum(each.num_rows for each in others if any(each.values)))
+            rows_of_others = sum(each.num_rows for each in others if any(each.values))
+            default = own.num_rows / (own.num_rows + rows_of_others)
         else:
-            usual = next((each for each in known if each < 1), 1 / (1 + len(others)))
-        complete = [usual if each is None else each for each in weights]
+            default = next((each for each in known if each < 1), 1 / (1 + len(others)))
+        return self._relative_to_step([default if each is None else each for each in weights])
+
+    def _relative_to_step(self, weights: Sequence[float]) -> list[float]:
+        """Returns the weights divided by `weight`, which it chooses in the first pass of a step."""
         if self.mixes_gradients:
             self.weight = 1 / self._worker.algorithm.communicator.size
-        self.weight = self.weight or max(complete) or 1.0
+        self.weight = self.weight or max(weights) or 1.0
         return [
-            1.0 if math.isclose(each, self.weight, rel_tol=1e-14) else each / self.weight for each in complete
+            1.0 if math.isclose(each, self.weight, rel_tol=1e-14) else each / self.weight for each in weights
         ]

@@ -20,24 +20,43 @@ from pushreduce.engine.guards.worker import GuardedWorker
 
 _NUM_RECENT_STEPS = 3
 _NUM_WATCHED_STEPS = 16
+_MAX_SKIPPED_SHARE = 0.75
+"""The share of the watched steps that a script may skip without a warning."""
 _OUT_OF_PHASE = [False, True] * 5
-"""A rank that leaves out every second of so many steps, each after a backward pass, counts its batches differently."""
+"""The pattern of rejected steps that shows that the ranks accumulate gradients out of phase.
+
+If one rank steps after the even batches and another after the odd ones, each seems to reject every second step.
+"""
 
 
 class Announcement(NamedTuple):
     """What a rank tells the others when it takes a step."""
 
     num_samples: int
+    """The samples that the rank's gradients stand for, or 0 if it has no usable gradients."""
     num_rows: int
     num_passes: int
     clipping_limit: float | None
     is_coupled: bool
+    """Whether the rank's gradients also come from the other ranks' losses, as under SyncBatchNorm."""
     num_requests: int
+    """How often the rank has asked its current iterator for a batch."""
     checksum: str
+    """The checksum of the rank's last batch."""
 
 
 class SkippedSteps:
     """The repair of a rank's weights and schedulers after a `continue` in its loop.
+
+    Suppose that only rank 1 finds a loss that is not finite, and skips its step:
+
+    1. Rank 0 announces its step, in which it needs rank 1.
+    2. Rank 1's script asks for the next batch. `leave_batch` sees that a step was due, and calls `catch_up`.
+    3. `catch_up` finds rank 0's announcement, and calls `optimizer.step()` in place of the script.
+    4. It asks again, and advances the schedulers to the positions in rank 0's answer.
+
+    If all ranks skip a step, none announces it, and nothing is repaired. A step is *rejected* if the script skips it
+    after the backward pass. This rank's gradients then do not count.
 
     Args:
         optimizer: The script's optimizer. Its `step` finds the others' announcement in `missed`.
@@ -55,20 +74,27 @@ class SkippedSteps:
         self._events = events
         self._passes = passes
         self.missed: Announcement | None = None
+        """Another rank's announcement of the step that is being repaired, or None outside a repair."""
         self.num_taken = 0
+        """The number of steps by which the script's own count lags, because they were taken in its place."""
         self._were_skipped: deque[bool] = deque(maxlen=_NUM_WATCHED_STEPS)
         self.may_be_behind = False
         """Whether steps have been taken since the ranks have last compared them at the end of an iteration."""
         self.schedulers: dict[str, Any] = {}
+        """The schedulers to repair, under names that are the same on all ranks."""
         self._batches_at_step = 0
+        """The value of `LoopEvents.num_batches` at the last step."""
         self._batches_by_step = deque([0], _NUM_RECENT_STEPS)
+        """The number of batches that the script has accumulated for each of its recent steps."""
         self._were_rejected: deque[bool] = deque(maxlen=len(_OUT_OF_PHASE))
 
     def count_step(self) -> None:
+        """Records a step of the script or a repaired one, and warns if most are repaired."""
         self.may_be_behind = True
-        self.num_taken += self.missed is not None
+        if self.missed is not None:
+            self.num_taken += 1
         self._were_skipped.append(self.missed is not None)
-        if sum(self._were_skipped) > 0.75 * _NUM_WATCHED_STEPS:
+        if sum(self._were_skipped) > _MAX_SKIPPED_SHARE * _NUM_WATCHED_STEPS:
             warnings.warn(
                 f"rank {self._worker.coordinator.communicator.rank} skips most of its batches, so their samples are "
                 "lost: remove any test of a batch's size, because a rank gets only a part",
@@ -80,14 +106,14 @@ class SkippedSteps:
             self._batches_at_step = self._events.num_batches
 
     def leave_batch(self) -> None:
-        """Runs when a script that is training asks for its next batch."""
-        since_step = self._events.num_batches - self._batches_at_step
+        """Counts a training script's request for its next batch, and catches up if it may have skipped a step."""
+        batches_since_step = self._events.num_batches - self._batches_at_step
         has_pass = self._events.num_passes > 0
         self._events.count_batches(1)
-        if not since_step:
+        if not batches_since_step:
             self.note_schedule()
         # Asking makes a rank wait for the others, so it does not ask while it accumulates as usual.
-        elif not has_pass or since_step >= min(self._batches_by_step):
+        elif not has_pass or batches_since_step >= min(self._batches_by_step):
             self.catch_up(has_rejected=has_pass)
 
     def catch_up(self, *, has_ended: bool = False, has_rejected: bool = False) -> None:
@@ -108,10 +134,13 @@ class SkippedSteps:
             if (missed := events.missed_step(place)) is None:
                 break
             self._take_missed_step(Announcement(*missed), has_rejected=has_rejected)
-            self._batches_at_step = place.num_batches - (not has_ended)
-        self.may_be_behind &= not has_ended
+            # Inside an iteration, the place already counts the batch that follows the step.
+            self._batches_at_step = place.num_batches if has_ended else place.num_batches - 1
+        if has_ended:
+            self.may_be_behind = False
 
     def _take_missed_step(self, missed: Announcement, *, has_rejected: bool) -> None:
+        """Calls the optimizer's `step` in place of the script, with this rank's gradients if they are usable."""
         self._were_rejected.append(has_rejected)
         if list(self._were_rejected) == _OUT_OF_PHASE:
             raise CoordinationError(
@@ -132,11 +161,19 @@ class SkippedSteps:
             self._optimizer.zero_grad()
 
     def level_after_drain(self) -> int:
-        """Counts the steps that this rank has served inside a call, and returns their batches. It is collective."""
+        """Advances this rank's counts and schedulers to those of the furthest rank. It is collective.
+
+        A rank that waits in a collective call takes part in the others' steps, but its loop does not count them.
+
+        Returns:
+            The number of batches by which the others have got ahead in such steps.
+        """
         events = self._events
         own = events.num_batches, events.num_steps, events.schedule
-        *counts, schedules = zip(*self._worker.coordinator.communicator.allgather(own), strict=True)
-        num_batches, num_steps = map(max, counts)
+        told = self._worker.coordinator.communicator.allgather(own)
+        batches_by_rank, steps_by_rank, schedules = zip(*told, strict=True)
+        num_batches = max(batches_by_rank)
+        num_steps = max(steps_by_rank)
         if num_steps == events.num_steps:
             return 0
         num_passed: int = num_batches - events.num_batches
@@ -152,12 +189,15 @@ class SkippedSteps:
             self.schedulers[str(len(self.schedulers))] = each
 
     def find_schedulers(self) -> None:
+        """Searches for the optimizer's schedulers, for a script that has passed none to `prepare`."""
         wrapped = self._worker.optimizer
         self.schedulers = schedulers_of([self._optimizer, wrapped, *parts_of(wrapped)])
 
     def note_schedule(self) -> None:
+        """Records the schedulers' positions, which the following events carry to the other ranks."""
         self._events.schedule = {name: position_of(each) for name, each in self.schedulers.items()}
 
     def _follow_schedules(self, schedules: list[dict[str, int]]) -> None:
+        """Advances each scheduler to the furthest position that it has in any of the ranks' schedules."""
         for name, scheduler in self.schedulers.items():
             advance_to(scheduler, max((each.get(name, 0) for each in schedules), default=0))
