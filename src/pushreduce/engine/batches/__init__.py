@@ -8,6 +8,7 @@ forward and backward pass computes. There are two policies:
 | `divided.py` | Take equal steps, and divide every batch by their speeds | `loop/divided_loop.py` |
 | `queued.py` | Take unequal steps, and are assigned their batches from a queue | `queued_loop.py` |
 
-`loader.py` connects a script's `DataLoader` to either. A trainer whose ranks all have the micro-batches of each
-step uses `micro_batches.py`.
+`script.py` chooses the source for a `DistributedOptimizer`, and `source.py` is the interface between the two.
+`loader.py` connects a script's `DataLoader` to either policy. A trainer whose ranks all have the micro-batches of
+each step uses `micro_batches.py`.
 """

@@ -19,7 +19,7 @@ from pushreduce.algorithms.base.batch_queue import interleave
 _COST_OF_PASS = 0.1
 """The assumed fixed cost of a pass, as a share of a mean micro-batch. It prevents cuts that would gain little."""
 _MIN_GAIN = 1.01
-"""A swap must speed up the later of its two ranks by this factor."""
+"""The factor by which a swap must speed up the later of its two ranks."""
 
 
 class _Swap(NamedTuple):
@@ -42,6 +42,7 @@ class _Load:
 
     def __init__(self, rows: Counter[int], row_sizes: Sequence[int], cost_of_pass: int) -> None:
         self._rows = rows
+        """The rank's number of rows by micro-batch. It belongs to the `Assignment`, and swaps change it in place."""
         self._row_sizes = row_sizes
         self._cost_of_pass = cost_of_pass
         self._num_rows = rows.total()
@@ -54,16 +55,17 @@ class _Load:
     def relieve_with(self, partner: _Load) -> bool:
         """Makes the best swap with a rank that finishes earlier, and returns whether any was worth making."""
 
-        def later_after(swap: _Swap, spare_rows: int = 0) -> float:
+        def worst_cost(swap: _Swap, spare_rows: int = 0) -> float:
+            """Returns the cost per row of whichever rank finishes later after the swap."""
             own = self._cost_after(swap) / (self._num_rows + spare_rows)
-            its = partner._cost_after(swap.of_partner()) / (partner._num_rows + spare_rows)
-            return max(own, its)
+            of_partner = partner._cost_after(swap.of_partner()) / (partner._num_rows + spare_rows)
+            return max(own, of_partner)
 
         # A rank may have time for almost one more row than it has got, and a swap must do no harm in that case either.
         limit = max(each._cost / (each._num_rows + 1) for each in (self, partner))
-        harmless = (each for each in self._swaps_with(partner) if later_after(each, spare_rows=1) <= limit)
-        best = min(harmless, key=later_after, default=None)
-        if best is None or _MIN_GAIN * later_after(best) >= self.cost_per_row():
+        harmless = (each for each in self._swaps_with(partner) if worst_cost(each, spare_rows=1) <= limit)
+        best = min(harmless, key=worst_cost, default=None)
+        if best is None or _MIN_GAIN * worst_cost(best) >= self.cost_per_row():
             return False
         self._apply(best)
         partner._apply(best.of_partner())
@@ -83,6 +85,7 @@ class _Load:
                 yield _Swap(given, taken, needed)
 
     def _cost_after(self, swap: _Swap) -> int:
+        """Returns this rank's cost after a swap, which may add a pass and may save one."""
         cost = self._cost + swap.num_rows * (self._row_sizes[swap.taken] - self._row_sizes[swap.given])
         if swap.taken not in self._rows:
             cost += self._cost_of_pass
@@ -101,12 +104,16 @@ class _Load:
 class Assignment:
     """The rows that each rank computes of each micro-batch of a step.
 
-    At first, the ranks take turns on micro-batches that stay whole. Of others they get consecutive rows, which needs
-    the fewest cuts.
+    The constructor makes a first assignment, which `balance` may improve:
+
+    - If all micro-batches stay whole, the ranks take turns. With `num_rows=[1, 1, 1, 1]` and `counts=[2, 2]`, rank 0
+      gets the micro-batches 0 and 2, and rank 1 gets 1 and 3.
+    - Otherwise each rank gets consecutive rows, which needs the fewest cuts. With `num_rows=[4, 4]` and
+      `counts=[5, 3]`, rank 0 gets micro-batch 0 and the first row of micro-batch 1. Rank 1 gets the other three rows.
 
     Args:
         num_rows: The rows of each micro-batch. One that stays whole counts as one row.
-        counts: The rows of each rank, which have the same sum.
+        counts: The rows of each rank. Their sum is that of `num_rows`.
     """
 
     def __init__(self, num_rows: Sequence[int], counts: Sequence[int]) -> None:
@@ -150,4 +157,5 @@ class Assignment:
 
 
 def _size_of(rows: Counter[int], row_sizes: Sequence[int]) -> int:
+    """Returns the total size of a rank's rows, given their number in each micro-batch."""
     return sum(count * row_sizes[number] for number, count in rows.items())

@@ -34,7 +34,16 @@ def differences_of_layers(model: nn.Module) -> tuple[str, ...]:
 
 
 class DividedBatches:
-    """One rank's side of the policy, for `train`, loops and trainers. See `Shares` for the arguments."""
+    """Divides each batch among the ranks, and takes this rank's steps. `train`, loops and trainers all use it.
+
+    For example, if rank 0 is three times as fast as rank 1, `divide(32)` returns (24, 8) on both. `own_rows` turns that
+    into `slice(0, 24)` on rank 0 and `slice(24, 32)` on rank 1. Each computes its rows, and calls `step`.
+
+    Args:
+        batch_size: The rows of a typical batch, for all ranks together.
+        min_rows: The size of the smallest part. A rank gets at least this many rows, or none.
+        wait: Waits for an exchange of speeds. See `Shares`.
+    """
 
     def __init__(
         self,
@@ -87,7 +96,14 @@ class DividedBatches:
 
 
 class DividedScript(DividedBatches, BatchSource):
-    """The policy in a script, whose algorithm `auto` may replace, and whose ranks may stop at different steps."""
+    """The base of the sources that divide the batches of a user's script.
+
+    It tells `auto` about the job, and tells the user what differs from training on one machine. It also keeps the
+    exchange of speeds from hanging if the script stops at different steps on different ranks.
+
+    Args:
+        automatic: The object that chooses the algorithm for `auto`, or None if the script has named an algorithm.
+    """
 
     worker: GuardedWorker
 
@@ -113,7 +129,8 @@ class DividedScript(DividedBatches, BatchSource):
         """Changes the rows that every rank computes at least. All ranks call it before the same batch.
 
         Args:
-            computed_rows: See `Job`.
+            least: The rows that even the slowest rank gets. A value as large as the batch gives equal parts.
+            computed_rows: The rows that all ranks together compute for a batch, if several compute the same ones.
         """
         self.shares.least = least
         if self._automatic is not None:
@@ -122,7 +139,10 @@ class DividedScript(DividedBatches, BatchSource):
             )
 
     def note_difference(self, clause: str) -> None:
-        """Tells the user of something that is not as on one machine. If `auto` has yet to choose, its line does."""
+        """Tells the user once of something that is not as on one machine.
+
+        If `auto` has yet to choose, the clause is printed later, with its choice.
+        """
         if clause in self._differences:
             return
         self._differences.append(clause)
@@ -132,7 +152,11 @@ class DividedScript(DividedBatches, BatchSource):
             self._say(f"unlike on one machine, {clause}")
 
     def rely_on_trials(self, trial_batches: float) -> None:
-        """Makes `auto` count the cost of trials (see `Job`), and say that its promise rests on them."""
+        """Tells `auto` that only trials have shown the division to be exact, so that it says so and counts their cost.
+
+        Args:
+            trial_batches: What every rank computes in all trials of the job together, in whole batches.
+        """
         if self._automatic is not None:
             self._automatic.describe(rests_on_trials=True, trial_batches=trial_batches)
 
@@ -141,6 +165,7 @@ class DividedScript(DividedBatches, BatchSource):
 
     @property
     def _awaits_choice(self) -> bool:
+        """Whether `auto` has yet to make its final choice."""
         return self._automatic is not None and not self._automatic.is_final
 
     def note_inexact_value(self, name: str) -> None:
@@ -163,16 +188,19 @@ class DividedScript(DividedBatches, BatchSource):
             self._automatic.describe(num_steps=num_steps)
 
     def announce_equal_parts(self) -> None:
+        """Tells the user that collective calls keep the parts from following the ranks' speeds."""
         self._say(
             "the ranks compute equal parts of each batch, because the model or its loss makes collective calls: "
             "remove those to let a fast host compute more"
         )
 
     def _say(self, notice: str) -> None:
+        """Prints a notice on rank 0 of a job with several ranks."""
         if self.ranks.rank == 0 and self.ranks.size > 1:
             say(f"pushreduce: {notice}")
 
     def _wait_for_speeds(self, handle: Handle) -> None:
+        """Waits for an exchange of speeds. Raises CoordinationError if a rank has stopped too early to take part."""
         coordinator = self.worker.coordinator
         self.ranks.wait_until(lambda: handle.done() or bool(coordinator.left_behind()))
         if not handle.done() and (who := coordinator.left_behind()):
@@ -183,13 +211,18 @@ class DividedScript(DividedBatches, BatchSource):
 
     def at_drain(self) -> None:
         """Completes the exchange of speeds, unless a rank has taken fewer steps and so may not have begun it."""
-        if self.shares.follow_speeds and len(set(self.ranks.allgather(self.shares.num_steps))) == 1:
+        if not self.shares.follow_speeds:
+            return
+        steps_by_rank = self.ranks.allgather(self.shares.num_steps)
+        if len(set(steps_by_rank)) == 1:
             self.shares.settle()
 
     def close(self) -> None:
+        """Prints the differences that `auto` has not got to print, and completes all exchanges of speeds."""
         if self._awaits_choice and self._differences:
             self._say(f"unlike on one machine, {'; '.join(self._differences)}")
-        self.settle_at(max(self.worker.coordinator.meet("close()", self.shares.num_steps)))
+        steps_by_rank = self.worker.coordinator.meet("close()", self.shares.num_steps)
+        self.settle_at(max(steps_by_rank))
 
     def settle_at(self, num_steps: int) -> None:
         """Completes the exchanges of speeds up to that step. A rank that has stopped early still owes its times."""

@@ -28,7 +28,7 @@ from pushreduce.engine.membership.description import describe_samples, describe_
 
 _NUM_MEASURED_BATCHES = 32
 NUM_WARM_UP_STEPS = 4
-"""A script may take fewer steps than this on made-up data."""
+"""The number of steps without the prepared loader that causes a warning. Fewer may be a warm-up on made-up data."""
 UNUSED_LOADER = (
     "the script trains without the loader that prepare() has returned, so every rank computes all samples: write "
     "loader = optimizer.prepare(loader)"
@@ -38,8 +38,11 @@ UNUSED_LOADER = (
 class PreparedLoader(ABC):
     """A loader of this rank's parts. Its length and its other attributes are those of one machine's loader.
 
+    A subclass decides which indices this rank gets, and `_load` loads them through a copy of the script's loader.
+
     Args:
-        salt: Unless it is 0, it sets this rank's augmentations apart, since the script seeds all ranks alike.
+        salt: A number that is added to this rank's seeds, or 0 to leave them alone. The script seeds all ranks alike,
+            so without it all parts would get the same augmentations.
     """
 
     def __init__(self, loader: DataLoader[Any], salt: int) -> None:
@@ -48,9 +51,10 @@ class PreparedLoader(ABC):
         self._generators = Generators(loader)
         self._indices = _Indices(loader)
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        self._of_indices = changed(loader, **{name: self._indices})
+        self._own_loader = changed(loader, **{name: self._indices})
+        """The copy of the script's loader that takes its batches from `_indices`."""
         if salt:
-            self._of_indices.worker_init_fn = partial(_start_process, salt, loader.worker_init_fn)
+            self._own_loader.worker_init_fn = partial(_start_process, salt, loader.worker_init_fn)
 
     @abstractmethod
     def __iter__(self) -> Iterator[Any]: ...
@@ -62,50 +66,61 @@ class PreparedLoader(ABC):
         return True  # A stream has no length.
 
     def __getattr__(self, name: str) -> Any:
+        # `self.original` would recurse while it is not set, as during a copy.
         return getattr(vars(self).get("original"), name)
 
     def __setattr__(self, name: str, value: object) -> None:
+        """Sets a public attribute of the script's loader on that loader and its copy, and any other on this object."""
         if name.startswith("_") or name not in vars(vars(self).get("original", object)):
             super().__setattr__(name, value)
         else:
             setattr(self.original, name, value)
-            setattr(self._of_indices, name, value)
+            setattr(self._own_loader, name, value)
 
     def _load(self, indices: Callable[[], Iterator[list[Any]]]) -> Iterator[Any]:
         """Starts to load the batches with these indices, in the way of the script's loader and with its processes."""
         self._salt_gpu()
         if not self._salt or self.original.num_workers:
             self._indices.begin = indices
-            return iter(self._of_indices)
+            return iter(self._own_loader)
+        # This process loads the samples itself, so the first batch must show which generators the data set uses.
         before: State = []
 
         def noting_state(batches: Iterator[list[Any]]) -> Iterator[list[Any]]:
             for each in batches:
-                before[:] = before or self._generators.state()
+                if not before:
+                    before.extend(self._generators.state())
                 yield each
 
         self._indices.begin = lambda: noting_state(indices())
-        return self._salting(iter(self._of_indices), before)
+        return self._salting(iter(self._own_loader), before)
 
     def _salt_gpu(self) -> None:
-        """Keeps the parts from all getting the same dropout and noise. On a CPU, unequal parts see to that."""
+        """Reseeds the GPU, so that the parts get different dropout and noise. On a CPU, unequal parts see to that."""
         if self._salt and torch.cuda.is_initialized():
-            torch.cuda.manual_seed(zlib.crc32(torch.cuda.get_rng_state().numpy().tobytes()) + self._salt)
+            state = torch.cuda.get_rng_state().numpy().tobytes()
+            torch.cuda.manual_seed(zlib.crc32(state) + self._salt)
 
     def _salting(self, batches: Iterator[Any], before: State) -> Iterator[Any]:
-        """Reseeds the generators that the first batch has used. The script may rely on the others being alike."""
+        """Yields the batches, and reseeds the global generators that loading the first one has used.
+
+        The other generators stay as they are, because the script may rely on their being alike on all ranks.
+
+        Args:
+            before: The generators' state just before the first batch is loaded. Drawing that batch fills it in.
+        """
         for first in islice(batches, 1):
-            reseed(
-                self._salt, [old != new for old, new in zip(before, self._generators.state(), strict=False)]
-            )
+            were_used = [old != new for old, new in zip(before, self._generators.state(), strict=False)]
+            reseed(self._salt, were_used)
             yield first
         yield from batches
 
 
-def _start_process(salt: int, of_script: Callable[[int], None] | None, index: int) -> None:
+def _start_process(salt: int, init_of_script: Callable[[int], None] | None, index: int) -> None:
+    """Salts the seeds of one of a loader's processes, and then runs the script's own `worker_init_fn`."""
     reseed(salt)
-    if of_script is not None:
-        of_script(index)
+    if init_of_script is not None:
+        init_of_script(index)
 
 
 class _Indices:
@@ -114,6 +129,7 @@ class _Indices:
     def __init__(self, loader: DataLoader[Any]) -> None:
         self._loader = loader
         self.begin: Callable[[], Iterator[list[Any]]] = lambda: iter(())
+        """The function that returns the batches of the next iteration, as lists of indices."""
 
     def __iter__(self) -> Iterator[list[Any]]:
         return self.begin()
@@ -139,7 +155,10 @@ def is_stream(loader: DataLoader[Any]) -> bool:
 
 
 def reads_whole_batches(loader: DataLoader[Any]) -> bool:
-    """A stream has no indices, and a loader with a state must see one machine's batches in order to save its place."""
+    """Returns whether every rank must read all samples of each batch, and not only those of its part.
+
+    A stream has no indices, and a loader with a state must see one machine's batches in order to save its place.
+    """
     return is_stream(loader) or (hasattr(loader, "state_dict") and loader.batch_sampler is not None)
 
 
@@ -149,7 +168,7 @@ def batch_sampler_of(loader: DataLoader[Any]) -> Iterable[Any]:
 
 
 def batch_size_of(loader: DataLoader[Any]) -> int:
-    """Returns the rows of a typical batch."""
+    """Returns the loader's batch size, or else the rows of the largest of its first batches."""
     sampler = batch_sampler_of(loader)
     if isinstance(size := getattr(sampler, "batch_size", None), int):
         return size
@@ -182,6 +201,7 @@ def describe_data(loader: DataLoader[Any]) -> dict[str, str]:
 
 
 def _describe_in_process(_: object) -> dict[str, str]:
+    """Returns a checksum of some samples. It poses as a `collate_fn` in order to run in a loader's process."""
     process = get_worker_info()
     assert process is not None
     return describe_samples(process.dataset)
@@ -221,11 +241,11 @@ def describe_loader(loader: object) -> dict[str, object]:
             "the loader has a DistributedSampler, but the ranks divide the batches of one machine: replace it by "
             "shuffle=True, and give the batch size of all ranks together"
         )
+    relevant_workers = loader.num_workers if reads_whole_batches(loader) else 0
     return {
         "the batch size": batch_size_of(loader),
         "the number of samples": len(loader.dataset) if isinstance(loader.dataset, Sized) else 0,
         "the split of the data": describe_split(loader.dataset),
         "the training data": describe_data(loader),
-        "num_workers, which decides the batches of this loader,": loader.num_workers
-        * reads_whole_batches(loader),
+        "num_workers, which decides the batches of this loader,": relevant_workers,
     }

@@ -4,6 +4,9 @@ One machine's term is S / d, for a sum S over the batch and a divisor d, such as
 the sum of the class weights. Both add up over the parts, so the term is the sum over the ranks of
 (d_r / d) x (S_r / d_r). A rank's gradient therefore needs the weight d_r / d.
 
+For example, `cross_entropy(logits, labels) + 0.1 * errors.mean()` with 30 labels and 8 errors has two terms. The first
+has the divisor 30. The second has the divisor 8 and the multiplier 0.1.
+
 Only the few scalar nodes between the loss and its reductions are visited.
 """
 
@@ -22,14 +25,16 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.uncompiled import uncompiled
 
 _MARK = "pushreduce"
+"""The key under which `mark_loss` stores its divisor in a node's metadata."""
 _LINEAR = frozenset(
     "Add Alias Clone Expand NanToNum Neg Rsub Squeeze Stack Sub ToCopy Unsqueeze View Where".split()
 )
+"""The operations that pass their inputs on as terms, without changing a divisor."""
 _PENALTIES = ("AccumulateGrad", "LinalgVectorNorm", "Norm")
-"""Such a term usually depends on the weights alone, so that any weights that add up to 1 are right."""
+"""The operations that usually make a term of the parameters alone, for which any weights with a sum of 1 are right."""
+# These are torch's codes for the `reduction` of a loss function.
 _MEAN = 1
 _SUM = 2
-"""The codes of a loss function's `reduction`."""
 _REDUCTIONS = {"Mean": _MEAN, "Sum": _SUM, "Nansum": _SUM}
 
 
@@ -53,7 +58,8 @@ def mark_loss(loss: torch.Tensor, divisor: float | torch.Tensor | Literal["sum"]
     Returns:
         The same value, to be used in place of `loss`.
     """
-    if divisor != "sum" if isinstance(divisor, str) else not divisor >= 0:
+    is_valid = (divisor == "sum") if isinstance(divisor, str) else (divisor >= 0)
+    if not is_valid:
         raise UsageError(f'mark_loss() got {divisor!r}: pass "sum", or the number of samples or tokens')
     if loss.numel() != 1:
         raise UsageError(
@@ -67,6 +73,8 @@ def mark_loss(loss: torch.Tensor, divisor: float | torch.Tensor | Literal["sum"]
 
 
 class Kind(Enum):
+    """What the graph shows about the divisor of a term."""
+
     COUNTED = auto()
     """The divisor is known to be a count of the data."""
     DIVIDED = auto()
@@ -74,8 +82,9 @@ class Kind(Enum):
     REDUCED = auto()
     """The term is a mean or a sum, but perhaps over features or weights. Its divisor may be a constant."""
     SUM = auto()
-    """The script has marked it as a sum over the samples."""
+    """The script has marked the term as a sum over the samples."""
     UNKNOWN = auto()
+    """The term comes from an operation that does not show how it was reduced."""
 
 
 @dataclass(frozen=True)
@@ -87,10 +96,11 @@ class Term:
     divisors: tuple[float, ...] = ()
     multiplier: float = 1.0
     operation: str = ""
-    """The name of the operation that has made it `UNKNOWN`."""
+    """The name of the operation that has made the term `UNKNOWN`."""
     parent: Any = None
+    """The autograd node that has the term as an input, or None if the term is the root of the graph."""
     index: int = 0
-    """The term is the input with this index of that node."""
+    """The term's position among the inputs of `parent`."""
 
     @property
     def divisor(self) -> float:
@@ -103,13 +113,17 @@ class Term:
 
     @property
     def is_of_weights(self) -> bool:
-        """Whether it has one number for each element of the only parameter that it depends on, as a penalty does."""
-        node = self.parent and self.parent.next_functions[self.index][0]
-        while node and len(children := {each for each, _ in node.next_functions if each}) == 1:
+        """Whether the term depends on one parameter only, and has a number for each element, as a penalty does."""
+        node: Any = _inputs_of(self.parent)[self.index] if self.parent else None
+        while node:
+            children = {each for each in _inputs_of(node) if each}
+            if len(children) != 1:
+                break
             (node,) = children
         return hasattr(node, "variable") and node.variable.numel() == self.size
 
     def over(self, divisor: float | torch.Tensor) -> Term:
+        """Returns this term with a further divisor. A divisor that the script has as a tensor makes it `DIVIDED`."""
         kind = self.kind if _is_python_number(divisor) else Kind.DIVIDED
         return replace(self, kind=kind, divisors=(*self.divisors, float(divisor)))
 
@@ -128,7 +142,10 @@ def read_loss(loss: torch.Tensor | None) -> tuple[list[Term], float]:
 
 
 def _loss_scale(root: Any) -> float:
-    """The ranks' scales differ after an overflow, and must not pass for their counts."""
+    """Returns a `GradScaler`'s factor, or 1. It shows as a last multiplication by a tensor that is a power of two.
+
+    The ranks' scales differ after an overflow, and must not pass for their counts.
+    """
     factor = _constant_of(root) if _operation_of(root) == "Mul" else None
     if factor is None or _is_python_number(factor) or not factor.is_floating_point():
         return 1.0
@@ -137,7 +154,10 @@ def _loss_scale(root: Any) -> float:
 
 
 def _terms_below(root: Any, start: Term) -> Iterator[Term]:
-    """It does not recurse, because a loop over a sequence may add up thousands of terms."""
+    """Yields the terms of the graph below `root`, each with the factors on the path to it and those of `start`.
+
+    It does not recurse, because a loop over a sequence may add up thousands of terms.
+    """
     pending = [(root, start)]
     expanded = set()
     while pending:
@@ -147,15 +167,20 @@ def _terms_below(root: Any, start: Term) -> Iterator[Term]:
             yield term
         elif node not in expanded:
             expanded.add(node)
-            for index, (child, _) in enumerate(node.next_functions):
+            for index, child in enumerate(_inputs_of(node)):
                 if child is not None:
                     pending.append((child, replace(term, parent=node, index=index)))
 
 
 def _read_node(node: Any, above: Term) -> tuple[Term, bool]:
-    """Returns the term with this node's operation, and whether that is its reduction over the batch."""
+    """Applies a node's operation to the term that has been read `above` it, on the path from the loss.
+
+    Returns:
+        The new term, and whether it is complete. If it is not, the node's inputs must be read too.
+    """
     operation = _operation_of(node)
-    if isinstance(mark := node.metadata.get(_MARK), str):
+    mark = node.metadata.get(_MARK)
+    if isinstance(mark, str):
         return replace(above, kind=Kind.SUM), True
     if mark is not None:
         return replace(above.over(mark), kind=Kind.COUNTED), True
@@ -177,38 +202,54 @@ def _read_node(node: Any, above: Term) -> tuple[Term, bool]:
 
 
 def _read_reductions(node: Any, above: Term) -> tuple[Term, bool]:
-    """Reads a chain such as `sum(0).mean()`, of which any link may reduce over the batch."""
+    """Works like `_read_node` for a chain such as `sum(0).mean()`, of which any link may reduce over the batch."""
     shape = torch_private.shape_of_input(node)
-    child = node.next_functions[0][0]
+    child = _first_input_of(node)
     term = _reduced(above, _REDUCTIONS[_operation_of(node)], math.prod(shape))
     if not shape or (len(shape) == 1 and _operation_of(child) == "Stack"):  # Its inputs are terms themselves.
         return term, False
     while _operation_of(child) in _REDUCTIONS and (size := math.prod(shape)):
         shape = torch_private.shape_of_input(child)
         term = _reduced(term, _REDUCTIONS[_operation_of(child)], math.prod(shape) // size)
-        child = child.next_functions[0][0]
+        child = _first_input_of(child)
     return term, True
 
 
 def _reduced(above: Term, reduction: int, size: int) -> Term:
+    """Returns the term with a further sum or mean over `size` numbers."""
     term = replace(above, size=above.size * size)
     return term.over(size) if reduction == _MEAN else term
 
 
+def _inputs_of(node: Any) -> list[Any]:
+    """Returns the nodes that have made a node's inputs, with None for an input that needs no gradient."""
+    return [child for child, _ in node.next_functions]
+
+
+def _first_input_of(node: Any) -> Any:
+    return _inputs_of(node)[0]
+
+
 def _operation_of(node: Any) -> str:
-    return str(node.name()).rpartition("::")[2].partition("Backward")[0]
+    """Returns the name of a node's operation, such as "Mean" for a `MeanBackward0`."""
+    _, _, name = str(node.name()).rpartition("::")
+    operation, _, _ = name.partition("Backward")
+    return operation
 
 
 def _constant_of(node: Any) -> Any:
     """Returns the factor of a product or the divisor of a quotient, if that needs no gradient."""
-    first, *others = (child for child, _ in node.next_functions)
+    first, *others = _inputs_of(node)
     if not any(others):
         return torch_private.saved_by(node, "other")
     return torch_private.saved_by(node, "self") if first is None and _operation_of(node) == "Mul" else None
 
 
 def _is_python_number(value: float | torch.Tensor) -> bool:
-    """Autograd saves such a number as a tensor, which shows its origin only by not widening another type."""
+    """Returns whether the script has written a value as a Python number, and not as a tensor.
+
+    Autograd saves such a number as a tensor, which shows its origin only by not widening another type.
+    """
     if not isinstance(value, torch.Tensor):
         return True
     narrow = torch.float16 if value.is_floating_point() else torch.int8

@@ -26,34 +26,46 @@ from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.step_clock import StepClock
 
 _UNEVEN_RATIO = 1.5
-"""Micro-batches count as uneven if the largest of the first few is this many times the smallest."""
+"""The ratio of the largest to the smallest of the first micro-batches above which they count as uneven."""
 _NUM_FIRST_SIZES = 16
 
 
 class WholeMicroBatches(DividedScript):
-    """A source whose rows are whole micro-batches. All ranks call `accumulate` once before each step."""
+    """A source that divides the micro-batches of each step among the ranks.
+
+    Before each step, all ranks call one of two methods once. Suppose that a step has 4 micro-batches of 8 samples:
+
+    - For `accumulate`, a row is a whole micro-batch. Two ranks with speeds of 3 : 1 compute 3 of them and 1.
+    - For `accumulate_rows`, a row may be a sample. Two ranks with speeds of 7 : 1 compute 28 samples and 4, so one
+      micro-batch is cut.
+
+    The parts follow the ranks' speeds, unless the passes make collective calls (`communicates`) or the trainer has
+    called `repeat_everywhere`. Both last for the rest of the job.
+    """
 
     def __init__(
         self, worker: GuardedWorker, clock: StepClock, automatic: AutomaticChoice | None, batch_size: int
     ) -> None:
         super().__init__(worker, clock, automatic, batch_size)
         # The ranks' running statistics are averaged with equal weights, so none may be outdated.
-        self._least = int(has_batch_statistics(worker.model))
+        self._least = 1 if has_batch_statistics(worker.model) else 0
         self.communicates: bool | None = None
         """Whether the passes make collective calls, so that all ranks need equal parts. It is None at first."""
         self.is_repeated_everywhere = False
         """Whether every rank computes all micro-batches."""
         self._num_samples = 1
+        """The samples that this rank counts for the coming step."""
         self._num_passes = 0
-        """The passes of all ranks in the first step with equal parts. Some may be the same on all."""
+        """The passes of all ranks together, including repeated ones, in the first step that needs equal parts."""
         self._shares_of_step: list[float] = []
         self._used: list[nn.Parameter] = []
         """The parameters that got a gradient from this rank's last micro-batch."""
         self._seen_rows = 0
+        """The rows of all ranks in all steps so far."""
         self._seen_size = 0
-        """The total size of the `_seen_rows`, which are those of all ranks in all steps so far."""
+        """The total size of the `_seen_rows`, for example in tokens."""
         self._paid_size = 0.0
-        """Their size if all rows of a step were as long as those of its busiest rank."""
+        """The size that the `_seen_rows` would have if all rows of a step were as long as those of its busiest rank."""
         self._checksum_of_sizes = 0
         """A checksum of the sizes of all micro-batches since the ranks last compared them."""
         self._have_batches_differed = False
@@ -78,8 +90,9 @@ class WholeMicroBatches(DividedScript):
         """Works like `accumulate`, for micro-batches that may be cut or differ in size.
 
         Args:
-            num_rows, row_sizes: See `Assignment`. They must be positive. If the sizes may differ between the ranks,
-                call `note_sizes` and `have_same_batches`.
+            num_rows: The rows of each micro-batch. One that must stay whole counts as one row.
+            row_sizes: The size of a row of each micro-batch, with its padding. Both lists must be positive. If the
+                sizes may differ between the ranks, call `note_sizes` and `have_same_batches`.
             run: Runs the passes for some rows of the micro-batch with this index.
         """
         if not self.is_repeated_everywhere:
@@ -102,10 +115,14 @@ class WholeMicroBatches(DividedScript):
             self._first_sizes += sizes
 
     def have_same_batches(self, description: str) -> bool:
-        """Compares the noted sizes and a description of a micro-batch, and names a difference. It is collective."""
+        """Returns whether all ranks have the same noted sizes and the same description of a micro-batch.
+
+        It is collective, and tells the user if they differ.
+        """
         own = description, self._checksum_of_sizes
         self._checksum_of_sizes = 0
-        are_same = len(set(self.worker.coordinator.meet("the comparison of batches", own))) == 1
+        told = self.worker.coordinator.meet("the comparison of batches", own)
+        are_same = len(set(told)) == 1
         if not are_same:
             self._note_different_batches()
         # All ranks must give `auto` the same facts, so only compared sizes count.
@@ -121,6 +138,7 @@ class WholeMicroBatches(DividedScript):
         )
 
     def close(self) -> None:
+        """Compares the sizes that have been noted since the last comparison, and closes the source."""
         told = self.worker.coordinator.meet("close()", (self.shares.num_steps, self._checksum_of_sizes))
         num_steps, checksums = zip(*told, strict=True)
         if len(set(num_steps)) == 1 and len(set(checksums)) > 1:
@@ -156,8 +174,8 @@ class WholeMicroBatches(DividedScript):
         run: Callable[[int, range], object],
         factor: float,
     ) -> None:
+        """Divides a step's rows, runs and times this rank's passes, and prepares the gradients for the step."""
         worker = self.worker
-        size = self.ranks.size
         count = sum(num_rows)
         if self.communicates or self.is_repeated_everywhere:
             self._num_passes = self._num_passes or count
@@ -184,16 +202,34 @@ class WholeMicroBatches(DividedScript):
             worker.early_average.before_accumulating()  # After an overflow, no step has used the last mean.
         if not self.communicates:
             self.shares.end_step()
+        self._scale_gradients(counts, factor)
+        worker.average_gradients()
+        self._ensure_gradients()
+
+    def _scale_gradients(self, counts: Sequence[int], factor: float) -> None:
+        """Scales the sum over this rank's passes, and records the samples and shares for `take_step`.
+
+        Args:
+            counts: Each rank's rows of the step.
+            factor: See `accumulate`.
+        """
+        worker = self.worker
+        size = self.ranks.size
+        count = sum(counts)
+        num_own = counts[self.ranks.rank]
         if worker.algorithm.holds_shared_weights:  # The plain mean of the ranks' gradients is the right one.
             self._num_samples = max(count // size, 1)
             self._shares_of_step = [1 / size] * size
-        else:
+        else:  # This rank's gradient must by itself be an estimate of the whole batch's.
             self._num_samples = num_own
             self._shares_of_step = [each / count for each in counts]
             factor *= count / (size * num_own or 1)
         if factor != 1.0 and worker.gradients:
             torch_private.foreach_mul_(worker.gradients, factor)
-        worker.average_gradients()
+
+    def _ensure_gradients(self) -> None:
+        """Gives this rank gradients of zero if it has none."""
+        worker = self.worker
         is_averaged = worker.early_average is not None and worker.early_average.is_averaged
         # Clipping and loss scaling must run on all ranks or on none, and skip a rank without gradients.
         if not (is_averaged or worker.gradients):
@@ -208,6 +244,7 @@ class WholeMicroBatches(DividedScript):
         return own_size * self._seen_rows / self._seen_size
 
     def _count_imbalance(self, paid_size: float) -> None:
+        """Adds a step to `_paid_size`, and tells `auto` how much rows of uneven length slow the job down."""
         self._paid_size += paid_size
         if self._automatic is not None:
             self._automatic.describe(imbalance=self._paid_size / self._seen_size)
@@ -216,12 +253,16 @@ class WholeMicroBatches(DividedScript):
         count = self._num_samples if is_usable else 0
         early = self.worker.early_average
         # With a divisor, all-reduce SGD sends the gradients without first comparing the ranks' batch sizes.
-        is_final = early is not None and not early.averages_early
-        self.step(count, self._shares_of_step, loss_divisor=count if is_final else None)
+        averages_in_step = early is not None and not early.averages_early
+        self.step(count, self._shares_of_step, loss_divisor=count if averages_in_step else None)
 
     @contextmanager
     def _watching_calls(self, *, are_equal: bool) -> Iterator[None]:
-        """Keeps the parts equal from the first pass that makes a collective call. With unequal ones, it is too late."""
+        """Returns a context for a step's passes, in which a collective call sets `communicates`.
+
+        That keeps the parts of all later steps equal. Unless this step's parts `are_equal` too, the call raises
+        UsageError, because the ranks would make different numbers of calls.
+        """
         coordinator = self.worker.coordinator
         did_communicate = self.communicates
         check = coordinator.before_call

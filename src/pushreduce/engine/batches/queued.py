@@ -18,15 +18,20 @@ from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.worker import Worker
 
 _MAX_UNITS = 64
+"""The largest number of units in a divided batch. It is small, because the hosts' ledger lists every unit."""
 
 
 def rows_per_unit(divided_size: int) -> int:
-    """Returns the size of the units of a divided batch. They are few, because the ledger lists every one."""
+    """Returns the rows in a unit of a divided batch: 1 for a batch of up to 64 rows, and 4 for one of 256."""
     return math.ceil(divided_size / _MAX_UNITS)
 
 
 def units_per_step(worker: Worker, divided_size: int | None) -> int:
-    """Returns the units of this rank's next step. They follow its host's share of the present hosts' total speed."""
+    """Returns the units of this rank's next step. They follow its host's share of the present hosts' total speed.
+
+    For example, a host with 2 ranks and a quarter of the speed computes 64 rows of a batch of 256. Each of its ranks
+    takes 32 rows, which are 8 units of 4.
+    """
     if divided_size is None or worker.live is None:
         return 1
     algorithm = worker.algorithm
@@ -48,11 +53,16 @@ class Assigned(NamedTuple):
 
 
 class QueuedBatches:
-    """One rank's side of the policy in a script.
+    """Turns the numbers in this rank's queue into micro-batches for a script.
+
+    The units are numbered through all epochs. With 100 units in an epoch, number 230 of the run is unit 30 of epoch 2.
+    A unit is first *assigned* to this rank by the algorithm, then *drawn* by `draw`, and finally *used*, which
+    `mark_used` records.
 
     Args:
         rows_at: Takes an epoch and the index of one of its `units_per_epoch` units, and returns the unit's rows.
         divided_size: The batch size that the hosts divide, or None if a unit is a whole batch.
+        first_epoch: The epoch at which this run begins or resumes.
     """
 
     def __init__(
@@ -116,21 +126,30 @@ class QueuedBatches:
             self._worker.batch_queue.mark_used(number)
 
     def _has_unit(self, end: int, *, holds_units: bool) -> bool:
+        """Returns whether this rank, or another one of its sharded host, can draw a unit with a number below `end`.
+
+        It may wait for the algorithm's rounds. See `draw` for `holds_units`.
+        """
         worker = self._worker
         if not (holds_units and worker.live):
             return worker.await_batch(before=end)
         if worker.batch_queue.end < end:
             worker.await_batch()
-        return worker.on_any_shard(worker.batch_queue.has_batch(end))[0]
+        (has_unit,) = worker.on_any_shard(worker.batch_queue.has_batch(end))
+        return has_unit
 
     def _on_all_shards(self, drawn: list[int]) -> list[int]:
+        """Returns the units that all ranks of a sharded host have just drawn, given this rank's one or none."""
         if (sharded := self._worker.sharded) is None:
             return drawn
         (numbers,) = sharded.lockstep.gather(Activity.DRAW, max(drawn, default=-1))
         return [each for each in numbers if each >= 0]
 
     def _own_rows(self, rows: list[Any]) -> list[Any]:
-        """The ranks of a sharded host divide their units' rows evenly, because at an epoch's end some may have none."""
+        """Returns this rank's slice of a sharded host's rows, or all rows if the model is not sharded.
+
+        The ranks of a sharded host divide their units' rows evenly, because at an epoch's end some may have none.
+        """
         if (sharded := self._worker.sharded) is None:
             return rows
         size = sharded.lockstep.size
@@ -139,5 +158,6 @@ class QueuedBatches:
         return rows[first:end]
 
     def _rows_of(self, number: int) -> list[Any]:
-        """A lost host's unit may be from an earlier epoch."""
-        return list(self._rows_at(*divmod(self._offset + number, self._units_per_epoch)))
+        """Returns the rows of a unit. It may be from an earlier epoch, if a lost host has left it."""
+        epoch, index = divmod(self._offset + number, self._units_per_epoch)
+        return list(self._rows_at(epoch, index))

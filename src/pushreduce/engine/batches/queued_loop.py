@@ -34,8 +34,9 @@ from pushreduce.engine.membership.description import short_hash
 from pushreduce.engine.resuming.part import PartKeeper
 
 _SEED_SPACING = 100_003
+"""The factor on the loader's seed, so that adding the epoch does not give the orders of a neighbouring seed."""
 _EARLY_SHARE = 0.1
-"""Within this share of a run, a step at the initial learning rate does no harm."""
+"""The share of a run within which a step at the initial learning rate does no harm."""
 
 
 class QueuedLoop(PreparedLoader, BatchSource):
@@ -44,8 +45,17 @@ class QueuedLoop(PreparedLoader, BatchSource):
     A host may be assigned any epoch's batches, and cannot ask the others for their random state. So the script's
     sampler draws each epoch with a seed from that epoch's number, and from the loader's generator if it has one.
 
+    A micro-batch goes through these states:
+
+    1. Open: it has been drawn from the queue, perhaps by a loader that reads ahead.
+    2. Held: it is still open, and has been yielded to the script.
+    3. Used: the script has made a backward pass or a step since, or has skipped it at the end of a training loop.
+
+    Every iteration begins with the open micro-batches. So no data is lost if the script only looks at a batch, or
+    leaves its loop early.
+
     Args:
-        keeper: It saves the number of completed epochs with the optimizer's state.
+        keeper: Saves the number of completed epochs with the optimizer's state.
         global_samples: Returns the samples that all ranks have trained on.
         epochs: The epochs of the whole run.
     """
@@ -57,12 +67,11 @@ class QueuedLoop(PreparedLoader, BatchSource):
         global_samples: Callable[[], int],
         epochs: int | None,
     ) -> None:
-        # Every host that joins has a rank 0.
-        super().__init__(
-            loader,
-            secrets.randbits(31) if keeper.worker.live else keeper.worker.coordinator.communicator.rank,
-        )
-        self._worker = worker = keeper.worker
+        worker = keeper.worker
+        # Every host that joins has a rank 0, so the rank would not set the hosts apart.
+        salt = secrets.randbits(31) if worker.live else worker.coordinator.communicator.rank
+        super().__init__(loader, salt)
+        self._worker = worker
         self._keeper = keeper
         self._global_samples = global_samples
         self._epochs = epochs
@@ -85,19 +94,21 @@ class QueuedLoop(PreparedLoader, BatchSource):
         self._open: deque[Assigned] = deque()
         """The micro-batches that have been drawn but not trained on. Every iteration begins with them."""
         self._held: list[Assigned] = []
-        """Those that the script has got from its latest iteration."""
+        """The open micro-batches that the script has got from its latest iteration."""
         self._passes = Passes(worker, is_strict=True)
         self._num_used = 0
-        self._num_loops = 0
+        self._num_open_iterations = 0
         self._has_stepped = False
         self._is_evaluated = False
-        self._num_completed = 0
+        """Whether the script has begun an evaluation on this loader since it last got a micro-batch for training."""
+        self._num_completed_iterations = 0
         self._schedulers: list[object] = []
         self.schedule_check = ScheduleCheck(worker)
         keeper.completed_epochs = keeper.completed_epochs or 0
         send_passes_to(self._run_pass)
 
     def _refuse_unsuitable(self) -> None:
+        """Raises UsageError unless the batches of the run can be numbered in advance."""
         reason = "join" if self._worker.live else 'pace="own"'
         if is_stream(self.original) or not isinstance(self._sampler, Sized) or not len(self._sampler):
             raise UsageError(
@@ -108,8 +119,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
             raise UsageError("with join, the hosts must know where the run ends: pass epochs=N to prepare()")
 
     def _draw_units(self, epoch: int) -> list[list[Any]]:
+        """Returns the indices of the samples in each unit of an epoch. The result is the same on all ranks."""
         for each in (self._sampler, getattr(self._sampler, "sampler", None)):
-            getattr(each, "set_epoch", lambda _: None)(epoch)
+            if each is not None and hasattr(each, "set_epoch"):
+                each.set_epoch(epoch)
         drawn = self._generators.draw_all(self._sampler, (self._seed + epoch) % (1 << 32))
         batches = [each.tolist() if hasattr(each, "tolist") else list(each) for each in drawn]
         if self._divided_size is None:
@@ -117,6 +130,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
         return list(BatchSampler(chain(*batches), rows_per_unit(self._divided_size), drop_last=False))
 
     def _rows_at(self, epoch: int, index: int) -> list[Any]:
+        """Returns the indices of the samples in one unit of an epoch."""
         if len(units := self._units_of(epoch)) != self._units_per_epoch:
             raise UsageError(
                 f"the loader's length changes in epoch {epoch}, but ranks with unequal steps number the batches in "
@@ -125,7 +139,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
         return units[index]
 
     def _open_queue(self) -> QueuedBatches:
-        """It runs at the first batch, because the script may load a state after `prepare`."""
+        """Returns a queue that begins at the first epoch that is not complete.
+
+        It runs at the first batch, because the script may load a state after `prepare`.
+        """
         is_live = self._worker.live is not None
         if self._epochs is not None and self.own_epochs >= self._epochs:
             warnings.warn(
@@ -154,7 +171,8 @@ class QueuedLoop(PreparedLoader, BatchSource):
         return self._iterate()
 
     def _iterate(self) -> Iterator[Any]:
-        if self._epochs is not None and self._num_completed >= self._epochs:
+        """Yields this rank's micro-batches of the current epoch, and then counts that epoch as completed."""
+        if self._epochs is not None and self._num_completed_iterations >= self._epochs:
             raise UsageError(
                 f"the loop has completed the {self._epochs} epochs that prepare() was told of: raise that number, or "
                 "evaluate under torch.no_grad()"
@@ -162,33 +180,37 @@ class QueuedLoop(PreparedLoader, BatchSource):
         queue = self._queue = self._queue or self._open_queue()
         # A resumed script may loop over all epochs again. The last ones are then empty.
         epoch = int(min(self.own_epochs, (self._epochs or math.inf) - 1))
-        num_used = self._num_used
-        self._num_loops += 1
+        num_used_before = self._num_used
+        self._num_open_iterations += 1
         try:
             # Few scripts survive an empty epoch, so a host that has missed one borrows a batch from a later one.
-            if not (self._open or self._draw(queue, epoch)) and self._worker.live and self._epochs:
+            has_batch = bool(self._open) or self._draw(queue, epoch)
+            if not has_batch and self._worker.live and self._epochs:
                 self._draw(queue, self._epochs - 1)
             while self._open or self._draw(queue, epoch):
                 held: list[Assigned] = []
                 yield from self._load_open(queue, epoch, held)
-                if self._num_used == num_used and len(held) > 1:
+                if self._num_used == num_used_before and len(held) > 1:
                     return  # The script has only looked at them.
                 self._mark_used(held)
         finally:
-            self._num_loops -= 1
-        self._num_completed += 1
+            self._num_open_iterations -= 1
+        self._num_completed_iterations += 1
         self._keeper.completed_epochs = epoch + 1
 
     def _load_open(self, queue: QueuedBatches, epoch: int, held: list[Assigned]) -> Iterator[Any]:
-        """Yields the open micro-batches, and those that can be drawn without waiting for the end of the run."""
+        """Yields the open micro-batches, and those that can be drawn without waiting for the end of the run.
+
+        Args:
+            held: The list to which it adds each micro-batch that it yields. `_mark_used` removes them again.
+        """
         loading: deque[Assigned] = deque()
 
         def indices() -> Iterator[list[Any]]:
             while True:
                 taken = set(map(id, chain(held, loading)))
-                if (
-                    assigned := next((each for each in self._open if id(each) not in taken), None)
-                ) is not None:
+                assigned = next((each for each in self._open if id(each) not in taken), None)
+                if assigned is not None:
                     loading.append(assigned)
                     yield assigned.rows
                 elif not self._draw(queue, epoch):
@@ -203,13 +225,16 @@ class QueuedLoop(PreparedLoader, BatchSource):
             yield batch
 
     def _draw(self, queue: QueuedBatches, epoch: int) -> bool:
+        """Opens this rank's next micro-batch of an epoch, and returns whether there was one."""
         if (assigned := queue.draw(epoch, holds_units=bool(self._open))) is not None:
             self._open.append(assigned)
         return assigned is not None
 
     def _mark_used(self, held: list[Assigned]) -> None:
+        """Marks the held micro-batches as used, and empties that list."""
         while held and self._queue is not None:
-            if (assigned := held.pop(0)) in self._open:  # Two iterations may both have yielded it.
+            assigned = held.pop(0)
+            if assigned in self._open:  # Two iterations may both have yielded it.
                 self._open.remove(assigned)
                 self._queue.mark_used(assigned)
                 self._num_used += 1
@@ -219,6 +244,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def _run_pass(self, loss: torch.Tensor | None, run: RunPass) -> None:
+        """Runs one of the script's backward passes, which uses up the micro-batches that the script holds."""
         if self._worker.is_in_consensus:
             run()
             return
@@ -228,10 +254,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
         self._mark_used(self._held)
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
-        """It counts rows whatever the script says, because they measure the job's progress."""
+        """Takes a local step. It ignores `num_samples` and counts the rows, which measure the job's progress."""
         if self._queue is None and self._worker.batch_queue.num_steps == NUM_WARM_UP_STEPS:
             warnings.warn(UNUSED_LOADER, stacklevel=1)
-        if self._is_evaluated and not self._num_loops:
+        if self._is_evaluated and not self._num_open_iterations:
             raise UsageError(
                 "the script trains on an iterator that it has made under no_grad() or consensus(), which gives every "
                 "rank all the data: make it outside"
@@ -239,9 +265,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
         if not self._passes.count:
             self._passes.count_part()
         self._mark_used(self._held)
-        # A host that has joined late learns only from the first call of its scheduler what that counts.
+        # The scheduler of a host that has joined late catches up only at its first call, which shows whether it counts
+        # steps or epochs. The step before that has the initial learning rate, so it gets gradients of zero.
         is_late = self.job_epochs > _EARLY_SHARE * (self._epochs or math.inf)
-        if is_late and not self._has_stepped and not all(map(position_of, self._schedulers)):
+        if is_late and not self._has_stepped and any(position_of(each) == 0 for each in self._schedulers):
             for gradient in self._worker.gradients:
                 gradient.zero_()
         self._has_stepped = True
@@ -262,12 +289,15 @@ class QueuedLoop(PreparedLoader, BatchSource):
 
     @property
     def job_epochs(self) -> float:
+        """The epochs that all ranks together have trained on, with the fraction of the current one."""
         return min(self._global_samples() / self._samples_per_epoch, self._epochs or math.inf)
 
     @property
     def own_epochs(self) -> int:
+        """The epochs that this rank's loop has completed, including those before a resume."""
         return self._keeper.completed_epochs or 0
 
     @property
     def own_batches(self) -> int | None:
-        return self._num_used if self._num_loops else None
+        """The micro-batches that this rank has used, or None outside the loop over the batches."""
+        return self._num_used if self._num_open_iterations else None

@@ -14,6 +14,7 @@ T = TypeVar("T")
 State = list[Any]
 """The states of the global generators of Python and NumPy, and then those of torch's, as plain data."""
 _NUM_GLOBAL = 3
+"""The number of global generators at the start of a `State`: Python's, NumPy's, and torch's for the CPU."""
 
 
 def reseed(salt: int, are_wanted: Sequence[bool] = (True,) * _NUM_GLOBAL) -> None:
@@ -38,6 +39,7 @@ class Generators:
         self._of_torch = list(dict.fromkeys([torch.default_generator, *own]))
 
     def state(self) -> State:
+        """Returns the state of all generators, in a form that can be compared and sent to other ranks."""
         name, keys, *rest = np.random.get_state()
         of_numpy = name, np.asarray(keys).tobytes(), *rest
         return [random.getstate(), of_numpy, *(each.get_state().numpy().tobytes() for each in self._of_torch)]
@@ -46,26 +48,28 @@ class Generators:
         of_python, (name, keys, *rest), *of_torch = state
         random.setstate(of_python)
         np.random.set_state((name, np.frombuffer(keys, np.uint32), *rest))
-        for generator, its in zip(self._of_torch, of_torch, strict=True):
-            generator.set_state(torch.frombuffer(bytearray(its), dtype=torch.uint8))
+        for generator, data in zip(self._of_torch, of_torch, strict=True):
+            generator.set_state(torch.frombuffer(bytearray(data), dtype=torch.uint8))
 
     @contextmanager
     def continuing(self, shared: State) -> Iterator[None]:
-        """Draws from the `shared` state, and advances it in place.
+        """Returns a context in which the generators draw from the `shared` state, which is advanced in place.
 
-        A global generator that was in that state advances too, as it would on one machine. The others are restored,
-        and take a new course if the data has used them, or the next epoch would draw the same numbers again.
+        Afterwards, the loader's own generators keep the advanced state. So does a global generator that was in the
+        shared state already, as it would on one machine. Any other global generator gets its own state back. If the
+        context has used it, it is also reseeded, because the next epoch would otherwise draw the same numbers again.
         """
         own = self.state()
-        are_kept = [index < _NUM_GLOBAL and own[index] != its for index, its in enumerate(shared)]
+        are_restored = [index < _NUM_GLOBAL and own[index] != each for index, each in enumerate(shared)]
         self._set(shared)
         try:
             yield
         finally:
             before = list(shared)
             shared[:] = self.state()
-            self._set([own[index] if are_kept[index] else its for index, its in enumerate(shared)])
-            reseed(0, [kept and old != new for kept, old, new in zip(are_kept, before, shared, strict=True)])
+            self._set([own[index] if are_restored[index] else each for index, each in enumerate(shared)])
+            were_used = [old != new for old, new in zip(before, shared, strict=True)]
+            reseed(0, [restored and used for restored, used in zip(are_restored, were_used, strict=True)])
 
     def iterate(self, items: Iterator[T], shared: State) -> Iterator[T]:
         """Yields the items, and draws each from the `shared` state."""

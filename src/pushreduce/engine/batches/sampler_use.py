@@ -16,20 +16,28 @@ from itertools import pairwise
 
 from pushreduce.engine.guards.worker import GuardedWorker
 
-_NUM_COMPARED_PASSES, _MAX_BATCHES_PER_PASS = 4, 1.75
+_NUM_COMPARED_PASSES = 4
+"""The number of backward passes at the start of an iteration over which the draws are counted."""
+_MAX_BATCHES_PER_PASS = 1.75
+"""The mean number of batches for each pass, or for each step, above which the script counts as drawing several."""
 _MAX_KEPT = 1024
-"""No loader draws further ahead."""
+"""The largest number of batches that a loader is assumed to draw ahead."""
 
 
-class Iteration:
-    """The batches that one iterator of a sampler has handed out. Its clock counts the rank's uses of batches."""
+class _Draws:
+    """The batches that one iterator of a sampler has handed out.
+
+    All times, such as `now`, are counts of the rank's backward passes or steps. See `BatchUse._now`.
+    """
 
     def __init__(self, now: int) -> None:
         self.start = now
         self.batches = deque[list[int]](maxlen=_MAX_KEPT)
         self.times = deque[int](maxlen=_MAX_KEPT)
+        """The time at which each of the `batches` was drawn."""
         self.num_drawn = 0
         self.is_complete = False
+        """Whether the iterator is exhausted."""
         self.taken: list[list[int]] = []
         """The last result of `take_unused`."""
 
@@ -39,28 +47,53 @@ class Iteration:
         self.num_drawn += 1
 
     def num_unused(self, now: int) -> int:
-        """Returns how many batches it has drawn ahead, or 0 if the script does not use them at an even rate."""
-        changes = [(index, b) for index, (a, b) in enumerate(pairwise(self.times)) if a != b]
-        rates = {Fraction(j - i, b - a) for (i, a), (j, b) in pairwise(changes)}
-        if len(rates) > 1 or (self.is_complete and now > self.start and not rates):
+        """Returns how many batches have been drawn ahead, or 0 if the script does not use them at an even rate.
+
+        For example, draws at the times 0, 0, 0, 1 and 2 show a rate of one batch for each pass. At the time 3, the
+        script has thus used three of the five batches, and the result is 2.
+        """
+        ticks = [
+            (index, time) for index, (earlier, time) in enumerate(pairwise(self.times)) if time != earlier
+        ]
+        rates = {
+            Fraction(next_index - index, next_time - time)
+            for (index, time), (next_index, next_time) in pairwise(ticks)
+        }
+        is_rate_unknown = self.is_complete and now > self.start and not rates
+        if len(rates) > 1 or is_rate_unknown:
             return 0
-        return max(self.num_drawn - math.ceil((now - self.start) * min(rates, default=1)), 0)
+        num_used = math.ceil((now - self.start) * min(rates, default=1))
+        return max(self.num_drawn - num_used, 0)
 
     def take_unused(self, now: int) -> list[list[int]]:
-        self.taken = list(self.batches)[max(len(self.batches) - self.num_unused(now), 0) :]
+        """Returns the batches that have been drawn ahead, and remembers them in `taken`."""
+        first_unused = max(len(self.batches) - self.num_unused(now), 0)
+        self.taken = list(self.batches)[first_unused:]
         return self.taken
 
 
 class BatchUse:
-    """Hands out again the batches that an abandoned iterator has drawn in vain, and warns of those that are skipped."""
+    """Hands out again the batches that an abandoned iterator has drawn in vain, and warns of those that are skipped.
+
+    A sampler passes each of its iterations through either `watch` or `continue_with`.
+
+    Args:
+        sampler: The sampler's name in warnings.
+    """
 
     def __init__(self, worker: GuardedWorker, sampler: str) -> None:
-        self._worker, self._sampler = worker, sampler
+        self._worker = worker
+        self._sampler = sampler
         self._unused = deque[list[int]]()
-        self._last = Iteration(0)
+        """The batches that abandoned iterators have drawn in vain, which are handed out first."""
+        self._last = _Draws(0)
         self._passes_at_start = worker.passes.count
         self._drawn_by_pass: list[int] = []
-        self._steps_at_start = self._steps_at_pass = 0
+        """The number of batches that the latest iteration had drawn at each of its first backward passes."""
+        self._steps_at_start = 0
+        """The rank's number of steps when the latest iteration began."""
+        self._steps_at_pass = 0
+        """The rank's number of steps at its latest backward pass."""
         self._has_leftover = False
         """Whether the last epoch has ended in the middle of an accumulation."""
         worker.passes.listen(self._after_pass, self._check_leftover)
@@ -71,19 +104,22 @@ class BatchUse:
 
     @property
     def _now(self) -> int:
-        """A script that sets the gradients itself has only steps."""
+        """The number of backward passes so far, or of steps for a script that sets the gradients itself."""
         return max(self._num_passes, self._worker.batch_queue.num_steps)
 
     def watch(self, batches: Iterator[list[int]]) -> Iterator[list[int]]:
-        """For a sampler whose every iteration begins an epoch anew."""
-        self._last = own = Iteration(0)
+        """Yields the batches and only counts them, for a sampler whose every iteration begins an epoch anew."""
+        self._last = own = _Draws(0)
         self._drawn_by_pass = []
         for batch in batches:
             own.num_drawn += 1
             yield batch
 
     def continue_with(self, batches: Iterator[list[int]]) -> Iterator[list[int]]:
-        """For a sampler whose every iteration continues where the last one has stopped."""
+        """Yields the batches that the last iteration has left unused, and then the new ones.
+
+        It is for a sampler whose every iteration continues where the last one has stopped.
+        """
         if not self._last.is_complete:
             self._unused.extendleft(reversed(self._last.take_unused(self._now)))
         elif self._last.num_unused(self._now) and (self._num_passes or self._now == self._last.start):
@@ -93,21 +129,33 @@ class BatchUse:
                 stacklevel=1,
             )
         num_steps = self._worker.batch_queue.num_steps
-        accumulates = self._last.num_drawn > _MAX_BATCHES_PER_PASS * (num_steps - self._steps_at_start) > 0
+        steps_of_last = num_steps - self._steps_at_start
+        accumulates = steps_of_last > 0 and self._last.num_drawn > _MAX_BATCHES_PER_PASS * steps_of_last
         self._has_leftover = self._last.is_complete and accumulates and self._steps_at_pass == num_steps
-        self._last = own = Iteration(self._now)
+        self._last = own = _Draws(self._now)
         self._steps_at_start = num_steps
         self._drawn_by_pass = []
-        while (batch := self._unused.popleft() if self._unused else next(batches, None)) is not None:
+        while True:
+            batch = self._unused.popleft() if self._unused else next(batches, None)
+            if batch is None:
+                break
             own.add(batch, self._now)
             yield batch
-            if (other := self._last) is not own:  # It has only been a look from inside this one's loop.
-                self._unused.extend(other.take_unused(other.times[-1] if other.times else other.start))
-                self._unused = deque(each for each in self._unused if each not in own.taken)
-                self._last = own
+            if self._last is not own:
+                self._return_to(own)
         own.is_complete = True
 
+    def _return_to(self, outer: _Draws) -> None:
+        """Resumes an iteration from inside which the script has looked at batches through another iterator."""
+        inner = self._last
+        time_of_last_draw = inner.times[-1] if inner.times else inner.start
+        self._unused.extend(inner.take_unused(time_of_last_draw))
+        # The inner iterator took the outer one for abandoned, but that one's loader still has what it drew ahead.
+        self._unused = deque(each for each in self._unused if each not in outer.taken)
+        self._last = outer
+
     def _check_leftover(self) -> None:
+        """Warns if the script has cleared the gradients that the last epoch had accumulated without a step."""
         if self._has_leftover and all(each.grad is None for each in self._worker.parameters):
             warnings.warn(
                 f"a {self._sampler} may give a rank any number of batches in an epoch, and the script has dropped the "
@@ -117,13 +165,15 @@ class BatchUse:
         self._has_leftover = False
 
     def _after_pass(self) -> None:
+        """Records a backward pass, and warns if an iteration's first passes have each taken several batches."""
         self._steps_at_pass = self._worker.batch_queue.num_steps
-        if len(drawn := self._drawn_by_pass) > _NUM_COMPARED_PASSES:
+        drawn = self._drawn_by_pass
+        if len(drawn) > _NUM_COMPARED_PASSES:
             return
         drawn.append(self._last.num_drawn)
-        if len(drawn) > _NUM_COMPARED_PASSES and drawn[-1] - drawn[0] > _MAX_BATCHES_PER_PASS * (
-            len(drawn) - 1
-        ):
+        num_passes = len(drawn) - 1
+        num_batches = drawn[-1] - drawn[0]
+        if num_passes == _NUM_COMPARED_PASSES and num_batches > _MAX_BATCHES_PER_PASS * num_passes:
             warnings.warn(
                 f"the script draws several batches from its {self._sampler} for each backward pass. If it or a library "
                 "shards the loader, the other batches are lost: each rank must train on all that it gets",

@@ -25,11 +25,13 @@ def position_of(scheduler: Any) -> int:
 
 
 def advance_to(scheduler: Any, position: int) -> None:
+    """Steps a scheduler until it has reached a position. One that is further already stays there."""
     for _ in range(position_of(scheduler), position):
         scheduler.step()
 
 
 def counts_calls(scheduler: object) -> bool:
+    """Returns whether this is a scheduler whose rate follows the number of its steps, and not a metric."""
     return scheduler is not None and not isinstance(scheduler, ReduceLROnPlateau)
 
 
@@ -45,6 +47,7 @@ def schedulers_of(optimizers: Collection[Optimizer]) -> dict[str, LRScheduler]:
     ]
     inner = [each for outer in found for each in torch_private.schedulers_in(outer)]
     wanted: list[Any] = [each for each in found if each not in inner and counts_calls(each)]
+    # Two schedulers of one class cannot be matched between the ranks, so both are left out.
     counts = Counter(map(type, wanted))
     return {type(each).__name__: each for each in wanted if counts[type(each)] == 1}
 
@@ -86,11 +89,12 @@ class SharedPlateau(_Wrapper):
         self._rows_at_call = own_rows()
 
     def step(self, metrics: Any, *arguments: Any, **keywords: Any) -> None:
+        """Steps with the mean of the ranks' metrics, weighted by their rows since the last call. It is collective."""
         own = float(metrics), max(self._own_rows() - self._rows_at_call, 1)
         self._rows_at_call = self._own_rows()
         told = self._coordinator.meet("ReduceLROnPlateau.step()", own)
         mean = sum(value * rows for value, rows in told) / sum(rows for _, rows in told)
-        are_equal = len({value for value, _ in told}) == 1
+        are_equal = len({value for value, _ in told}) == 1  # The mean would only add a rounding error then.
         self._scheduler.step(metrics if are_equal else mean, *arguments, **keywords)
 
 
@@ -100,14 +104,16 @@ class LoopProgress(Protocol):
     def __len__(self) -> int: ...
 
     @property
-    def job_epochs(self) -> float: ...
+    def job_epochs(self) -> float:
+        """The epochs that all ranks together have trained on, with the fraction of the current one."""
 
     @property
-    def own_epochs(self) -> int: ...
+    def own_epochs(self) -> int:
+        """The epochs that this rank's loop has completed."""
 
     @property
     def own_batches(self) -> int | None:
-        """It is None outside the loop over the batches."""
+        """The micro-batches that this rank has used, or None outside the loop over the batches."""
 
 
 class JobScheduler(_Wrapper):
@@ -115,6 +121,9 @@ class JobScheduler(_Wrapper):
 
     `step()` moves it to where one machine's would be after the samples of all ranks. It counts steps if it is called
     inside the loop over the batches, and otherwise epochs. A call with arguments is passed on as it is.
+
+    For example, one machine's loader has 100 batches, and the script calls `step()` after every second one. When the
+    job has trained for 1.5 epochs, the scheduler moves to position 75, however many steps this rank has taken.
     """
 
     def __init__(self, scheduler: Any, progress: LoopProgress) -> None:
@@ -124,24 +133,35 @@ class JobScheduler(_Wrapper):
         """The calls that have been passed on, for a scheduler that does not count them."""
         self._batches_at_call = 0
         self._batches_by_call: deque[int] = deque(maxlen=_NUM_RECENT_CALLS)
+        """The number of batches between recent calls. It stays empty for a scheduler that counts epochs."""
         self._epochs_ahead = 0
         """The epochs by which the scheduler is ahead of the loop of a host that has joined late."""
 
     def step(self, *arguments: Any, **keywords: Any) -> None:
-        progress = self._progress
-        if (count := progress.own_batches) is not None:
+        count = self._progress.own_batches
+        if count is not None:
             self._batches_by_call.append(max(count - self._batches_at_call, 1))
             self._batches_at_call = count
         if arguments or keywords:
             self._scheduler.step(*arguments, **keywords)
         elif self._batches_by_call:
-            steps_per_epoch = max(len(progress) // median_low(self._batches_by_call), 1)
-            target = round(progress.job_epochs * steps_per_epoch)
-            for _ in range(position_of(self._scheduler) or self._position, target):
-                self._scheduler.step()
-                self._position += 1
+            self._follow_steps()
         else:
-            ahead = max(int(progress.job_epochs) - progress.own_epochs, self._epochs_ahead - 1, 0)
-            for _ in range(1 + ahead - self._epochs_ahead):
-                self._scheduler.step()
-            self._epochs_ahead = ahead
+            self._follow_epochs()
+
+    def _follow_steps(self) -> None:
+        """Advances the scheduler to the number of steps that one machine would have taken by now."""
+        steps_per_epoch = max(len(self._progress) // median_low(self._batches_by_call), 1)
+        target = round(self._progress.job_epochs * steps_per_epoch)
+        for _ in range(position_of(self._scheduler) or self._position, target):
+            self._scheduler.step()
+            self._position += 1
+
+    def _follow_epochs(self) -> None:
+        """Advances the scheduler by one epoch, plus the change in the job's lead over this rank's loop."""
+        lead_of_job = int(self._progress.job_epochs) - self._progress.own_epochs
+        # A scheduler cannot go back, so its lead shrinks by at most one epoch in a call.
+        ahead = max(lead_of_job, self._epochs_ahead - 1, 0)
+        for _ in range(1 + ahead - self._epochs_ahead):
+            self._scheduler.step()
+        self._epochs_ahead = ahead

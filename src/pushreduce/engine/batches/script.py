@@ -27,7 +27,12 @@ from pushreduce.engine.step_clock import StepClock
 
 
 class _OwnBatches(BatchSource):
-    """The source of a script that draws its batches itself, or from a `SharedBatchSampler`."""
+    """The source of a script that draws its batches itself, or from a `SharedBatchSampler`.
+
+    Args:
+        are_parts: Whether the script has passed `divide_batches=True`. This source can then take a step only on a host
+            that has joined with a sampler. In all other cases, another source must replace it first.
+    """
 
     def __init__(self, optimizer: Any, worker: GuardedWorker, *, are_parts: bool) -> None:
         self._optimizer = optimizer
@@ -53,6 +58,13 @@ class _OwnBatches(BatchSource):
 
 class ScriptBatches:
     """The side of a `DistributedOptimizer` that concerns its batches. The methods that set a source are collective.
+
+    At first, `source` leaves the batches to the script. These methods replace it:
+
+    - `prepare` sets a `QueuedLoop` if the ranks take unequal steps, and otherwise a `DividedLoop`.
+    - `divide_in_loop` sets a `DividedLoop`, also for a sampler.
+    - `divide_micro_batches` sets a `WholeMicroBatches`, for a trainer.
+    - `follow_ddp` sets the source of a DDP script.
 
     Args:
         is_announced: Whether the script has passed `divide_batches=True`.
@@ -83,6 +95,7 @@ class ScriptBatches:
 
     @property
     def are_divided(self) -> bool:
+        """Whether the ranks divide each batch, or the script has announced that they will."""
         return self.is_announced or isinstance(self.source, DividedScript)
 
     @property
@@ -117,27 +130,30 @@ class ScriptBatches:
         if not isinstance(loop, DividedLoop):
             loop = self.divide_in_loop(batch_size_of(loader), has_loader=True)
         loop.skipped.add_schedulers(schedulers)
-        kind = CollatingLoader if reads_whole_batches(loader) else DividedLoader
-        return kind(loader, loop), *map(loop.share_metric, schedulers)
+        loader_class = CollatingLoader if reads_whole_batches(loader) else DividedLoader
+        return loader_class(loader, loop), *map(loop.share_metric, schedulers)
 
     def _describe(self, loader: object, schedulers: Sequence[Any], epochs: int | None) -> dict[str, object]:
         """Returns what must be the same on all ranks, or raises UsageError."""
         facts = describe_loader(loader)
         for each in schedulers:
-            if each is not None and not (hasattr(each, "step") and not isinstance(each, Optimizer)):
+            is_scheduler = hasattr(each, "step") and not isinstance(each, Optimizer)
+            if each is not None and not is_scheduler:
                 raise UsageError(
                     f"prepare() takes the training loader and its schedulers, but got a {type(each).__name__} too: "
                     "leave that out"
                 )
         if epochs is not None and not (isinstance(epochs, int) and epochs >= 1):
             raise UsageError(f"prepare() got {epochs=}: it must be a whole number of at least 1")
-        if self._worker.has_sampler and not (isinstance(self.source, DividedLoop) and self.source.has_loader):
+        takes_more_loaders = isinstance(self.source, DividedLoop) and self.source.has_loader
+        if self._worker.has_sampler and not takes_more_loaders:
             raise UsageError(
                 "the optimizer has its batches already: iterate over the same loader in every epoch"
             )
         return {**facts, "epochs": epochs}
 
     def divide_in_loop(self, batch_size: int, *, has_loader: bool) -> DividedLoop:
+        """Makes the ranks divide the batches of the script's own loop, which come from a loader or else a sampler."""
         if self._automatic is not None:
             self._automatic.divide_batches(self._worker)
         self.source = loop = DividedLoop(
@@ -163,6 +179,7 @@ class ScriptBatches:
         self._notice.follow_ddp()
 
     def global_samples(self) -> int:
+        """Returns the samples that all ranks have trained on, and tells the schedule's check that they were read."""
         if self.schedule_check is not None:
             self.schedule_check.note_reading()
         loaded = self._worker.loaded
@@ -171,6 +188,7 @@ class ScriptBatches:
         return loaded.samples
 
     def step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        """Takes a step through the source, times it, and gives `auto` the chance to change the algorithm."""
         self._worker.refuse_closed()
         if self.schedule_check is not None:
             self.schedule_check.before_step()

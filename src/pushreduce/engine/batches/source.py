@@ -6,7 +6,11 @@ from abc import ABC, abstractmethod
 
 
 class BatchSource(ABC):
-    """One rank's source of batches. It takes the steps, because only it knows the weight of this rank's gradients."""
+    """One rank's source of batches. It takes the steps, because only it knows the weight of this rank's gradients.
+
+    The script's `optimizer.step()` calls `take_step` and then `after_step`. All methods but `take_step` are optional
+    hooks. A *drain* completes the algorithm's messages in flight, as `finish()` does.
+    """
 
     @abstractmethod
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
@@ -14,14 +18,14 @@ class BatchSource(ABC):
 
         Args:
             num_samples: The number that the script has passed to `step`, if any.
-            is_usable: It is False if the gradients have overflowed.
+            is_usable: Whether the gradients can be used, which they cannot after an overflow.
         """
 
     def note_loss_scaling(self) -> None:
         """Runs before a step whose loss a `GradScaler` has scaled, if that is known."""
 
     def after_step(self) -> None:
-        """Runs when the clock has timed that step."""
+        """Runs after `take_step`, once the clock has timed the step."""
 
     def before_call(self) -> None:
         """Runs before a collective call, such as `finish()` or `consensus()`."""

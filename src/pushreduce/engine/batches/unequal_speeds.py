@@ -8,8 +8,9 @@ from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.step_clock import StepClock
 
 _MIN_GAIN = 1.25
+"""The smallest speed-up from dividing the batches by speed that is worth a notice."""
 _MIN_SECONDS = 0.05
-"""The notice needs that gain, and this difference between two ranks' steps. Smaller ones may be noise."""
+"""The smallest difference between two ranks' step times that is worth a notice. A smaller one may be noise."""
 
 
 class EqualStepsNotice:
@@ -28,19 +29,19 @@ class EqualStepsNotice:
         self._has_compared = self._is_automatic
 
     def at_drain(self) -> None:
-        """Compares the times. It is collective."""
+        """Compares the ranks' step times, and prints the notice if they differ enough. It is collective."""
         algorithm = self._worker.algorithm
         ranks = algorithm.communicator
         if self._has_compared or algorithm.has_own_pace or ranks.size == 1:
             return
         own = self._clock.typical_seconds(), self._clock.num_steps
-        seconds, counts = zip(*ranks.allgather(own), strict=True)
+        seconds, steps_by_rank = zip(*ranks.allgather(own), strict=True)
         if None in seconds:
             return
         self._has_compared = True
         gain = speeds_of(seconds).gain
         is_costly = gain >= _MIN_GAIN and max(seconds) - min(seconds) >= _MIN_SECONDS
-        if is_costly and len(set(counts)) == 1 and ranks.rank == 0:
+        if is_costly and len(set(steps_by_rank)) == 1 and ranks.rank == 0:
             say(
                 f"pushreduce: rank {seconds.index(max(seconds))} takes {max(seconds):.3g} s per step and rank "
                 f"{seconds.index(min(seconds))} takes {min(seconds):.3g} s, so equal steps waste "
@@ -48,6 +49,7 @@ class EqualStepsNotice:
             )
 
     def _remedy(self) -> str:
+        """Returns the advice with which the notice ends."""
         if self._follows_ddp:
             return "under DDP's contract the slowest sets the pace, so leave out a host that is far slower"
         if self._worker.sharded:

@@ -1,4 +1,9 @@
-"""Gives each backward pass of a script the weight that this rank's part has in the whole batch."""
+"""Gives each backward pass of a script the weight that this rank's part has in the whole batch.
+
+`send_passes_to` intercepts `backward()`, and `loss_terms.py` splits the loss into terms, each a sum over a divisor.
+`ExactWeights` or `local_weights` finds a weight for each term. `weighing_terms` applies the weights during the pass, or
+`add_gradients` applies a single one after it. `UnclearLoss` tells the user of a loss that cannot be weighed.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +26,14 @@ from pushreduce.engine.batches.loss_terms import Kind, Term
 from pushreduce.engine.uncompiled import uncompiled
 
 RunPass = Callable[[], None]
+"""A function that runs the backward pass that the script has asked for."""
 Weigher = Callable[[torch.Tensor | None, RunPass], None]
+"""A function that takes the loss, or None if that is not a single tensor, and runs the pass with its weights."""
 
 _weigher: ContextVar[Weigher | None] = ContextVar("weigher", default=None)
-"""Simulated ranks share a process, but not a context."""
+"""The function that gets this rank's passes. It is a context variable, because simulated ranks share a process."""
 _NUM_EQUAL_COUNTS = 6
-"""A count of tokens is not the same by chance in this many further passes."""
+"""The number of passes after which an unchanged divisor is taken for a constant, and not for a count of tokens."""
 _MARK_AS_MEAN = "loss = pushreduce.mark_loss(loss, n), with the number of samples or tokens"
 
 
@@ -37,15 +44,17 @@ def send_passes_to(weigher: Weigher) -> None:
 
 
 def stop_sending_passes_to(weigher: Weigher) -> None:
+    """Undoes `send_passes_to`, unless another function has taken over since."""
     if _weigher.get() == weigher:
         _weigher.set(None)
 
 
 @uncompiled
 def _backward(original: Callable[..., None], tensors: Any, *arguments: Any, **keywords: Any) -> None:
+    """Replaces `torch.autograd.backward`, and sends each outermost pass to the current weigher."""
     run = partial(original, tensors, *arguments, **keywords)
     weigher = _weigher.get()
-    # Activation checkpointing nests passes.
+    # Activation checkpointing nests passes. Outside any pass, the current one is -1.
     if weigher is None or torch_private.current_backward_pass() != -1:
         run()
     else:
@@ -60,7 +69,7 @@ class Part(NamedTuple):
     num_copies: int = 1
     """The number of ranks that compute the same rows, because the batch is too small to divide."""
     checksum: str = ""
-    """It describes the whole batch."""
+    """A checksum of the undivided data, by which the ranks check that they draw the same batches."""
 
 
 class Divisors(NamedTuple):
@@ -68,27 +77,38 @@ class Divisors(NamedTuple):
 
     num_rows: int
     values: list[float]
+    """Each term's divisor, or the net divisor if the loss has only one term. It is 0 for a mean over nothing."""
     net_values: list[float]
+    """Each term's divisor over its multiplier."""
     sizes: list[int]
+    """How many numbers each term adds up."""
     are_counts: list[bool]
+    """Whether each divisor is known to count the data, and so is no constant."""
     are_rows: list[bool]
-    """Whether the divisor has always been a multiple of the rows, and not a tensor."""
+    """Whether each divisor has always been a multiple of the rows, and not a tensor."""
     terms_per_row: int
-    """It is 0 unless the script seems to take the mean of a separate loss for each of its samples."""
+    """The number of terms for each row if the script seems to average a separate loss for each sample, or else 0."""
 
 
 class ExactWeights:
-    """The weights that make the sum of the ranks' gradients that of one machine.
+    """Finds the weights that make the sum of the ranks' gradients that of one machine.
 
-    It remembers a term by the number of terms and its index.
+    For each pass, every rank calls `describe`, sends the result to the others, and gives theirs to `of_terms`.
+
+    For example, two ranks have 6 and 2 rows, with 30 and 20 tokens. A term that is a mean over tokens gets the weights
+    0.6 and 0.4, and a mean over rows gets 0.75 and 0.25. A term that is marked as a sum gets 1 on both.
+
+    Each pass has a new graph, so a term is recognised by a key: the number of terms in its loss, and its index.
     """
 
     def __init__(self) -> None:
         self._counts: set[tuple[int, int]] = set()
         """The terms whose divisor has differed between ranks, so that it is not a constant."""
         self._not_of_rows: set[tuple[int, int]] = set()
+        """The terms whose divisor has at some time been a tensor, or no multiple of the rows."""
 
     def describe(self, terms: Sequence[Term], num_rows: int) -> Divisors:
+        """Returns what the other ranks need to know about this rank's loss over `num_rows` rows."""
         net_values = [each.net_divisor for each in terms]
         # Multipliers of several terms say how those are mixed, which may differ between ranks as it does in mixup.
         values = net_values if len(terms) == 1 else [each.divisor for each in terms]
@@ -97,17 +117,14 @@ class ExactWeights:
             is_of_rows = term.kind is Kind.REDUCED and term.divisor > 0 and term.divisor % num_rows == 0
             if term.multiplier and not is_of_rows:
                 self._not_of_rows.add(key)
-        per_row, rest = divmod(len(terms), num_rows)
-        are_alike = len({(each.multiplier, len(each.divisors)) for each in terms}) <= per_row
-        is_per_row = not rest and are_alike and all(num_rows in each.divisors[:-1] for each in terms)
         return Divisors(
-            num_rows,
-            values,
-            net_values,
-            [each.size for each in terms],
-            [term.kind is Kind.COUNTED or key in self._counts for key, term in by_key.items()],
-            [key not in self._not_of_rows for key in by_key],
-            per_row if is_per_row else 0,
+            num_rows=num_rows,
+            values=values,
+            net_values=net_values,
+            sizes=[each.size for each in terms],
+            are_counts=[term.kind is Kind.COUNTED or key in self._counts for key, term in by_key.items()],
+            are_rows=[key not in self._not_of_rows for key in by_key],
+            terms_per_row=_terms_per_row(terms, num_rows),
         )
 
     def of_terms(
@@ -116,10 +133,15 @@ class ExactWeights:
         """Returns each term's weight, or None where its divisor says nothing about the part."""
         if not any(own.values):
             return [0.0] * len(terms)
-        told = [own, *(each for each in others if any(each.values))]
-        is_per_row = own.terms_per_row and all(each.terms_per_row == own.terms_per_row for each in told)
-        is_per_row = is_per_row and any(each.num_rows > 1 for each in told)
-        have_same_terms = all(len(each.values) == len(terms) for each in told)
+        all_ranks = [own, *others]
+        contributors = [each for each in all_ranks if any(each.values)]
+        has_empty_loss = len(contributors) < len(all_ranks)
+        is_per_row = (
+            own.terms_per_row > 0
+            and all(each.terms_per_row == own.terms_per_row for each in contributors)
+            and any(each.num_rows > 1 for each in contributors)
+        )
+        have_same_terms = all(len(each.values) == len(terms) for each in contributors)
         if not (is_per_row or have_same_terms):
             warnings.warn(
                 "the ranks' losses have different terms, so each part counts by its samples: compute every term on "
@@ -132,35 +154,62 @@ class ExactWeights:
                 weights.append(1 / part.num_copies)
             elif is_per_row or not have_same_terms:
                 weights.append(None if term.divisor else 0.0)
-            elif len(told) <= len(others) and all(all(each.are_rows) for each in (own, *others)):
+            elif has_empty_loss and all(all(each.are_rows) for each in all_ranks):
                 # A mean over all rows also counts those of a rank whose loss is a placeholder of zero.
-                weights.append(own.num_rows / sum(each.num_rows for each in (own, *others)))
+                weights.append(own.num_rows / sum(each.num_rows for each in all_ranks))
             else:
-                weights.append(self._share_of_divisor(term, index, told))
+                weights.append(self._share_of_divisor(term, index, contributors))
         return weights
 
-    def _share_of_divisor(self, term: Term, index: int, told: list[Divisors]) -> float | None:
-        values = [each.values[index] for each in told]
-        net_per_row = [each.net_values[index] / each.num_rows for each in told]
-        has_other_sizes = len({each.sizes[index] for each in told}) > 1
+    def _share_of_divisor(self, term: Term, index: int, contributors: list[Divisors]) -> float | None:
+        """Returns this rank's share of the sum of a term's divisors, or None if that is 0 or they may be a constant.
+
+        Args:
+            contributors: The divisors of the ranks whose loss is not empty, with this rank's first.
+        """
+        own = contributors[0]
+        values = [each.values[index] for each in contributors]
+        net_per_row = [each.net_values[index] / each.num_rows for each in contributors]
+        has_other_sizes = len({each.sizes[index] for each in contributors}) > 1
         if not _are_equal(values) or (term.kind is Kind.DIVIDED and has_other_sizes):
-            self._counts.add((len(told[0].values), index))
-        elif len(told) > 1 and not any(each.are_counts[index] for each in told):
+            self._counts.add((len(own.values), index))
+        elif len(contributors) > 1 and not any(each.are_counts[index] for each in contributors):
             return None
         if _are_equal(net_per_row) and net_per_row[0]:  # The multiplier has made it a mean over the rows.
-            values = [each.num_rows for each in told]
-        return values[0] / sum(values) if sum(values) > 0 else None
+            own_value: float = own.num_rows
+            total: float = sum(each.num_rows for each in contributors)
+        else:
+            own_value = own.values[index]
+            total = sum(values)
+        return own_value / total if total > 0 else None
+
+
+def _terms_per_row(terms: Sequence[Term], num_rows: int) -> int:
+    """Returns the terms for each row of a loss such as `sum(loss_of(row) for row in rows) / len(rows)`, or else 0."""
+    per_row, rest = divmod(len(terms), num_rows)
+    are_alike = len({(each.multiplier, len(each.divisors)) for each in terms}) <= per_row
+    # A term's last divisor belongs to its own reduction, so the division by the rows must come before it.
+    are_divided_by_rows = all(num_rows in each.divisors[:-1] for each in terms)
+    return per_row if rest == 0 and are_alike and are_divided_by_rows else 0
 
 
 def _are_equal(values: Sequence[float]) -> bool:
-    # A script may compute its factors in float32.
+    """Returns whether the values are equal within the precision of float32, in which a script may compute them."""
     return math.isclose(min(values), max(values), rel_tol=1e-6)
 
 
 def local_weights(terms: Sequence[Term], part: Part) -> list[float]:
-    """Returns the weights that make this rank's gradient an estimate of the whole batch's, for a local step."""
-    of_sum = part.rows_of_batch / part.num_rows
-    return [of_sum if each.kind is Kind.SUM else float(each.divisor > 0) for each in terms]
+    """Returns the weights that make this rank's gradient an estimate of the whole batch's, for a local step.
+
+    For 8 rows of a batch of 32, a sum gets the weight 4. A mean gets 1, or 0 if it is a mean over nothing.
+    """
+    weights = []
+    for term in terms:
+        if term.kind is Kind.SUM:
+            weights.append(part.rows_of_batch / part.num_rows)
+        else:
+            weights.append(1.0 if term.divisor > 0 else 0.0)
+    return weights
 
 
 @contextmanager
@@ -219,16 +268,24 @@ def _is_normalised(term: Term, earlier: Term) -> bool:
 
 
 def _looks_like_sum(term: Term, num_rows: int) -> bool:
-    """Returns whether it has some numbers for each row, but no divisor that could be their count."""
+    """Returns whether a term adds up some numbers for each row, but has no divisor that could be their count."""
     has_count = any(each and each % num_rows == 0 and term.size % each == 0 for each in term.divisors)
     return term.kind is Kind.REDUCED and term.size % num_rows == 0 and not (has_count or term.is_of_weights)
 
 
 class UnclearLoss:
-    """The messages for a loss whose graph does not tell how to weigh it.
+    """Detects a loss whose graph does not tell how to weigh it, and asks the user for `mark_loss`.
 
     A sum over the samples looks like one over features or weights. It shows by growing with the part, while its
     divisor stays the same. The script may still have normalised the summands, so only it can say which is meant.
+
+    The check has three stages:
+
+    1. While all parts have had the same size, `add_pass` compares the terms with those of the first pass. If the parts
+       can never differ, `check_equal_parts` warns of terms that have the shape of a sum.
+    2. When `add_part` sees another size, it fixes the deciding pass, and the comparisons go on until then.
+    3. The deciding pass reports a term that has changed with the part but was never seen to be normalised. Later
+       passes are not checked.
 
     Args:
         is_strict: Whether such a sum is an error. Scripts with `divide_batches=True` only get a warning.
@@ -239,46 +296,54 @@ class UnclearLoss:
         self._first_rows: int | None = None
         self._num_parts = 0
         self._num_passes = 0
-        self._last_pass = math.inf
+        self._deciding_pass = math.inf
         """The pass by which the script has trained on parts of two sizes, however far it reads ahead."""
-        self._first: list[Term] = []
+        self._first_terms: list[Term] = []
         self._has_other_terms = False
+        """Whether the number of terms has changed, as it does if the script adds up a term for each sample."""
         self._shaped_like_sums: set[int] = set()
+        """The indices of the terms that have looked like sums in the first pass."""
         self._resized: set[int] = set()
+        """The indices of the terms whose size or divisor has changed since the first pass."""
         self._normalised: set[int] = set()
+        """The indices of the terms that have shown that they are no unmarked sums."""
 
     def add_part(self, part: Part) -> None:
+        """Records the size of a part that the script gets."""
         self._num_parts += 1
         self._first_rows = self._first_rows or part.num_rows
         if part.num_rows != self._first_rows:
-            self._last_pass = min(self._last_pass, self._num_parts)
+            self._deciding_pass = min(self._deciding_pass, self._num_parts)
 
     def add_pass(self, terms: Sequence[Term]) -> None:
+        """Compares the terms of a pass with those of the first, and reports a sum if this is the deciding pass."""
         self._num_passes += 1
-        if not self._first:
-            self._first = [replace(each, parent=None) for each in terms]
+        if not self._first_terms:
+            # Without their parents, the terms do not keep the graph alive.
+            self._first_terms = [replace(each, parent=None) for each in terms]
             rows = self._first_rows or 1
             self._shaped_like_sums = {
                 index for index, each in enumerate(terms) if _looks_like_sum(each, rows)
             }
             self._warn_of_unknown(terms)
-        has_tensor = any(each.kind is Kind.DIVIDED for each in self._first)
-        last_pass = self._last_pass + (_NUM_EQUAL_COUNTS if has_tensor else 0)
-        if self._num_passes > last_pass:
+        divides_by_tensor = any(each.kind is Kind.DIVIDED for each in self._first_terms)
+        deciding_pass = self._deciding_pass + (_NUM_EQUAL_COUNTS if divides_by_tensor else 0)
+        if self._num_passes > deciding_pass:
             return
-        self._has_other_terms |= len(terms) != len(self._first)
-        for index, (term, first) in enumerate(zip(terms, self._first, strict=False)):
+        self._has_other_terms |= len(terms) != len(self._first_terms)
+        for index, (term, first) in enumerate(zip(terms, self._first_terms, strict=False)):
             if (term.size, term.divisor) != (first.size, first.divisor):
                 self._resized.add(index)
             if _is_normalised(term, first):
                 self._normalised.add(index)
-        is_sum = self._resized - self._normalised or (self._has_other_terms and not self._normalised)
-        if self._num_passes == last_pass and is_sum:
+        has_summed_term = bool(self._resized - self._normalised)
+        is_sum_of_terms = self._has_other_terms and not self._normalised
+        if self._num_passes == deciding_pass and (has_summed_term or is_sum_of_terms):
             self._report_sum(is_certain=True)
 
     def check_equal_parts(self) -> None:
         """Judges the terms by their shapes, because parts that stay equal would never reveal a sum."""
-        if self._num_passes < _NUM_EQUAL_COUNTS or self._last_pass < math.inf:
+        if self._num_passes < _NUM_EQUAL_COUNTS or self._deciding_pass < math.inf:
             return
         if self._shaped_like_sums - self._normalised:
             self._shaped_like_sums.clear()
@@ -293,6 +358,7 @@ class UnclearLoss:
             )
 
     def _report_sum(self, *, is_certain: bool) -> None:
+        """Warns of an unmarked sum, or raises UsageError if the check is strict and the finding is certain."""
         message = (
             "the loss, or a term of it, adds up the samples without dividing by their number, but each rank has only "
             'a part of the batch: add loss = pushreduce.mark_loss(loss, "sum") for that term, and divide it later '
