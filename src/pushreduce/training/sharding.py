@@ -147,7 +147,10 @@ class ShardedRankModel(RankModel):
         self.module.train(was_training)
 
     def samples(self, batch: Batch | None, num_samples: int) -> Samples | None:
-        """All ranks of the first host compute the same outputs, so that they generate equally many tokens."""
+        """Returns sample outputs for rank 0's batch on that rank, and None on the others.
+
+        All ranks of the first host compute the same outputs, so that they generate equally many tokens.
+        """
         rank = self._algorithm.communicator.rank
         if self._algorithm.worker_of_rank[rank] > 0:
             return None
@@ -165,7 +168,9 @@ class ShardedRankModel(RankModel):
         if batch is not None and self._lockstep.rank == 0:
             rows = None if batch.rows is None else batch.rows.tolist()
             data = communicator.serialise((batch.inputs.cpu(), batch.targets.cpu(), batch.sample_count, rows))
-        if (length := self._lockstep.gather(Activity.DRAW, len(data))[0][0]) == 0:
+        length_by_rank = self._lockstep.gather(Activity.DRAW, len(data))[0]
+        length = length_by_rank[0]
+        if length == 0:
             return None
         message = torch.frombuffer(bytearray(data or length), dtype=torch.uint8)
         dist.broadcast(message, group=self._group, group_src=0)

@@ -91,7 +91,10 @@ class OwnPace:
         Args:
             wait: waits for `handle`, for at most the given seconds.
         """
-        if handle.done() or self._num_steps - self._in_flight[0][1] >= self._max_staleness:
+        if handle.done():
+            return False
+        _, sent_at_step = self._in_flight[0]
+        if self._num_steps - sent_at_step >= self._max_staleness:
             return False
         if self._step_seconds > 0 and _NEARLY_EQUAL * self._step_seconds >= self._slowest_seconds:
             before = self._waited_seconds
@@ -121,7 +124,10 @@ class OwnPace:
         return handle
 
     def _reserve_steps(self) -> float:
-        """All workers keep batches for the same time, so that they reach the end of an epoch together."""
+        """Returns for how many steps this worker should keep batches in reserve.
+
+        All workers keep batches for the same time, so that they reach the end of an epoch together.
+        """
         seconds = _MIN_RESERVE_ROUNDS * self._delay_steps * self._slowest_seconds
         if not (seconds and self._step_seconds):
             return _MIN_RESERVE_ROUNDS * self._delay_steps

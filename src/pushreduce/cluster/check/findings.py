@@ -18,7 +18,10 @@ from pushreduce.cluster.check.trial import PARTS, Outcome
 from pushreduce.communication.runtime import consistency
 
 _MAX_CLOCK_DIFFERENCE_SECONDS = 1.0
-"""With a larger offset, the logs of the hosts are out of order. NTP keeps it within milliseconds."""
+"""The largest offset between the hosts' clocks that is not reported.
+
+With a larger offset, the logs of the hosts are out of order. NTP keeps it within milliseconds.
+"""
 _LEAST_FREE = {
     ".": (1 << 30, "checkpoints need more; remove old runs, or start from another directory"),
     "/tmp": (100 << 20, "MPI needs more; remove old files"),
@@ -100,7 +103,7 @@ def about_hosts(answers: Sequence[Answer]) -> list[Problem]:
         problems.append(
             Problem(each_kind.kind, frozenset(there[rank] for rank in each_kind.ranks), each_kind.text)
         )
-    usual_gpus = Counter(len(each["gpus"]) for each in facts).most_common(1)[0][0]
+    usual_gpus, _ = Counter(len(each["gpus"]) for each in facts).most_common(1)[0]
     for index, name, each in zip(there, names, facts, strict=True):
         for place, free in each["free_bytes"].items():
             least, remedy = _LEAST_FREE[place]

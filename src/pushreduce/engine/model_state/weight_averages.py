@@ -22,7 +22,7 @@ from pushreduce.algorithms.base.differing import is_plain
 from pushreduce.algorithms.base.rank_local import kept_apart_by_script
 
 _DEPTH = 2
-"""It reaches `callback.ema.shadow_params`."""
+"""The depth to which an object is searched for averages. It reaches `callback.ema.shadow_params`."""
 _NUM_COMPARED = 4096
 _MIN_COSINE = 0.5
 _AVERAGING_CLASS = re.compile(r"EMA|Ema(?![a-z])|SWA|Averaged|MovingAverage")
@@ -37,7 +37,10 @@ class _Averages(SimpleNamespace):
 
 
 class _Others(SimpleNamespace):
-    """Its other modules, lists and dictionaries. A copy of the weights among them is reported, but never changed."""
+    """The caller's modules, lists and dictionaries whose names do not say that they are averages.
+
+    A copy of the weights among them is reported, but never changed.
+    """
 
 
 def averages_of_caller() -> list[object]:
@@ -76,7 +79,7 @@ def is_unknown(name: str) -> bool:
 def warn_of_unknown(names: Iterable[str]) -> None:
     """Names the variables that hold these tensors, which are unknown and differ between ranks."""
     paths = [name.split(".")[1:] for name in names]
-    for variable in sorted({".".join(path[: 1 + (path[0] == "self")]) for path in paths}):
+    for variable in sorted({".".join(path[:2] if path[0] == "self" else path[:1]) for path in paths}):
         warnings.warn(
             f"'{variable}' holds a copy of the weights that differs between ranks: if you evaluate or save it, call "
             f"consensus({variable}), which gives all ranks that of rank 0",
@@ -155,7 +158,7 @@ def _are_weights(tensors: list[torch.Tensor], model: nn.Module) -> bool:
         return False
     if len(tensors) == 1 and sum(each.requires_grad for each in plain) > 1:
         return False
-    largest = max(tensors, key=lambda each: each.numel() * each.is_floating_point())
+    largest = max(tensors, key=lambda each: each.numel() if each.is_floating_point() else 0)
 
     def sample(tensor: torch.Tensor) -> torch.Tensor:
         return tensor.detach().flatten()[:: tensor.numel() // _NUM_COMPARED + 1].float().cpu()

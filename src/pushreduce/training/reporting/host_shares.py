@@ -18,14 +18,14 @@ from pushreduce.training.reporting.pending_losses import StepFacts
 _MAX_LISTED = 8
 _NOTABLE_CHANGE = 0.2
 STATES = get_args(State)
-"""TensorBoard shows a state by its index."""
+"""The states that a host can be in. TensorBoard shows a state by its index."""
 
 
 class HostShare(TypedDict):
     host: int
-    """Its index in `environment.json`, which is the only result that names hosts."""
+    """The host's index in `environment.json`, which is the only result that names hosts."""
     samples_per_second: float
-    """Its speed while it does not wait."""
+    """The host's speed while it does not wait."""
     share_of_samples: float
     blocked_share: float
     """The share of its busiest rank's time that was spent waiting for other ranks."""
@@ -97,9 +97,12 @@ def describe_hosts(hosts: Sequence[HostShare], sample_noun: str, labels: Sequenc
     for each in hosts:
         speed, parts = each["samples_per_second"], [each["state"]] if "state" in each else []
         is_training = parts in ([], ["training"])
-        parts += [f"{speed:,.{2 * (speed < 100)}f} {sample_noun}/s"] * is_training
+        if is_training:
+            decimals = 2 if speed < 100 else 0
+            parts += [f"{speed:,.{decimals}f} {sample_noun}/s"]
         parts += [f"{100 * each['share_of_samples']:.0f} % of the work"]
-        parts += [f"blocked {100 * each['blocked_share']:.0f} %"] * is_training
+        if is_training:
+            parts += [f"blocked {100 * each['blocked_share']:.0f} %"]
         label = labels[each["host"]] if each["host"] < len(labels) else f"host {each['host']}"
         lines.append(f"  {label}: {', '.join(parts)}")
     return lines

@@ -38,7 +38,10 @@ _NOT_TEXT = {
     rb"version https://git-lfs\.github\.com/spec/": "is only a Git LFS pointer: fetch its content with git lfs pull",
 }
 _MAX_NUL_FRACTION = 0.01
-"""Text may have a stray NUL character. UTF-16 without a byte-order mark has one at least in every space."""
+"""The largest share of NUL characters at the start of a text file.
+
+Text may have a stray NUL character. UTF-16 without a byte-order mark has one at least in every space.
+"""
 _MARK_ERRORS = "pushreduce.mark"
 codecs.register_error(_MARK_ERRORS, lambda error: (UNDECODABLE, error.end))  # type: ignore[attr-defined]
 
@@ -145,7 +148,7 @@ def read_text(path: Path, max_characters: int = -1, *, by_line: bool = True) -> 
 
 def not_text_error(source: Path | IO[bytes], line_number: int) -> ValueError:
     """Returns the error for a line with invalid bytes."""
-    excel = ', which Excel calls "CSV UTF-8"' * name_of(source).lower().endswith(".csv")
+    excel = ', which Excel calls "CSV UTF-8"' if name_of(source).lower().endswith(".csv") else ""
     return ValueError(
         f"{name_of(source)}, line {line_number}, is not UTF-8 text: convert the file to UTF-8{excel}"
     )

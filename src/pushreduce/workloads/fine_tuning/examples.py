@@ -46,11 +46,12 @@ class Totals:
 
     @classmethod
     def of(cls, train: TokenSequences, validation: TokenSequences) -> Totals:
+        lengths = np.fromiter((len(tokens) for tokens, _ in train.examples), np.int64)
         return cls(
             train.num_targets,
             (train.fingerprint(), validation.fingerprint()),
             max(int(tokens.max()) for each in (train, validation) for tokens, _ in each.examples),
-            max(enumerate(train.examples), key=lambda each: len(each[1][0]))[0],
+            int(lengths.argmax()),
         )
 
 
@@ -64,7 +65,7 @@ class Examples:
     stop_token: int | None = None
     """The token that ends a response."""
     notes: list[str] = field(default_factory=list)
-    """They say which files serve for what."""
+    """Lines for the user that say which files serve for what."""
 
 
 def read_examples(path: Path, settings: FineTuningSettings, tokenizer: Any) -> Examples:
@@ -123,7 +124,8 @@ def _chat_files(source: Source, settings: FineTuningSettings, warnings: list[str
     files, errors = [], {}
     for each in candidates:
         try:
-            files += [each] * holds_chats(each, settings)
+            if holds_chats(each, settings):
+                files.append(each)
         except ValueError as error:
             errors[each] = error
     for each, problem in errors.items():  # Beside chats, a table of another format is something else.
@@ -176,7 +178,10 @@ def _fill(write: _Write, splits: Splits, settings: FineTuningSettings, tokenizer
 
 
 def _open(folder: Path) -> tuple[TokenSequences, TokenSequences]:
-    """A split is a file of its own, or else a list of rows in the file that both share."""
+    """Opens the training and validation sequences in a folder of the cache.
+
+    A split is a file of its own, or else a list of rows in the file that both share.
+    """
     train, validation = (
         cache.read_sequences(own)
         if (own := folder / f"{split}.arrow").exists()

@@ -20,7 +20,10 @@ from pushreduce.communication.runtime.sockets import Borrowed, borrowed, open_so
 
 _IDLE_SECONDS = 30
 _NUM_PROBES = 127
-"""This is Linux's maximum. The probes must not end a connection, because the heartbeat decides when a host is lost."""
+"""The number of unanswered keepalive probes that end a connection.
+
+This is Linux's maximum. The probes must not end a connection, because the heartbeat decides when a host is lost.
+"""
 _LONGEST_TIMEOUT_MILLISECONDS = 2**31 - 1
 _TCP_RTO_MAX_MS, _LONGEST_PAUSE_MILLISECONDS = 44, 4000
 
@@ -53,7 +56,7 @@ def for_server(host: str, port: int) -> None:
     """Enables keepalive on the process's connections to a server, and on the server's sockets if they are here."""
     addresses: set[str] = set()
     with suppress(OSError):
-        addresses = {_plain(str(each[4][0])) for each in socket.getaddrinfo(host, port)}
+        addresses = {_plain(str(ip)) for *_, (ip, *_) in socket.getaddrinfo(host, port)}
     is_here = any(each.startswith("127.") for each in addresses) or bool(addresses & own_addresses())
     _enable(
         descriptor

@@ -41,7 +41,10 @@ A killed rank releases its memory before it closes its connection. A rank that r
 busy machine its connection may close first.
 """
 _RANKS_PER_POLL = 8
-"""With more ranks, the interval grows with their number. Otherwise 128 of them would keep a fifth of a core busy."""
+"""The number of a host's ranks up to which they poll at the shortest interval.
+
+With more ranks, the interval grows with their number. Otherwise 128 of them would keep a fifth of a core busy.
+"""
 _NOTICE_SECONDS, _OUTAGE_POLL_SECONDS = 10.0, 1.0
 """The silence after which an outage is reported, and the interval at which silences are read."""
 _LAST_ACK = struct.Struct("=56xI")
@@ -123,8 +126,8 @@ class Watchdog:
         while True:
             # On a busy machine several peers may be gone by now, because they failed without the lost rank or the
             # launcher killed them. epoll reports the events in the order in which they happened.
-            events = self._selector.select(poll_seconds)
-            first = cast(socket.socket, events[0][0].fileobj) if events else None
+            ready = [key.fileobj for key, _ in self._selector.select(poll_seconds)]
+            first = cast(socket.socket, ready[0]) if ready else None
             killed = _killed_alone(local) if first is None or first in local else None
             if killed is not None and killed is not first:
                 return b"", self._watched.pop(killed), _KILLED
