@@ -1,7 +1,9 @@
 """The rule by which every trainer's micro-batches are cut by rows, so that more hosts can compute a step.
 
-A whole micro-batch keeps the meaning of any loss. A *piece* is some rows of one. Pieces give the same gradient only if
-the loss treats each row by itself, and if each piece is weighted by its share of what the loss is a mean over.
+A *row* is one sample of a micro-batch, a *piece* is a range of its rows, and a *pass* is the forward and backward pass
+of a piece or of a whole micro-batch. Whole micro-batches give one machine's gradient with any loss. Pieces give it
+only if the loss treats each row by itself, and if each piece is weighted by its share of what the loss is a mean over.
+A *trial* checks this by computing one micro-batch both ways.
 
 | Module | Subject |
 | --- | --- |

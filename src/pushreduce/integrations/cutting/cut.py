@@ -17,7 +17,11 @@ Operation = Literal["sum", "max", "min", "concatenate", "first"]
 
 
 class Reduction(NamedTuple):
-    """The way in which a value of a micro-batch follows from the values of its pieces."""
+    """The way in which a value of a micro-batch follows from the values of its pieces.
+
+    The operation combines the pieces' values, where "first" takes the value of the first piece. A mean is a "sum" with
+    a divisor.
+    """
 
     operation: Operation = "sum"
     divisor: Count | Literal["rows"] | None = None
@@ -32,20 +36,27 @@ class Cut(NamedTuple):
 
     layout: Layout
     gradient: Reduction
+    """How the gradients of the pieces combine to the gradient of the micro-batch."""
     values: Mapping[str, Reduction]
     """The reductions of the values that a pass logs, by their names."""
 
 
 class Piece(NamedTuple):
-    """Some or all rows of one of a step's micro-batches."""
+    """Some or all rows of one of a step's micro-batches.
+
+    For example, a micro-batch has 4 rows with 10, 10, 20 and 60 labels, and a piece has the rows `range(0, 2)`. The
+    piece's weight is 2/4 if the loss is a mean over the rows, 20/100 if it is a mean over the labels, and 1 if it is a
+    sum.
+    """
 
     number: int
     """The position of the micro-batch in its step."""
     whole: Any
     """The inputs of the micro-batch."""
     rows: range
+    """The piece's rows within the micro-batch. A whole micro-batch counts as a single row."""
     cut: Cut | None = None
-    """It is None if the piece is the whole micro-batch."""
+    """How the micro-batch is cut, or None if the piece is the whole micro-batch."""
 
     @classmethod
     def uncut(cls, number: int, whole: Any) -> Piece:
@@ -53,7 +64,7 @@ class Piece(NamedTuple):
         return cls(number, whole, range(1))
 
     def inputs(self) -> Any:
-        """Returns the inputs for a pass, which may change them."""
+        """Returns the piece's inputs in new containers, so that a pass may add or remove entries."""
         if self.cut is None:
             return Layout().take(self.whole, range(Layout().num_rows(self.whole)))
         return self.cut.layout.take(self.whole, self.rows)
@@ -72,7 +83,8 @@ class Piece(NamedTuple):
         if by_row is None:
             return len(self.rows) / layout.num_rows(self.whole)
         total = sum(by_row)
-        return sum(by_row[self.rows.start : self.rows.stop]) / total if total else 0.0
+        in_piece = sum(by_row[self.rows.start : self.rows.stop])
+        return in_piece / total if total else 0.0
 
 
 def combined(operation: Operation, values: Sequence[Any]) -> Any:
@@ -91,8 +103,9 @@ def combined(operation: Operation, values: Sequence[Any]) -> Any:
 def weighing_gradients(model: nn.Module, weight: float) -> Iterator[None]:
     """Returns a context whose backward passes add `weight` times their gradient to `.grad`.
 
-    It rescales the earlier gradients instead of setting them aside, which would take the memory of a second copy. A
-    hook would also change a gradient that the loss itself takes with `autograd.grad`.
+    It divides the earlier gradients by the weight on entry, and multiplies the sum by it on exit. Setting them aside
+    instead would take the memory of a second copy. Scaling in a hook would also change a gradient that the loss itself
+    takes with `autograd.grad`.
     """
     parameters = [each for each in model.parameters() if each.requires_grad]
     if weight == 0:  # The gradient of a mean over nothing is not finite.

@@ -19,6 +19,7 @@ class Origin(NamedTuple):
 
     step: int
     number: int
+    """The position of the micro-batch in its step."""
 
 
 class _Term(NamedTuple):
@@ -30,20 +31,26 @@ class _Term(NamedTuple):
     is_whole: bool
     name: str
     operation: Operation | None
-    """It is None if no trial has shown it."""
+    """How the terms of a value combine, or None if the cut has no reduction for this value."""
     weight: float | None
-    """The piece's share in a mean. Without an operation, it is the share of the rows."""
+    """The piece's share in a mean, or None if the value is no mean. Without an operation, it is its share of rows."""
     value: Any
 
     def weighted(self) -> Any:
+        """Returns the value times its weight, if it has a weight."""
         if self.weight is None:
             return self.value
-        # A mean over nothing is NaN.
+        # A mean over nothing is NaN, and would stay NaN if it were multiplied by its weight of 0.
         return self.weight * self.value if self.weight else torch.zeros_like(self.value)
 
 
 class LoggedValues:
-    """One rank's values since the last merge. Numbers become tensors of float64 on the CPU."""
+    """Collects what one rank's passes log, until all ranks merge their values.
+
+    For example, one rank logs an accuracy of 1.0 for 3 rows of a micro-batch, and another logs 0.0 for the fourth row.
+    If the accuracy is a mean over the rows, `merge` gives both ranks 0.75. Numbers become tensors of float64 on the
+    CPU.
+    """
 
     def __init__(self, source: WholeMicroBatches) -> None:
         self._source = source
@@ -52,27 +59,28 @@ class LoggedValues:
     def add(self, step: int, piece: Piece, values: Mapping[str, Any]) -> None:
         """Notes what one of this rank's passes has logged."""
         if self._source.is_repeated_everywhere and self._source.ranks.rank > 0:
-            return
+            return  # Rank 0 has computed the same micro-batch, which must count only once.
         origin = Origin(step, piece.number)
         for name, given in values.items():
             value = as_logged(given)
-            is_divided = piece.cut is not None and isinstance(value, torch.Tensor)
-            known = piece.cut.values.get(name) if piece.cut and is_divided else Reduction("first")
+            if piece.cut is not None and isinstance(value, torch.Tensor):
+                known = piece.cut.values.get(name)
+            else:
+                known = Reduction("first")
             reduction = known or MEAN_OVER_ROWS
             weight = None if reduction.divisor is None else piece.weight_in(reduction)
             operation = known.operation if known else None
-            self._terms.append(
-                _Term(
-                    origin,
-                    piece.rows.start,
-                    len(piece.rows),
-                    piece.cut is None,
-                    name,
-                    operation,
-                    weight,
-                    value,
-                )
+            term = _Term(
+                origin=origin,
+                first_row=piece.rows.start,
+                num_rows=len(piece.rows),
+                is_whole=piece.cut is None,
+                name=name,
+                operation=operation,
+                weight=weight,
+                value=value,
             )
+            self._terms.append(term)
 
     def merge(self) -> dict[Origin, dict[str, Any]]:
         """Returns each micro-batch's values by name, in the order of one machine. It is collective."""
@@ -85,15 +93,16 @@ class LoggedValues:
         Args:
             call: The name of the meeting, for the message if a rank is elsewhere.
         """
-        terms_by_rank, gathered = zip(
-            *self._source.worker.coordinator.meet(call, (self._terms, own)), strict=True
-        )
+        by_rank = self._source.worker.coordinator.meet(call, (self._terms, own))
+        terms_by_rank, gathered = zip(*by_rank, strict=True)
         self._terms = []
         return self._by_micro_batch(terms_by_rank), list(gathered)
 
-    def _by_micro_batch(self, told: Sequence[list[_Term]]) -> dict[Origin, dict[str, Any]]:
+    def _by_micro_batch(self, terms_by_rank: Sequence[list[_Term]]) -> dict[Origin, dict[str, Any]]:
+        """Groups all ranks' terms by micro-batch and by name, and merges each group into one value."""
         terms: defaultdict[Origin, defaultdict[str, list[_Term]]] = defaultdict(lambda: defaultdict(list))
-        for term in sorted((term for each in told for term in each), key=attrgetter("origin", "first_row")):
+        all_terms = [term for each in terms_by_rank for term in each]
+        for term in sorted(all_terms, key=attrgetter("origin", "first_row")):
             terms[term.origin][term.name].append(term)
         return {
             origin: {name: self._merged(each) for name, each in by_name.items()}
@@ -116,9 +125,15 @@ class LoggedValues:
 
 
 def _guessed(terms: Sequence[_Term]) -> Any:
-    """Returns the value of the micro-batch, provided that it is a mean over the rows or has an entry for each."""
+    """Returns the likely value of a micro-batch when the reduction of its terms is unknown.
+
+    Values with an entry for each row are concatenated. Other values of equal shape are taken to be means over the rows.
+    Failing both, the first piece's value is returned.
+    """
     shapes = [each.value.shape for each in terms]
     has_rows = all(shape[:1] == (each.num_rows,) for shape, each in zip(shapes, terms, strict=True))
     if has_rows and len({each[1:] for each in shapes}) == 1:
         return combined("concatenate", [each.value for each in terms])
-    return combined("sum", [each.weighted() for each in terms]) if len(set(shapes)) == 1 else terms[0].value
+    if len(set(shapes)) == 1:
+        return combined("sum", [each.weighted() for each in terms])
+    return terms[0].value

@@ -1,4 +1,7 @@
-"""Finds the rows of a micro-batch, takes some of them, and counts what a loss may be a mean over."""
+"""Finds the rows of a micro-batch, takes some of them, and counts what a loss may be a mean over.
+
+A *column* is a part of the inputs with an entry for each row: a tensor such as `input_ids`, or a list of texts.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,13 @@ import torch
 _IGNORED_LABEL = -100
 
 Kind = Literal["labels", "next labels", "nonzero", "total"]
-"""What is counted in a tensor: the labels that are not ignored, those of them after each row's first, the entries
-that are not 0, or the sum of all entries."""
+"""What is counted in each row of a tensor.
+
+- "labels": the entries other than -100, which marks a label that the loss ignores.
+- "next labels": the same without the first position, which a causal language model does not predict.
+- "nonzero": the entries that are not 0, as in a mask.
+- "total": the sum of all entries, as for weights.
+"""
 
 
 class Count(NamedTuple):
@@ -22,7 +30,7 @@ class Count(NamedTuple):
     """The keys and indices that lead to the counted tensor, joined by dots."""
     kind: Kind
     block: int | None = None
-    """The only block of the tensor that is counted. By default, all are."""
+    """The index of the only block that is counted (see `Layout`), or None if all blocks are."""
 
 
 class Layout(NamedTuple):
@@ -38,10 +46,14 @@ class Layout(NamedTuple):
         """Returns the number of rows. Inputs of another layout count as one row, and so are never cut."""
         lengths = {len(each) for _, each in _columns(inputs)}
         num_rows = max(lengths, default=0) // self.num_blocks
-        return num_rows if num_rows and lengths <= {num_rows, num_rows * self.num_blocks} else 1
+        fits_layout = num_rows > 0 and lengths <= {num_rows, num_rows * self.num_blocks}
+        return num_rows if fits_layout else 1
 
     def take(self, inputs: Any, rows: range) -> Any:
-        """Returns a copy of the inputs with only these rows. A pass may change it, as a trainer removes the labels."""
+        """Returns the inputs with only these rows.
+
+        The containers are copied, because a pass may change them. For example, a trainer removes the labels.
+        """
         num_rows = self.num_rows(inputs)
         return _rows_of(inputs, None if len(rows) == num_rows else rows, num_rows)
 
@@ -59,7 +71,10 @@ class Layout(NamedTuple):
         return self.by_rows(inputs, [count]).get(count)
 
     def by_rows(self, inputs: Any, counts: Sequence[Count]) -> dict[Count, list[float]]:
-        """Returns each row's number for those counts whose tensors the inputs have. It waits for a GPU only once."""
+        """Returns the result of `by_row` for each count whose tensor the inputs have.
+
+        All counts are copied from a device together, so that the process waits for a GPU only once.
+        """
         columns = dict(_columns(inputs))
         num_rows = self.num_rows(inputs)
         by_device: dict[torch.device, dict[Count, torch.Tensor]] = {}
@@ -69,7 +84,8 @@ class Layout(NamedTuple):
                 by_device.setdefault(column.device, {})[count] = _count_by_row(column, count, num_rows)
         result: dict[Count, list[float]] = {}
         for counted in by_device.values():
-            result.update(zip(counted, torch.stack(list(counted.values())).tolist(), strict=True))
+            numbers = torch.stack(list(counted.values())).tolist()
+            result.update(zip(counted, numbers, strict=True))
         return result
 
 
@@ -103,7 +119,10 @@ def _rows_of(value: Any, rows: range | None, num_rows: int) -> Any:
         if rows is None:
             return value
         blocks = [value[first + rows.start : first + rows.stop] for first in range(0, len(value), num_rows)]
-        return torch.cat(blocks) if isinstance(value, torch.Tensor) else sum(blocks, value[:0])
+        if isinstance(value, torch.Tensor):
+            return torch.cat(blocks)
+        empty = value[:0]  # The texts stay in a list or in a tuple, whichever they came in.
+        return sum(blocks, empty)
     if isinstance(value, Mapping):
         result: Any = copy(value)
         for key, each in value.items():
@@ -117,6 +136,7 @@ def _rows_of(value: Any, rows: range | None, num_rows: int) -> Any:
 
 
 def _kinds_of(column: Any) -> list[Kind]:
+    """Returns the kinds of count that make sense for a column, given its dtype and its dimensions."""
     if not isinstance(column, torch.Tensor) or column.layout != torch.strided or column.is_complex():
         return []
     if column.is_floating_point():
@@ -124,18 +144,20 @@ def _kinds_of(column: Any) -> list[Kind]:
         return ["total"] if column.dim() <= 2 else []
     if not column.is_signed():
         return ["nonzero", "total"]
-    return (
-        ["labels", "next labels", "nonzero", "total"] if column.dim() > 1 else ["labels", "nonzero", "total"]
-    )
+    if column.dim() > 1:
+        return ["labels", "next labels", "nonzero", "total"]
+    return ["labels", "nonzero", "total"]
 
 
 def _count_by_row(column: torch.Tensor, count: Count, num_rows: int) -> torch.Tensor:
+    """Returns a vector with the count of each row of the column."""
     entries = _counted_entries(column, count.kind)
     by_block = entries.reshape(len(column) // num_rows, num_rows, -1).sum(-1, dtype=torch.float64)
     return by_block.sum(0) if count.block is None else by_block[count.block]
 
 
 def _counted_entries(column: torch.Tensor, kind: Kind) -> torch.Tensor:
+    """Returns a tensor whose sum over a row is that row's count of this kind."""
     match kind:
         case "labels":
             return column.ne(_IGNORED_LABEL)

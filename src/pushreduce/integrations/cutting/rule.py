@@ -1,9 +1,11 @@
 """Decides whether a step's micro-batches are cut by rows, and gives each rank its pieces.
 
-A loss from a closed list is cut without a trial. Any other is cut only while a strict trial passes, which runs in steps
-1, 2, 5, 10, 20 and so on, and in the last. A trial shows nothing about a count that all of its rows share, such as
-their number of labels, so it also runs when the rows first differ in one. After a failed trial, micro-batches stay
-whole.
+A *piece* is a range of a micro-batch's rows. A *trial* computes one micro-batch both whole and in pieces, and passes if
+the gradients and the logged values agree. A known loss (see `attached/library_losses`) is cut without a trial. Any
+other is cut only while its trials pass. They run in steps 1, 2, 5, 10, 20 and so on, and in the last step.
+
+If all rows have equally many labels, a trial cannot tell a mean over the rows from a mean over the labels. A further
+trial therefore runs when the rows first differ in such a count.
 """
 
 from __future__ import annotations
@@ -21,17 +23,32 @@ from pushreduce.integrations.cutting.rows import Count, Layout, size_of
 from pushreduce.integrations.cutting.trial import Verdict, rows_of_pieces, try_cut
 
 _ENOUGH_MICRO_BATCHES = 4
-"""With this many for each rank, cutting them would balance the ranks little better."""
+"""The number of micro-batches per rank from which they stay whole, since cutting would hardly improve the balance."""
 _STEPS_OF_TRIALS = (1, 2, 5, 10, 20, 50, 100, 200, 500)
-"""Further trials run at every multiple of the last. Round numbers meet a term that the loss has in every tenth step."""
+"""The steps with a scheduled trial. Further trials run at every multiple of the last entry.
+
+The numbers are round in order to catch a term that a loss adds only in every tenth or hundredth step.
+"""
 
 
 class CutRule:
-    """One rank's side of the rule, for one training. All ranks call `review` and then `compute` before each update.
+    """Decides on one rank how the micro-batches of one training are divided.
+
+    All ranks call `review` and then `compute` before each update. For example, a step has one micro-batch of 8 rows,
+    and one of two ranks is three times as fast as the other. With a cut, they compute 6 rows and 2 rows. Without one, a
+    single rank computes all 8.
+
+    The rule is in one of three states:
+
+    - Undecided (`cut` is None): no trial has run yet, or the last one was inconclusive. Micro-batches are computed
+      whole, and the next one with several rows gets a trial.
+    - Cutting (`cut` is set): the loss is known, or the last trial has passed. The next trial may lead to any state.
+    - Whole (`is_whole`): a trial has failed, the inputs cannot be cut, or a step has enough micro-batches anyway. This
+      state is final.
 
     Args:
         source: Divides the work by the ranks' speeds. Its batch size is the number of micro-batches in a step.
-        known: The cut of a loss from the closed list. If it is None, trials must find one.
+        known: The cut of a known loss. If it is None, trials must find one.
         owners: The objects besides the model whose attributes a trial must not change, such as the trainer.
         accumulation_option: The trainer's name for the number of micro-batches in a step, for messages.
     """
@@ -53,14 +70,15 @@ class CutRule:
         self._is_whole = self._num_micro_batches >= _ENOUGH_MICRO_BATCHES * source.ranks.size
         self._num_steps = 0
         self._next_trial = 1
+        """The step from which the next trial is due."""
         self._last_trial = 0
         """The step of the last trial that has passed."""
         self._has_cut_untried = False
         """Whether a step between two trials has been cut."""
         self._passed: Verdict | None = None
         """The reductions that have fitted in all trials."""
-        self._shown: set[Count] = set()
-        """The counts in which the pieces of a trial have differed."""
+        self._tested_counts: set[Count] = set()
+        """The counts whose effect on the loss a trial has tested, because its pieces differed in them."""
         self.cut: Cut | None = None
         """The cut of the present step, or None if its micro-batches are whole."""
 
@@ -77,15 +95,19 @@ class CutRule:
         begins_epoch: bool,
         is_last: bool,
     ) -> None:
-        """Decides on the present step. It is collective, and all ranks must have the same micro-batches.
+        """Sets `cut` for the present step, after a trial if one is due.
+
+        It is collective, and all ranks must have the same micro-batches.
 
         Args:
-            run: A `TrialPass` that first takes the number of the micro-batch to which the inputs belong.
+            run: Takes the number of a micro-batch and some of its rows, runs their forward and backward pass, and
+                returns what that would have logged.
             begins_epoch: Whether the step is the first of an epoch, from which on the ranks' orders might differ.
             is_last: Whether the step is known to be the last of the training.
         """
         self._num_steps += 1
         self._source.note_sizes([size_of(each) for each in micro_batches])
+        # The ranks compare their batches at the start of each epoch, and in steps 1, 2, 4, 8 and so on.
         is_compared = begins_epoch or self._num_steps.bit_count() == 1
         is_alike = not is_compared or self._source.have_same_batches(describe_sample(micro_batches[0]))
         if self._is_whole:
@@ -107,7 +129,7 @@ class CutRule:
         for number, inputs in enumerate(micro_batches):
             is_due = self._num_steps >= self._next_trial or (is_last and self._last_trial < self._num_steps)
             if not self._is_whole and num_rows[number] > 1 and (is_due or self._uneven_counts(inputs)):
-                self._try(inputs, partial(run, number))
+                self._run_trial(inputs, partial(run, number))
         self._has_cut_untried |= self.cut is not None and self._last_trial < self._num_steps
 
     def compute(self, micro_batches: Sequence[Any], run: Callable[[Piece], object], factor: float) -> None:
@@ -117,7 +139,7 @@ class CutRule:
         def run_rows(number: int, rows: range) -> None:
             if self.cut is not None and len(rows) < num_rows[number]:
                 run(Piece(number, micro_batches[number], rows, self.cut))
-            elif rows.start == 0:  # Without a verdict, the rank with the first row computes all.
+            elif rows.start == 0:  # The rank with the first row computes the whole micro-batch.
                 run(Piece.uncut(number, micro_batches[number]))
 
         pairs = zip(micro_batches, num_rows, strict=True)
@@ -125,46 +147,52 @@ class CutRule:
         self._source.accumulate_rows(num_rows, row_sizes, run_rows, factor)
 
     def _uneven_counts(self, inputs: Any) -> dict[Count, list[float]]:
-        """Returns the counts by row that differ between these rows, unless a trial has shown their effect."""
-        unshown = [each for each in self._layout.counts_in(inputs) if each not in self._shown]
-        by_count = self._layout.by_rows(inputs, unshown)
+        """Returns the untested counts in which these rows differ, each with its number for every row."""
+        untested = [each for each in self._layout.counts_in(inputs) if each not in self._tested_counts]
+        by_count = self._layout.by_rows(inputs, untested)
         return {count: by_row for count, by_row in by_count.items() if len(set(by_row)) > 1}
 
-    def _try(self, inputs: Any, run: Callable[[Any], Any]) -> None:
+    def _run_trial(self, inputs: Any, run: Callable[[Any], Any]) -> None:
+        """Tries to cut one micro-batch, and changes the rule's state by all ranks' verdicts. It is collective."""
         worker = self._source.worker
         with worker.no_sync():
             own = try_cut(self._layout, inputs, run, worker.model, self._owners)
-        told: list[Verdict] = worker.coordinator.meet("the trial of a cut", own)
-        if failed := next((each for each in told if each.obstacle), None):
+        verdicts: list[Verdict] = worker.coordinator.meet("the trial of a cut", own)
+        if failed := next((each for each in verdicts if each.obstacle), None):
             if failed.changes_weights:
                 self._source.note_difference(f"{failed.obstacle}, and a trial has added one such pass")
             self._keep_whole(failed.obstacle, changes_buffers=failed.changes_buffers)
             return
-        if not all(each.is_conclusive for each in told):
+        if not all(each.is_conclusive for each in verdicts):
             self.cut = None
             self._next_trial = self._num_steps
             return
-        passed = _common_to(told if self._passed is None else [self._passed, *told])
-        if obstacle := self._want_of_reduction(passed):
+        passed = _common_to(verdicts if self._passed is None else [self._passed, *verdicts])
+        if obstacle := self._mismatch_in(passed):
             self._keep_whole(obstacle)
             return
+        self._accept(passed, inputs)
+
+    def _accept(self, passed: Verdict, inputs: Any) -> None:
+        """Adopts the cut that a trial of these inputs has confirmed, and schedules the next trial."""
         self._passed = passed
         # A trial computes one micro-batch twice: whole, and in pieces.
         num_passes = 2 * _num_trials(self._source.num_expected_steps)
         self._source.rely_on_trials(num_passes / self._num_micro_batches)
-        self.cut = Cut(
-            self._layout, passed.gradient[0], {name: fits[0] for name, fits in passed.values.items()}
-        )
+        # Where several reductions fit, the first is the most common one.
+        of_values = {name: fits[0] for name, fits in passed.values.items()}
+        self.cut = Cut(self._layout, passed.gradient[0], of_values)
         self._last_trial = self._num_steps
         if self._num_steps >= self._next_trial:
             self._next_trial = _trial_after(self._num_steps)
         pieces = rows_of_pieces(self._layout.num_rows(inputs))
         for count, by_row in self._uneven_counts(inputs).items():
-            if len({fmean(by_row[each.start : each.stop]) for each in pieces}) > 1:
-                self._shown.add(count)
+            means_of_pieces = {fmean(by_row[each.start : each.stop]) for each in pieces}
+            if len(means_of_pieces) > 1:
+                self._tested_counts.add(count)
 
-    def _want_of_reduction(self, verdict: Verdict) -> str:
-        """Returns what no reduction of the pieces has reproduced, or ""."""
+    def _mismatch_in(self, verdict: Verdict) -> str:
+        """Returns a clause that names the gradient or the value which no reduction fits, or "" if there is none."""
         if not verdict.gradient:
             is_rounded = any(each.element_size() < 4 for each in self._source.worker.model.parameters())
             cause = (
@@ -179,6 +207,12 @@ class CutRule:
         return ""
 
     def _keep_whole(self, obstacle: str, *, changes_buffers: bool = False) -> None:
+        """Stops cutting for the rest of the training, and warns if that leaves ranks without work.
+
+        Args:
+            obstacle: The clause that tells the user why micro-batches cannot be cut.
+            changes_buffers: Whether a pass changes the model, as batch normalisation does.
+        """
         source = self._source
         self._is_whole = True
         self.cut = None
@@ -205,8 +239,10 @@ def _num_trials(num_steps: float) -> float:
 
 
 def _trial_after(step: int) -> int:
+    """Returns the next step with a scheduled trial, such as 10 after step 5, and 1000 after step 500."""
     period = _STEPS_OF_TRIALS[-1]
-    return next((each for each in _STEPS_OF_TRIALS if each > step), (step // period + 1) * period)
+    next_multiple = (step // period + 1) * period
+    return next((each for each in _STEPS_OF_TRIALS if each > step), next_multiple)
 
 
 def _common_to(verdicts: Sequence[Verdict]) -> Verdict:

@@ -20,26 +20,31 @@ from pushreduce.communication.runtime.job.own_code import is_own_module
 
 _CONTAINERS = (dict, list, set, deque)
 _MAX_DEPTH = 4
-"""It reaches the lists in `trainer._metrics["train"]`."""
+"""The number of nested containers that are saved, enough for the lists in `trainer._metrics["train"]`."""
 _MAX_VISITED_ITEMS = 100
-"""A longer container may hold a data set. It is copied, but not its items."""
+"""The length up to which a container's items are saved too. A longer container may hold a data set."""
 _MAX_COPIED_INTEGERS = 1 << 20
 _MAX_COPIED_FLOATS = 1 << 26
-"""A larger tensor holds quantised weights or data."""
+"""The sizes up to which tensors of integers and of floats are copied. Larger ones hold quantised weights or data."""
 _NUM_SAMPLED_WEIGHTS = 64
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
+"""The names of the attributes that torch itself keeps in every module."""
 
 
 class SavedState:
     """A copy of the attributes of a model's modules and of some further objects, such as its trainer.
 
-    It covers numbers, tensors other than parameters, and Python's containers of those, also in the objects of the
-    script's own classes that these hold, and in the global and enclosed variables of their code. Of the
-    parameters it keeps only a sample, which shows a change.
+    Create it before a pass. Afterwards, the `changed_` methods name what the pass has changed, and `restore` undoes it.
+
+    It copies numbers, tensors other than parameters, and Python's containers of those. It also follows the attributes
+    to objects of the script's own classes, and to the global and enclosed variables of their code. Of each parameter it
+    keeps only a few elements, which can show a change but cannot undo it.
 
     Args:
-        has_filled_caches: Whether an earlier step has run. The libraries' modules are then taken to change only their
-            caches, whereas all that still changes in the script's own counts, even if it is not saved with the model.
+        owners: The objects besides the model whose attributes are saved.
+        has_filled_caches: Whether an earlier step has run. If so, a changed attribute of a library's layer is taken to
+            be a cache, and is not reported. In the script's own modules, every change is then reported, even in a
+            buffer that is not saved with the model.
     """
 
     def __init__(
@@ -47,32 +52,38 @@ class SavedState:
     ) -> None:
         self._model = model
         given = [model, *owners]
-        self._owners = _with_their_parts(given)
+        self._owners = _reachable_from(given)
         self._of_script = [
             each for each in self._owners if _is_of_script(each) or any(each is own for own in given)
         ]
+        """The owners that the caller has given or that the script has defined."""
         self._has_filled_caches = has_filled_caches
         self._containers: dict[int, tuple[Any, Any]] = {}
         """Each container with a shallow copy of it, by its identity."""
         self._tensors: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
+        """Each tensor with a copy of its values on the CPU, by its identity."""
         for owner in self._owners:
             self._save(vars(owner), _MAX_DEPTH)
         self._variables = [
             (name, cell, cell.cell_contents) for each in self._owners for name, cell in _cells_of(each)
         ]
+        """The name, the cell and the saved value of each variable that the script's functions enclose."""
         for _, _, value in self._variables:
             self._save(value, _MAX_DEPTH - 1)
         self._buffers = self._watched_buffers()
         self._weights = self._sample_of_weights()
 
     def _save(self, value: Any, depth: int) -> None:
+        """Copies a tensor, or a container and its contents down to `depth` levels of containers."""
         if isinstance(value, torch.Tensor):
             if _is_copied(value) and id(value) not in self._tensors:
                 self._tensors[id(value)] = value, value.detach().to("cpu", copy=True)
         elif isinstance(value, _CONTAINERS) and depth and id(value) not in self._containers:
             self._containers[id(value)] = value, _shallow_copy(value)
-            for each in _items_of(value) if len(value) <= _MAX_VISITED_ITEMS or depth == _MAX_DEPTH else ():
-                self._save(each, depth - 1)
+            holds_attributes = depth == _MAX_DEPTH
+            if holds_attributes or len(value) <= _MAX_VISITED_ITEMS:
+                for each in _items_of(value):
+                    self._save(each, depth - 1)
 
     def _watched_buffers(self) -> dict[str, torch.Tensor]:
         """Returns the model's buffers, except for those that are not saved with it and may be caches."""
@@ -88,7 +99,10 @@ class SavedState:
         }
 
     def _sample_of_weights(self) -> list[tuple[str, nn.Parameter, torch.Tensor]]:
-        """Returns each parameter with its name and some elements. Its version would not show a write to `.data`."""
+        """Returns each parameter with its name and a copy of some elements.
+
+        Comparing torch's version counters would be cheaper, but they do not show a write to `.data`.
+        """
         names = {each: name for name, each in self._model.named_parameters()}
         for module in (each for each in self._owners if isinstance(each, nn.Module)):
             for name, each in module.named_parameters(type(module).__name__, recurse=False):
@@ -109,7 +123,8 @@ class SavedState:
     def changed_attributes(self, ignored: Collection[str] = ()) -> list[str]:
         """Returns the numbers, tensors and containers that have changed, with names such as `Model.outputs`."""
         names = []
-        for owner in self._of_script if self._has_filled_caches else self._owners:
+        watched = self._of_script if self._has_filled_caches else self._owners
+        for owner in watched:
             _, before = self._containers[id(vars(owner))]
             for name, value in before.items():
                 is_of_torch = isinstance(owner, nn.Module) and name in _OF_EVERY_MODULE
@@ -120,6 +135,10 @@ class SavedState:
         return list(dict.fromkeys(names))
 
     def _differs(self, before: Any, now: Any) -> bool:
+        """Returns whether `now` differs from the contents that the object `before` had when it was saved.
+
+        Only numbers and the saved tensors and containers are compared. Anything else counts as unchanged.
+        """
         if id(before) in self._tensors:
             _, values = self._tensors[id(before)]
             return not (isinstance(now, torch.Tensor) and _are_equal(values, now))
@@ -129,7 +148,9 @@ class SavedState:
                 return True
             return any(map(self._differs, _items_of(items), _items_of(now)))
         is_number = isinstance(before, int | float) and not isinstance(before, bool)
-        return is_number and before is not now and not (isinstance(now, int | float) and before == now)
+        if not is_number or before is now:  # The test of identity keeps an untouched NaN from differing.
+            return False
+        return not (isinstance(now, int | float) and before == now)
 
     def restore(self) -> None:
         """Gives all attributes their saved values."""
@@ -142,8 +163,8 @@ class SavedState:
                 tensor.data = values.to(tensor.device, copy=True)
 
 
-def _with_their_parts(owners: Sequence[object]) -> list[object]:
-    """Returns the objects, with the modules and the script's own objects in their attributes, such as a loss."""
+def _reachable_from(owners: Sequence[object]) -> list[object]:
+    """Returns the owners, and all torch modules and objects of the script that they lead to, such as a loss."""
     found = {id(each): each for each in owners}
     waiting = list(owners)
     while waiting:
@@ -188,7 +209,10 @@ def _is_filled(cell: CellType) -> bool:
 
 
 def _is_of_script(value: object) -> bool:
-    """Returns whether it is an object in which the script may keep values. A loader's threads may use a data set."""
+    """Returns whether the value is a function, a Python module or an object in which the script may keep values.
+
+    Data sets are left out, because a loader's threads may be using them.
+    """
     kind = type(value)
     if kind is FunctionType:
         return _is_own_module(value.__module__)
@@ -208,17 +232,21 @@ def _is_own_class(kind: type) -> bool:
 
 
 def _some_elements_of(parameter: nn.Parameter) -> torch.Tensor:
-    stride = parameter.numel() // _NUM_SAMPLED_WEIGHTS | 1
+    """Returns a copy of some evenly spaced elements of a parameter."""
+    # An odd stride does not keep to the same columns of a matrix whose width is a power of two.
+    stride = (parameter.numel() // _NUM_SAMPLED_WEIGHTS) | 1
     return parameter.data.flatten()[::stride].clone()
 
 
 def _is_copied(tensor: torch.Tensor) -> bool:
+    """Returns whether a tensor is saved: it must be a plain tensor of moderate size, and no parameter."""
     if isinstance(tensor, nn.Parameter) or not is_plain(tensor):
         return False
     return tensor.numel() <= (_MAX_COPIED_FLOATS if tensor.is_floating_point() else _MAX_COPIED_INTEGERS)
 
 
 def _are_equal(values: torch.Tensor, tensor: torch.Tensor) -> bool:
+    """Returns whether a tensor still has the saved values. NaN counts as equal to NaN."""
     if (values.shape, values.dtype) != (tensor.shape, tensor.dtype):
         return False
     now = tensor.detach().to(values.device)
@@ -236,6 +264,7 @@ def _shallow_copy(container: Any) -> Any:
 
 
 def _refill(container: Any, items: Any) -> None:
+    """Gives a container its saved items back, in place."""
     is_unchanged = len(container) == len(items) and all(
         now is before for now, before in zip(_items_of(container), _items_of(items), strict=True)
     )

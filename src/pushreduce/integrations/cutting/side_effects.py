@@ -17,11 +17,14 @@ _MAX_NAMES = 3
 
 
 class SideEffects:
-    """One rank's observer of its passes, for one training.
+    """Observes one rank's passes during one training.
+
+    The caller runs all passes of a step inside `watching`, and each single pass inside `seeded`. If the passes draw
+    random numbers, or change buffers, weights or attributes, that is reported as a difference from one machine.
 
     Args:
         owners: The objects besides the model in which a pass may keep values, such as the trainer.
-        merged: The attributes that the caller gives one machine's values itself.
+        merged: The names of the attributes that are not reported, because the caller merges them between the ranks.
     """
 
     def __init__(self, owners: Sequence[object] = (), merged: Collection[str] = ()) -> None:
@@ -29,8 +32,10 @@ class SideEffects:
         self._merged = merged
         self._num_steps = 0
         self._is_watching = False
-        self._named: set[str] = set()
+        self._reported: set[str] = set()
+        """The buffers, weights and attributes that have been reported already."""
         self._has_drawn = False
+        """Whether a watched pass of this rank has drawn random numbers."""
 
     @contextmanager
     def seeded(self, device: torch.device, *numbers: int) -> Iterator[None]:
@@ -51,7 +56,11 @@ class SideEffects:
 
     @contextmanager
     def watching(self, source: WholeMicroBatches) -> Iterator[None]:
-        """Returns the context of all passes of a step. In steps 1, 2, 4 and so on, the ranks exchange what they see."""
+        """Returns the context of all passes of a step.
+
+        Copying the state takes time, so only steps 1, 2, 4, 8 and so on are watched. In those steps, leaving the
+        context is collective: the ranks exchange what their passes have changed.
+        """
         self._num_steps += 1
         self._is_watching = self._num_steps.bit_count() == 1
         if not self._is_watching:
@@ -65,8 +74,8 @@ class SideEffects:
             state.changed_weights(),
             state.changed_attributes(self._merged),
         )
-        told = source.worker.coordinator.meet("the side effects of a step", own)
-        have_drawn, buffers, weights, attributes = zip(*told, strict=True)
+        by_rank = source.worker.coordinator.meet("the side effects of a step", own)
+        have_drawn, buffers, weights, attributes = zip(*by_rank, strict=True)
         if any(have_drawn):
             source.note_difference("random draws such as dropout differ")
         if source.is_repeated_everywhere:
@@ -79,16 +88,21 @@ class SideEffects:
             source.note_difference(f"the values in {names} come from each host's own passes")
 
     def _new_among(self, names_by_rank: Sequence[Sequence[str]]) -> str:
-        """Returns the first few names that are new as a list in a sentence, or "" if there are none."""
+        """Returns the names that have not been reported yet, and marks them as reported.
+
+        The result is a phrase such as "a, b and 3 others", or "" if no name is new.
+        """
         names = list(
-            dict.fromkeys(name for each in names_by_rank for name in each if name not in self._named)
+            dict.fromkeys(name for each in names_by_rank for name in each if name not in self._reported)
         )
-        self._named.update(names)
+        self._reported.update(names)
         if len(names) > _MAX_NAMES:
-            names[_MAX_NAMES - 1 :] = [f"{len(names) - _MAX_NAMES + 1} others"]
+            shown = names[: _MAX_NAMES - 1]
+            names = [*shown, f"{len(names) - len(shown)} others"]
         return listed(names, "and") if names else ""
 
 
 def _random_state(device: torch.device) -> list[Any]:
+    """Returns the states of the global generators and of the device's, in a form that `!=` can compare."""
     of_gpu = torch.cuda.get_rng_state(device).tolist() if device.type == "cuda" else None
     return [*Generators().state(), of_gpu]

@@ -1,5 +1,8 @@
 """Computes a micro-batch both whole and in pieces, and finds the reductions that give the same gradient and values.
 
+A *piece* is a range of the micro-batch's rows. A *reduction* combines the pieces' results, for example as a mean over
+the rows. It *fits* if that gives the result of the whole micro-batch.
+
 The passes are the trainer's own, in training mode. They run without dropout, which would differ between the pieces and
 the whole, and without autocast or TF32, whose rounding would hide a weak coupling of the rows.
 """
@@ -25,12 +28,16 @@ from pushreduce.integrations.overrides import overriding, wrapping
 
 _GRADIENT_TOLERANCE = 1e-4
 _VALUE_TOLERANCE = 1e-5
-"""These relative errors are about a hundred times those of rounding in float32."""
+"""The relative errors allowed in the gradient and in a logged value, about a hundred times float32's rounding."""
 _PARAMETER_TOLERANCE = 1e-2
+"""The relative error allowed in the gradient of any single parameter."""
 _ROUNDING_OF_GRADIENTS = 1e-6
-"""A parameter's gradient may consist of nothing but errors of this size, relative to the largest one's."""
+"""The further error allowed in a parameter's gradient, relative to the largest gradient of any parameter.
+
+A gradient that should be 0 consists of nothing but such rounding errors.
+"""
 _MAX_SAMPLED_ELEMENTS = 1 << 14
-"""So many elements of each parameter's gradient are compared, so that a trial needs no second copy of all."""
+"""About how many elements of each parameter's gradient are compared. A sample saves a full copy of the gradients."""
 _DROPOUTS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
 _POSITION_OF_DROPOUT = 4
 """The index of `dropout_p` among the arguments of `scaled_dot_product_attention`."""
@@ -45,12 +52,13 @@ class Verdict(NamedTuple):
     gradient: list[Reduction]
     values: dict[str, list[Reduction]]
     obstacle: str = ""
-    """Why the micro-batch cannot be cut, if that is not for want of a reduction."""
+    """The clause that says why the trial had to stop before it compared the results, or ""."""
     changes_buffers: bool = False
+    """Whether a pass changes the model's buffers or parameters, which would be outdated on an idle rank."""
     changes_weights: bool = False
     """Whether the trial has changed parameters, which it cannot undo."""
     is_conclusive: bool = True
-    """It is False if the gradient was 0 or not finite, so that any reduction would have seemed to fit or not to fit."""
+    """Whether the trial shows anything. Every reduction would fit a gradient of 0, and none one that is not finite."""
 
 
 class _Outcome(NamedTuple):
@@ -64,11 +72,15 @@ class _Outcome(NamedTuple):
 
     @property
     def gradient(self) -> torch.Tensor:
+        """The sampled elements of all parameters' gradients, as one vector."""
         return torch.cat(self.gradients)
 
 
 def rows_of_pieces(num_rows: int) -> list[range]:
-    """Returns the pieces of a trial. Their sizes differ, and one has a single row, which some code cannot handle."""
+    """Returns the rows of each piece of a trial. For example, 8 rows give pieces of 1, 2 and 5 rows.
+
+    Unequal sizes reveal wrong weights. The first piece has a single row, because some code cannot handle that.
+    """
     ends = sorted({0, 1, num_rows // 3 + 1, num_rows})
     return [range(first, end) for first, end in itertools.pairwise(ends)]
 
@@ -78,7 +90,7 @@ def try_cut(
 ) -> Verdict:
     """Runs a trial on a micro-batch with several rows. The model, the owners and the generators stay as they are."""
     num_rows = layout.num_rows(inputs)
-    any_cut = Cut(layout, MEAN_OVER_ROWS, {})
+    any_cut = Cut(layout, MEAN_OVER_ROWS, {})  # Only its layout is used.
     pieces = [Piece(0, inputs, rows, any_cut) for rows in rows_of_pieces(num_rows)]
     state = SavedState(model, owners)
     try:
@@ -118,10 +130,13 @@ def _gpus_of(model: nn.Module) -> set[torch.device]:
 def _fits_gradient(
     reduction: Reduction, pieces: Sequence[Piece], outcomes: Sequence[_Outcome], whole: _Outcome
 ) -> bool:
-    """Returns whether the pieces have the whole's gradient. Adam also follows a parameter whose gradient is small."""
-    if not _fits(
-        reduction, pieces, [each.gradient for each in outcomes], whole.gradient, _GRADIENT_TOLERANCE
-    ):
+    """Returns whether the reduction of the pieces' gradients is the gradient of the whole micro-batch.
+
+    It compares all parameters together, and then each by itself. The first comparison would miss a parameter with a
+    small gradient, which Adam moves as far as any other.
+    """
+    gradients = [each.gradient for each in outcomes]
+    if not _fits(reduction, pieces, gradients, whole.gradient, _GRADIENT_TOLERANCE):
         return False
     weights = [each.weight_in(reduction) for each in pieces]
     largest = max(float(each.square().mean().sqrt()) for each in whole.gradients if each.numel())
@@ -139,15 +154,16 @@ def _reductions_of_values(
     linear: Sequence[Reduction], pieces: Sequence[Piece], outcomes: Sequence[_Outcome], whole: _Outcome
 ) -> dict[str, list[Reduction]]:
     """Returns the reductions that fit each logged value. It leaves out a value about which the trial shows nothing."""
-    every = [*linear, Reduction("max"), Reduction("min"), Reduction("concatenate")]
+    candidates = [*linear, Reduction("max"), Reduction("min"), Reduction("concatenate")]
     found = {}
     for name, value in whole.values.items():
-        parts = [each.values.get(name) for each in outcomes]
+        of_pieces = [each.values.get(name) for each in outcomes]
         if not isinstance(value, torch.Tensor):
-            found[name] = [Reduction("first")] if all(each == value for each in parts) else []
+            found[name] = [Reduction("first")] if all(each == value for each in of_pieces) else []
             continue
-        fits = [each for each in every if _fits(each, pieces, parts, value, _VALUE_TOLERANCE)]
-        if len(fits) <= 1 or not all(map(is_zero, (value, *parts))):
+        fits = [each for each in candidates if _fits(each, pieces, of_pieces, value, _VALUE_TOLERANCE)]
+        is_ambiguous = len(fits) > 1 and all(map(is_zero, (value, *of_pieces)))
+        if not is_ambiguous:
             found[name] = fits
         elif name in whole.counters:
             # Zeros fit a mean and a sum alike, but a counter is no mean.
@@ -176,6 +192,7 @@ def _is_whole_number(value: Any) -> bool:
 
 
 def _outcome_of(piece: Piece, run: TrialPass, model: nn.Module) -> _Outcome:
+    """Runs the pass of a piece without noise. The earlier gradients and the generators stay as they are."""
     parameters = [each for each in model.parameters() if each.requires_grad]
     with (
         Generators().restoring(),
@@ -191,14 +208,16 @@ def _outcome_of(piece: Piece, run: TrialPass, model: nn.Module) -> _Outcome:
 
 
 def _sample_of_gradient(parameter: nn.Parameter) -> torch.Tensor:
+    """Returns evenly spaced elements of a parameter's gradient in float64, or zeros if it has no gradient."""
     # An odd stride visits all columns of a matrix whose width is a power of two.
-    stride = parameter.numel() // _MAX_SAMPLED_ELEMENTS | 1
+    stride = (parameter.numel() // _MAX_SAMPLED_ELEMENTS) | 1
     if parameter.grad is None:
         return torch.zeros(len(range(0, parameter.numel(), stride)), dtype=torch.float64, device="cpu")
     return parameter.grad.to_dense().flatten()[::stride].to("cpu", torch.float64, copy=True)
 
 
 def _linear_reductions(counts: Sequence[Count]) -> list[Reduction]:
+    """Returns the reductions that a gradient may have: the mean over rows, the sum, and the mean over each count."""
     return [MEAN_OVER_ROWS, Reduction("sum"), *(Reduction("sum", each) for each in counts)]
 
 
@@ -219,9 +238,10 @@ def _fits(
         return False
     weights = [each.weight_in(reduction) for each in pieces]
     terms = [weight * value for weight, value in zip(weights, values, strict=True) if weight]
-    if not terms or (result := combined(reduction.operation, terms)).shape != whole.shape:
+    if not terms:
         return False
-    return _is_close(result, whole, terms, tolerance)
+    result = combined(reduction.operation, terms)
+    return result.shape == whole.shape and _is_close(result, whole, terms, tolerance)
 
 
 def _is_close(
@@ -231,6 +251,12 @@ def _is_close(
     tolerance: float,
     rounding: float = 0.0,
 ) -> bool:
+    """Returns whether `result`, which was combined from `terms`, is close to `whole`.
+
+    Args:
+        tolerance: The allowed error, relative to the largest norm among `whole` and the terms.
+        rounding: An absolute error that is allowed in addition.
+    """
     # Terms may cancel, and their rounding errors do not.
     scale = max(whole.norm(), *(each.norm() for each in terms))
     return bool((result - whole).norm() <= tolerance * scale + rounding)
@@ -254,7 +280,11 @@ def _without_noise(model: nn.Module) -> Iterator[None]:
 
 
 def _turn_off_tf32(stack: ExitStack) -> None:
-    """Uses the one of torch's two interfaces that the script has used, because torch raises if they disagree."""
+    """Turns TF32 off until the stack is closed.
+
+    Torch has an old and a new interface for this, and raises an error if they disagree. If reading the old one raises,
+    the script has used the new one, and this function does the same.
+    """
     backends: Any = torch.backends
     try:
         precision = torch.get_float32_matmul_precision()
@@ -272,6 +302,7 @@ def _turn_off_tf32(stack: ExitStack) -> None:
 
 
 def _unchanged(input: torch.Tensor, *_: object, **__: object) -> torch.Tensor:  # noqa: A002  # torch's name
+    """Stands in for torch's dropout functions, and drops nothing."""
     return input
 
 
@@ -283,5 +314,6 @@ def _attention_without_dropout(original: Callable[..., Any], *arguments: Any, **
 
 
 def _keeping_autocast_off(original: Callable[..., None], *arguments: Any) -> None:
+    """Wraps `torch.set_autocast_enabled`, and replaces its last argument, `enabled`, with False."""
     *device_type, _ = arguments
     original(*device_type, False)
