@@ -5,12 +5,12 @@
 | `startup/sitecustomize` | Python imports it in the script's process and in all its children |
 | `hooks` | Seeds, uploads, and the refusal of a script that would train alone |
 | `trainer` | Connects a Transformers `Trainer` when it starts to train |
-| `unaware_trainer` | Divides its batches and evaluations, while it sees only one process |
+| `unaware_trainer` | Divides that trainer's batches and evaluations, while it sees only one process |
 | `library_losses` | The losses whose micro-batches are cut without a trial |
-| `outputs` | Which process writes its files and reports |
+| `outputs` | Which process writes the trainer's files and reports |
 | `facts` | What the hosts compare before the first step |
 | `model_settings` | The part of those facts that is a model's configuration |
-| `last_step` | Saves and restores its last complete step |
+| `last_step` | Saves and restores the trainer's last complete step |
 | `earlier_states` | Which state the job may resume, and why not the others |
 | `state_file` | The file with that state, and its way to other hosts |
 | `lightning/` | The same for Lightning's `Trainer`, without restarts |
@@ -31,6 +31,7 @@ UNATTACHED = (
     "    loader, scheduler = optimizer.prepare(loader, scheduler)\n"
     "Then evaluate and save inside `with optimizer.consensus():`"
 )
+"""The end of the message for a script to which pushreduce has found no way to attach itself."""
 
 
 def with_startup_folder(variables: Mapping[str, str]) -> dict[str, str]:

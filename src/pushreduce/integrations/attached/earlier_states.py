@@ -1,6 +1,8 @@
 """Chooses the state file of one call of `train()`, and explains why the command's other states cannot be used.
 
-A state records the facts of its job. One whose facts differ stays on the disk, so that undoing the change resumes it.
+A *state* is a saved step from which a job can resume. It records the *facts* of its job, which describe the code, the
+model, the arguments and the data. A state with other facts than the present job is not used. It stays on the disk, so
+that the user can undo the change and resume it.
 """
 
 from __future__ import annotations
@@ -31,13 +33,14 @@ class EarlierStates:
         self._folder = Path(assignment.folder)
         self._calls = itertools.count()
         self._of_first_trainer: Facts = {}
+        """The trainer's facts at the first call. The file names of all calls depend on them."""
 
     def choose(self, of_trainer: Facts, of_job: Facts) -> state_file.Choice:
         """Returns the file of the next call, which may not exist yet.
 
         Args:
-            of_trainer: the result of `facts.of_trainer`.
-            of_job: all facts, which include those.
+            of_trainer: The result of `facts.of_trainer`.
+            of_job: All facts of the job, including `of_trainer`.
 
         Raises:
             ValueError: if the call's state is damaged or has a newer format.
@@ -45,7 +48,7 @@ class EarlierStates:
         call = next(self._calls)
         self._of_first_trainer = self._of_first_trainer or of_trainer
         origin = Origin(self._assignment.command_id, call, dict(of_job), self._assignment.command_facts)
-        # Version 0.5.0 recorded no facts, and gave its file this name without a suffix.
+        # Version 0.5.0 recorded no facts, and named its file with the stem alone.
         of_script = {**self._of_first_trainer, job_facts.SCRIPT: of_job[job_facts.SCRIPT]}
         stem = digest(ascii([of_script, of_trainer, call]).encode())
         usable = [each for each in sorted(self._folder.glob(f"{stem}*")) if not _changes(each, origin)]
@@ -62,7 +65,8 @@ class EarlierStates:
         return state_file.Choice(path, origin, if_used=caveat)
 
     def _reasons(self, origin: Origin) -> Iterator[str]:
-        """Yields a sentence for each state that the same command has left for this call."""
+        """Yields a sentence for each state that the same command has left for this call, on why it is not used."""
+        # A changed command may have got another folder, so the neighbouring folders are searched too.
         for path in sorted(self._folder.parent.glob("*/[!.]*")):
             with suppress(OSError, ValueError):  # What cannot be read cannot be traced to this command.
                 saved = state_file.origin_of(path)
@@ -84,11 +88,13 @@ def of_process() -> EarlierStates:
 
 
 def _changes(path: Path, origin: Origin) -> list[str]:
+    """Returns the names of the facts in which a saved state differs from this job. A state without facts has none."""
     saved = state_file.origin_of(path)
     return [] if saved is None else job_facts.differing_subjects(saved.facts, origin.facts)
 
 
 def _in_words(subjects: list[str]) -> str:
+    """Returns a phrase for what has changed, such as "a, b, c and 2 more". If no fact has, it blames the folder."""
     if not subjects:
         return "the name of its folder"
     more = [f"{len(subjects) - _MAX_LISTED} more"] if len(subjects) > _MAX_LISTED else []

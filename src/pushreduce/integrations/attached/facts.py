@@ -1,4 +1,8 @@
-"""Describes a job in a few words and digests, which the hosts compare before they train."""
+"""Describes a job in a few words and digests, which the hosts compare before they train.
+
+A *fact* is a name with a short text, such as "learning_rate" with "0.001". If two hosts differ in a fact, the error
+shows its name and both texts.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +38,11 @@ _ARGUMENTS = (
 ).split()
 _OF_ADAPTERS = ("lora_alpha", "lora_dropout", "use_rslora")
 _MAX_ROWS = 10_000
+"""The largest number of a table's rows that enter its digest."""
 _VALUES_PER_WEIGHT = 64
+"""The number of a weight matrix's elements that enter the model's digest."""
 _MAX_SETTINGS = 2000
-"""The facts must fit into a host's status."""
+"""The largest number of a model's settings that are compared, since the facts must fit into a host's status."""
 
 _first_settings: WeakKeyDictionary[nn.Module, dict[str, str]] = WeakKeyDictionary()
 
@@ -58,14 +64,20 @@ def of_model(model: nn.Module) -> dict[str, str]:
 def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
     """Raises UsageError on all ranks if the facts of two differ. It is collective.
 
+    A difference in a fact that is marked as a hyperparameter gives only a warning.
+
     Args:
-        call: the script's call in which the ranks meet, for the message if one of them is elsewhere.
+        call: The script's call in which the ranks meet, for the message if one of them is elsewhere.
     """
     by_rank = coordinator_of(ranks).meet(call, dict(own))
-    first_ranks = {tuple(each.items()): rank for rank, each in reversed(list(enumerate(by_rank)))}
-    for pair in itertools.combinations(sorted(first_ranks.values()), 2):
-        if found := job_facts.difference(by_rank[pair[0]], by_rank[pair[1]], _labels_of(pair, ranks)):
-            raise UsageError(found)
+    # Of all ranks with identical facts, only the first needs to be compared.
+    first_ranks: dict[tuple[object, ...], int] = {}
+    for rank, facts in enumerate(by_rank):
+        first_ranks.setdefault(tuple(facts.items()), rank)
+    for first, second in itertools.combinations(first_ranks.values(), 2):
+        labels = _labels_of((first, second), ranks)
+        if difference := job_facts.difference(by_rank[first], by_rank[second], labels):
+            raise UsageError(difference)
     names = (name for name in own if name.startswith(job_facts.HYPERPARAMETER))
     differing = [name for name in names if len({each.get(name) for each in by_rank}) > 1]
     if differing and ranks.rank == 0:
@@ -76,6 +88,7 @@ def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
 
 @cache
 def _warn_of_hyperparameters(names: str) -> None:
+    """Warns that these hyperparameters differ. The cache keeps the warning from being repeated."""
     say(
         f"pushreduce: warning: the hosts' hyperparameters differ in {names}. If that changes the training, stop the "
         "job and give all hosts the same value"
@@ -83,7 +96,10 @@ def _warn_of_hyperparameters(names: str) -> None:
 
 
 def compare_code_and_model(model: object, ranks: Communicator) -> None:
-    """Calls `compare` for the arguments of a `DistributedOptimizer`, which itself refuses what is no model."""
+    """Compares the ranks' code and the model that they give to a `DistributedOptimizer`. It is collective.
+
+    If `model` is no module, only the code is compared. The optimizer refuses such an argument itself.
+    """
     of_arguments = of_model(model) if isinstance(model, nn.Module) else {}
     compare(own_code.facts() | of_arguments, ranks, "DistributedOptimizer()")
 
@@ -99,7 +115,11 @@ def _labels_of(pair: tuple[int, ...], ranks: Communicator) -> list[str]:
 
 
 def of_trainer(trainer: Any) -> dict[str, str]:
-    """Returns a trainer's arguments, weights and data. The names of released states depend on this exact result."""
+    """Returns the facts of a trainer's arguments, weights and data.
+
+    The names of state files contain a digest of this result. If it changes, the states of released versions are no
+    longer found.
+    """
     values = _arguments_in(trainer.args)
     adapters = getattr(trainer.model, "peft_config", {}).values()
     read = describe_in_worker if trainer.args.dataloader_num_workers else describe_samples
@@ -116,14 +136,17 @@ def of_trainer(trainer: Any) -> dict[str, str]:
 
 
 def _version_of_trl(trainer: Any) -> dict[str, str]:
-    """Its major versions prepare the same data differently, for which a message must not blame the data."""
+    """Returns TRL's major version as a fact, or no fact if the trainer is not from TRL.
+
+    The major versions prepare the same data differently. Without this fact, the error would blame the data.
+    """
     if not any(each.__module__.startswith("trl.") for each in type(trainer).__mro__):
         return {}
     return {job_facts.TRL: release("trl").partition(".")[0] + ".x"}
 
 
 def _arguments_in(args: Any) -> dict[str, Any]:
-    """Returns them as Transformers 5 spells them, so that a host with version 4 has the same."""
+    """Returns the compared training arguments as Transformers 5 spells them, so that version 4 gives the same."""
     values = {name: getattr(args, name, None) for name in _ARGUMENTS}
     values["warmup_steps"] = args.warmup_steps or getattr(args, "warmup_ratio", 0) or 0
     values["lr_scheduler_kwargs"] = args.lr_scheduler_kwargs or None
@@ -133,7 +156,11 @@ def _arguments_in(args: Any) -> dict[str, Any]:
 
 
 def describe_model(model: nn.Module) -> str:
-    """The weights' values count only in a pretrained model. Otherwise all hosts start from those of the first."""
+    """Returns a model's number of weights, its dtype, and a digest of its parameters.
+
+    The digest covers some of the weights' values only in a pretrained model. In any other model they may differ,
+    because all hosts start from the weights of the first.
+    """
     parameters = list(model.parameters())
     parts = [repr([(list(each.shape), each.dtype, each.requires_grad) for each in parameters]).encode()]
     if getattr(model, "name_or_path", ""):
@@ -141,15 +168,22 @@ def describe_model(model: nn.Module) -> str:
             each for each in parameters if each.dim() > 1 and each.is_floating_point() and is_plain(each)
         ]
         frozen = [each for each in matrices if not each.requires_grad]
-        # The last layers may be new, and their random values depend on the device.
-        for each in (frozen or matrices)[: len(frozen or matrices) // 2]:
-            parts.append(each.detach().flatten()[:_VALUES_PER_WEIGHT].float().cpu().numpy().tobytes())
+        candidates = frozen or matrices
+        # Only the first half counts. The last layers may be new, and their random values depend on the device.
+        for each in candidates[: len(candidates) // 2]:
+            sample = each.detach().flatten()[:_VALUES_PER_WEIGHT]
+            parts.append(sample.float().cpu().numpy().tobytes())
     num_weights = sum(each.numel() for each in parameters)
     dtype = str(parameters[0].dtype).removeprefix("torch.")
     return f"{num_weights:,} weights in {dtype} (digest {digest(b''.join(parts))[:8]})"
 
 
 def describe_data(dataset: Any, read: Callable[[Any], dict[str, str]]) -> str:
+    """Returns the length and a digest of a data set, or of each one in a dictionary. A stream is not read.
+
+    Args:
+        read: Describes some samples of a data set. It is `describe_samples` or `describe_in_worker`.
+    """
     if isinstance(dataset, Mapping):
         return ", ".join(describe_data(each, read) for each in dataset.values())
     if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
@@ -160,9 +194,13 @@ def describe_data(dataset: Any, read: Callable[[Any], dict[str, str]]) -> str:
 
 
 def describe_in_worker(dataset: Any) -> dict[str, str]:
-    """A sample may open a file that the loader's processes must not inherit."""
+    """Returns the result of `describe_samples`, computed in a worker process.
+
+    Reading a sample may open a file. If this process did so, the workers of the script's loader would inherit it.
+    """
+    # The loader's only item is the whole data set, which its worker passes to `collate_fn`.
     only_item: Any = [dataset]
-    # Without a generator, the loader would draw from the script's.
+    # Without a generator, the loader would draw its seed from the script's global one.
     (description,) = DataLoader(
         only_item, batch_size=None, num_workers=1, collate_fn=describe_samples, generator=Generator()
     )
@@ -170,11 +208,16 @@ def describe_in_worker(dataset: Any) -> dict[str, str]:
 
 
 def _digests_of_tokens(dataset: Any) -> list[str]:
-    """Covers the columns of whole numbers in a table of `datasets`, which can be read far faster than its samples."""
+    """Returns a digest of each column of integers in a table of `datasets`, and none for any other data set.
+
+    Such columns hold tokens and labels. They can be read far faster than samples, so that many more rows are covered.
+    """
     if not type(dataset).__module__.startswith("datasets."):
         return []
     digests = []
-    for column in dataset.with_format("arrow")[:: len(dataset) // _MAX_ROWS + 1].columns:
+    stride = len(dataset) // _MAX_ROWS + 1
+    for column in dataset.with_format("arrow")[::stride].columns:
+        # The pattern matches Arrow's types such as "int64" and "list<item: int32>".
         if re.fullmatch(r"((large_)?list<\w+: )?u?int\d+>?", str(column.type)):
             values = column.combine_chunks()
             flat = values.flatten() if "list" in str(column.type) else values

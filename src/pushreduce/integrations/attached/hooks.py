@@ -1,4 +1,7 @@
-"""Prepares a process before its script starts. It imports no large library, but acts when the script does."""
+"""Prepares a process before its script starts.
+
+This module imports no large library. It registers patches that take effect when the script imports one.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,7 @@ _TRAINERS = {
     "lightning.pytorch": "lightning",
     "pytorch_lightning": "lightning",
 }
+"""For each library's module with a trainer, the module of this package that attaches to it."""
 _UPLOADS = (
     "transformers.trainer:Trainer.init_hf_repo",
     "transformers.trainer:Trainer._push_from_checkpoint",
@@ -30,10 +34,15 @@ _UPLOADS = (
 )
 _PUSH_OF_TRAINER = "transformers.trainer:Trainer.push_to_hub"
 _MAX_LONE_PASSES = 100
-"""Some scripts initialise their adapters from gradients, and some loops update the weights without an optimizer."""
+"""The number of backward passes that a script may run before it has connected to the other hosts.
+
+A few are allowed, because some scripts initialise their adapters from gradients. The limit catches a loop that updates
+the weights without an optimizer.
+"""
 
 
 def install() -> None:
+    """Registers the patches for this process: those for a DDP program, or those for a script for one device."""
     if is_under_ddp():
         import_module("pushreduce.integrations.ddp.hooks").install()
     elif has_agent():
@@ -43,6 +52,7 @@ def install() -> None:
 
 
 def _attach_to_trainers() -> None:
+    """Seeds the global generators, patches each trainer on import, and watches for a script that trains alone."""
     # Without a seed, each host and each restart would split the data and initialise the model differently.
     seed = client().assignment.seed
     random.seed(seed)
@@ -55,10 +65,12 @@ def _attach_to_trainers() -> None:
 
 
 def _guard_uploads() -> None:
+    """Patches the functions that upload to the Hugging Face Hub, so that only one process in the job uploads."""
     replacements = dict.fromkeys(_UPLOADS, _if_uploading) | {_PUSH_OF_TRAINER: _push_or_only_save}
     for target, replacement in replacements.items():
         patch = partial(patches.install, target, replacement)
-        patches.after_import(target.partition(":")[0], patch)
+        module, _, _ = target.partition(":")
+        patches.after_import(module, patch)
 
 
 def _attach(module: str) -> None:
@@ -66,12 +78,14 @@ def _attach(module: str) -> None:
 
 
 def _compare_before_each_optimizer() -> None:
-    """Makes the ranks compare their code and models. A loop has connected before it built its model."""
+    """Makes the ranks compare their code and models whenever they create a `DistributedOptimizer`.
+
+    A plain loop cannot compare them when it connects, because it may not have built its model yet.
+    """
 
     def compare(model: object, ranks: Any) -> None:
-        from pushreduce.integrations.attached import (
-            facts,  # It imports the engine, whose import has not ended yet.
-        )
+        # `facts` imports the engine, which is still being imported when this check is registered.
+        from pushreduce.integrations.attached import facts
 
         facts.compare_code_and_model(model, ranks)
 
@@ -79,11 +93,15 @@ def _compare_before_each_optimizer() -> None:
 
 
 def _if_uploading(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    """Runs an upload if this process is the one that uploads, and skips it otherwise."""
     return original(*arguments, **keywords) if client().may_upload() else None
 
 
 def _push_or_only_save(original: Callable[..., Any], trainer: Any, *arguments: Any, **keywords: Any) -> Any:
-    """Runs `Trainer.push_to_hub`, on which a script may also rely for its local copy of the model."""
+    """Wraps `Trainer.push_to_hub`, so that a process which must not upload only saves the model.
+
+    A script may rely on that method for its local copy of the model.
+    """
     if client().may_upload():
         return original(trainer, *arguments, **keywords)
     trainer.save_model(_internal_call=True)
@@ -91,7 +109,11 @@ def _push_or_only_save(original: Callable[..., Any], trainer: Any, *arguments: A
 
 
 class _LoneTraining:
-    """Notices steps in which the other hosts have no part."""
+    """Ends a script that trains without the other hosts, since each host would get its own model.
+
+    Creating it installs hooks on all backward passes and optimizer steps. The process has connected to the other hosts
+    once `client().rendezvous` is set.
+    """
 
     def __init__(self) -> None:
         self._num_passes = 0
@@ -100,12 +122,17 @@ class _LoneTraining:
         patches.install("torch.autograd:backward", self._backward, in_all_modules=False, layer="run")
 
     def _backward(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Wraps `torch.autograd.backward`, and ends a script that runs too many passes without connecting."""
         self._num_passes += 1
         if self._num_passes > _MAX_LONE_PASSES and client().rendezvous is None:
             _refuse()
         return original(*arguments, **keywords)
 
     def _before_step(self, *_: object) -> None:
+        """Checks before any optimizer's step that a `DistributedOptimizer` is open.
+
+        If none is, the script is ended. It gets only a warning if it has trained with the other hosts before.
+        """
         if client().rendezvous is None:
             _refuse()
         from pushreduce.engine import process, trainers
@@ -126,6 +153,7 @@ class _LoneTraining:
 
 
 def _refuse() -> None:
+    """Ends the process with an error that tells the user how to make the hosts train together."""
     client().end_with(
         Failed(f"error: the script trains, but {UNATTACHED}", BAD_INPUT, is_printed=False), BAD_INPUT
     )
@@ -133,4 +161,5 @@ def _refuse() -> None:
 
 @cache
 def _warn(text: str) -> None:
+    """Prints a warning, once for each text."""
     print(f"pushreduce: warning: {text}", file=sys.stderr, flush=True)

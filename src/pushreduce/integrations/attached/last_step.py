@@ -1,8 +1,12 @@
 """Saves a trainer's last complete step without any other host, and restores it after a restart.
 
 A rank can be interrupted wherever it waits for others, but never inside an update. The weights and the optimizer's
-state therefore belong to some whole step, which behind a forecast is not the trainer's latest. The small rest of the
-state is noted after every step, and the note that fits is saved with them.
+state therefore always belong to some complete step. That need not be the trainer's latest step: an algorithm with a
+forecast applies a step's gradient only during the next step.
+
+The rest of the state, such as the counters, the scheduler and the generators, is small. It is copied after every step,
+and such a copy is called a *note*. A save writes the weights and the optimizer's state with the note of their step. For
+example, if the trainer has counted 8 steps but the gradient of the eighth is still in flight, note 7 is saved.
 """
 
 from __future__ import annotations
@@ -47,13 +51,29 @@ from pushreduce.integrations.transformers_trainer.stages import (
 )
 
 _SECONDS_BETWEEN_SAVES = 60.0
+"""The shortest time between two periodic saves. They are needed only if all hosts lose their power at once."""
 _MAX_SAVING_SHARE = 0.01
-"""These saves serve only if all hosts lose their power at once."""
+"""The largest share of the time that periodic saves may take."""
 _FLAGS = ("should_evaluate", "should_save", "should_training_stop")
+"""The flags of the trainer's `control` that say what is still due after a step."""
 
 
 class LastStep:
-    """One rank's side during one `train()`. A method that takes `original` wraps one of the trainer's."""
+    """Restores and saves the state of one rank during one call of `train()`.
+
+    The caller nests three calls:
+
+    1. `restoring` loads the newest state that any host has.
+    2. `watching` surrounds the trainer's loop. It takes a note after each step, and saves both periodically and when
+       the rank is interrupted.
+    3. `finish` saves the final state with the loop's result. If a restarted script restores such a state, its loop
+       takes no step, and `finish` returns the saved result.
+
+    A method that takes `original` wraps a method of the trainer, which it receives in that argument.
+
+    Args:
+        ignored_keys: The argument `ignore_keys_for_eval` of `train()`.
+    """
 
     def __init__(
         self, trainer: Any, ranks: Communicator, file: state_file.Choice, ignored_keys: list[str] | None
@@ -65,12 +85,17 @@ class LastStep:
         self._file = file
         self._path = file.path
         self._notes: dict[int, dict[str, Any]] = {}
+        """The notes of the last two steps, by step."""
         self._restored: dict[str, Any] = {}
+        """The state that was read from the file. It is empty if none was restored."""
         self._num_applied = 0
         """The number of steps that the weights and the optimizer's state include."""
         self._last_note: dict[str, Any] | None = None
+        """The note of the final step, once the last epoch has ended."""
         self._epoch = 0
+        """The number of epochs that were complete at the last call of `on_epoch_end`."""
         self._last_step_of_epoch = -1
+        """The latest step after which `on_epoch_end` is known to be no longer due."""
         self._next_save_at = time.monotonic() + _SECONDS_BETWEEN_SAVES
         self._changes = ExitStack()
 
@@ -86,33 +111,43 @@ class LastStep:
             each for each in self._trainer.callback_handler.callbacks if isinstance(each, ExportableState)
         ]
 
+    @property
+    def _was_finished(self) -> bool:
+        """Whether an earlier run of the script has completed this call of `train()`."""
+        return "result" in self._restored
+
     # -- restoring -------------------------------------------------------------------------------------------------
 
     @contextmanager
     def restoring(self, own_checkpoint: str | None) -> Iterator[str | None]:
-        """Yields the checkpoint from which the trainer's loop resumes. Without a state, it is the script's own."""
+        """Restores the newest state, and yields the checkpoint from which the loop resumes. It is collective.
+
+        That checkpoint is a temporary folder with only the trainer's counters and the generators. The rest is loaded
+        from memory, by replacing the trainer's methods for loading.
+
+        Args:
+            own_checkpoint: The script's `resume_from_checkpoint`. It is yielded instead if no host has a state, or if
+                it has the same step on all hosts and is newer than the state.
+        """
         trainer = self._trainer
         step = state_file.fetch_newest(self._file, self._ranks)
-        own = (
-            TrainerState.load_from_json(f"{own_checkpoint}/{TRAINER_STATE_NAME}").global_step
-            if own_checkpoint
-            else 0
-        )
-        own_steps = set(self._ranks.allgather(own))
+        own_step = 0
+        if own_checkpoint:
+            own_step = TrainerState.load_from_json(f"{own_checkpoint}/{TRAINER_STATE_NAME}").global_step
+        own_steps = set(self._ranks.allgather(own_step))
         if not step and len(own_steps) > 1:
             raise UsageError(
                 f"the script resumes from step {max(own_steps)} on one host and from step {min(own_steps)} on another: "
                 "copy the checkpoint to all hosts"
             )
-        if not step or (own_steps == {own} and own > step):
+        is_checkpoint_newer = own_steps == {own_step} and own_step > step
+        if not step or is_checkpoint_newer:
             yield own_checkpoint
             return
         self._restored = state_file.read(self._path)
         if self._ranks.local_rank == 0:
             action = (
-                "this call of train() is complete"
-                if "result" in self._restored
-                else f"resuming after step {step}"
+                "this call of train() is complete" if self._was_finished else f"resuming after step {step}"
             )
             say(f"pushreduce: {action}. To start afresh, delete {self._path.parent} on all hosts")
         tensors = dict([*trainer.model.named_parameters(), *trainer.model.named_buffers()])
@@ -134,29 +169,39 @@ class LastStep:
             yield folder
 
     def _trainer_state(self) -> TrainerState:
+        """Returns the restored `TrainerState`, with the path that its best checkpoint has on this host."""
         state = TrainerState()
         vars(state).update(self._restored["trainer"])  # Another host's version may have further fields.
         if state.best_model_checkpoint:
             name = Path(state.best_model_checkpoint).name
             folder = os.path.join(self._trainer.args.output_dir, name)
-            # A host that has arrived since then lacks it.
+            # A host that joined after the best checkpoint was written does not have it.
             state.best_model_checkpoint = folder if os.path.isdir(folder) else None
         return state
 
     @property
     def _is_stream(self) -> bool:
-        """The trainer's epoch then counts the passes, plus the share of all steps that the present one has had."""
+        """Whether the training data have no length.
+
+        The whole part of the trainer's `epoch` then counts the completed epochs. Its fraction is the steps of the
+        present epoch over `max_steps`. With `max_steps=100`, an `epoch` of 2.3 means 30 steps into the third epoch.
+        """
         return bool(self._trainer.state.num_train_epochs == sys.maxsize)
 
     def _position_in_data(self, found: DataPosition) -> DataPosition:
-        """The trainer would take a stream to be in its first pass."""
+        """Returns where in the data the loop resumes, given the position that the trainer has found.
+
+        Only the position in a stream is corrected, which the trainer always takes to be in its first epoch.
+        """
         if not self._is_stream:
             return found
         state = self._trainer.state
         return DataPosition(int(state.epoch), round(state.epoch % 1 * state.max_steps))
 
     def _load_optimizer(self) -> None:
-        trainer, state = self._trainer, self._restored.pop("optimizer")
+        """Gives the optimizer, the scheduler and the gradient scaler their restored states."""
+        trainer = self._trainer
+        state = self._restored.pop("optimizer")
         trainer.optimizer.load_state_dict(state)
         trainer.lr_scheduler.load_state_dict(self._restored["scheduler"])
         if trainer.accelerator.scaler is not None and self._restored["scaler"]:
@@ -168,10 +213,11 @@ class LastStep:
 
     def _catch_up(self) -> None:
         """Makes the evaluations and checkpoints that were still due after the restored step."""
-        trainer, note = self._trainer, self._restored
+        trainer = self._trainer
+        note = self._restored
         loss = torch.zeros((), device=trainer.args.device)
 
-        def act() -> None:
+        def evaluate_and_save_if_due() -> None:
             trainer._maybe_log_save_evaluate(
                 loss, None, trainer.model, None, None, self._ignored_keys, time.time()
             )
@@ -179,18 +225,18 @@ class LastStep:
         vars(trainer.control).update(note["control"])
         if not note["ends_epoch"]:
             self._last_step_of_epoch = trainer.state.global_step
-        act()
+        evaluate_and_save_if_due()
         if note["ends_epoch"]:
             trainer.control = trainer.callback_handler.on_epoch_end(
                 trainer.args, trainer.state, trainer.control
             )
-            act()
+            evaluate_and_save_if_due()
 
     # -- noting ----------------------------------------------------------------------------------------------------
 
     @contextmanager
     def watching(self, divided: DividedTrainer) -> Iterator[None]:
-        """Returns the context in which the trainer's loop runs."""
+        """Returns the context for the trainer's loop, in which steps are noted and an interruption saves the state."""
         self._divided = divided
         with (
             self._stages.serving(
@@ -203,9 +249,8 @@ class LastStep:
             overriding(client(), save=self._save),
             self._changes,
         ):
-            if (
-                threading.current_thread() is threading.main_thread()
-            ):  # A machine's shutdown signals every process.
+            # A machine that shuts down sends SIGTERM to every process. Only the main thread can set a handler.
+            if threading.current_thread() is threading.main_thread():
                 stop = Interruption(is_loss=True, is_final=True)
                 before = signal.signal(signal.SIGTERM, lambda *_: client().interrupt(stop))
                 self._changes.callback(signal.signal, signal.SIGTERM, before)
@@ -213,19 +258,22 @@ class LastStep:
         client().stop_if_interrupted(only_for_good=True)
 
     def _begin(self, original: Callable[..., Any], *arguments: Any) -> Any:
+        """Wraps `on_train_begin`, to start counting updates and to catch up after a restart. It is collective."""
         trainer = self._trainer
-        self._num_applied = self._first_step = trainer.state.global_step
+        self._first_step = trainer.state.global_step
+        self._num_applied = self._first_step
         self._changes.enter_context(self._optimizer.wrapped.register_step_post_hook(self._count_update))
         with _continuing_wandb_run(self._restored.get("wandb_run")):
             trainer.control = original(*arguments)
         run = getattr(sys.modules.get("wandb"), "run", None) if client().assignment.reports else None
-        self._wandb_run = coordinator_of(self._ranks).meet("the start of train()", run and run.id)[0]
+        run_ids_by_rank = coordinator_of(self._ranks).meet("the start of train()", run and run.id)
+        self._wandb_run = run_ids_by_rank[0]
         self._began_at = time.monotonic()
         if self._restored:
             self._catch_up()
         if trainer.control.should_training_stop:  # A restored step may have been the last.
             self._changes.enter_context(without_epochs(trainer))
-        if "result" in self._restored:  # A later `train()` may have replaced the checkpoints with its own.
+        if self._was_finished:  # A later `train()` may have replaced the checkpoints with its own.
             self._changes.enter_context(
                 overriding(trainer.args, load_best_model_at_end=False, save_total_limit=None)
             )
@@ -235,43 +283,48 @@ class LastStep:
         self._num_applied += 1
 
     def _end_epoch(self, original: Callable[..., Any], *arguments: Any) -> Any:
+        """Wraps `on_epoch_end`, and remembers that it has run, so that a restart does not repeat it."""
         control = original(*arguments)
         self._last_step_of_epoch = self._trainer.state.global_step
         self._epoch = math.ceil(self._trainer.state.epoch or 0)
         return control
 
     def _after_step(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
+        """Wraps `_maybe_log_save_evaluate`, to note the step, report the progress, and save if that is due.
+
+        The step is noted twice. The first note serves an interruption during the evaluation or the checkpoint, and says
+        that they are still due. The second replaces it once they are done.
+        """
         state = self._trainer.state
-        self._note()
+        self._take_note()
         client().stop_if_interrupted()
         original(*arguments, **keywords)
-        self._note()
+        self._take_note()
         now = time.monotonic()
         if num_steps := state.global_step - self._first_step:
-            client().tell(
-                Progress((state.max_steps - state.global_step) * (now - self._began_at) / num_steps)
-            )
+            seconds_left = (state.max_steps - state.global_step) * (now - self._began_at) / num_steps
+            client().tell(Progress(seconds_left))
         if now > self._next_save_at:
             self._save()
-            self._next_save_at = now + max(
-                _SECONDS_BETWEEN_SAVES, (time.monotonic() - now) / _MAX_SAVING_SHARE
-            )
+            saving_seconds = time.monotonic() - now
+            self._next_save_at = now + max(_SECONDS_BETWEEN_SAVES, saving_seconds / _MAX_SAVING_SHARE)
 
     def _before_best_model(self, _loss: torch.Tensor) -> None:
+        """Keeps the final step's note, and saves that step if the trainer is about to load its best model."""
         trainer = self._trainer
         client().tell(Progress(0.0))
         with self._optimizer.consensus():
             if trainer.args.load_best_model_at_end:
                 self._save()
         self._last_note = self._notes.get(trainer.state.global_step)
-        if trainer.args.load_best_model_at_end:  # Those weights belong to no note.
+        if trainer.args.load_best_model_at_end:  # The best model's weights belong to no note.
             self._notes = {}
 
     def finish(self, result: TrainOutput) -> TrainOutput:
         """Saves the loop's result, so that this call returns the same at once if the script is restarted later."""
         trainer = self._trainer
         client().tell(Progress(0.0))
-        if "result" in self._restored:
+        if self._was_finished:
             vars(trainer.state).update(vars(self._trainer_state()))
             return TrainOutput(*self._restored["result"])
         if note := self._last_note or self._restored:
@@ -280,22 +333,27 @@ class LastStep:
                 "ends_epoch": False,
                 "trainer": vars(trainer.state),
             }
+            # The end counts as a further step, so that this state is newer than any host's state of the last step.
             self._write(trainer.state.global_step + 1, {**note, **ended, "result": list(result)})
         return result
 
-    def _note(self) -> None:
-        trainer, algorithm = self._trainer, self._optimizer.algorithm
-        state, control = trainer.state, trainer.control
+    def _take_note(self) -> None:
+        """Copies the small part of the state for the trainer's present step, and updates `_num_applied`."""
+        trainer = self._trainer
+        algorithm = self._optimizer.algorithm
+        state = trainer.state
+        control = trainer.control
         step = state.global_step
-        self._num_applied = step - (algorithm.forecasts and algorithm.is_in_flight)
+        is_update_pending = algorithm.forecasts and algorithm.is_in_flight
+        self._num_applied = step - 1 if is_update_pending else step
         if step == self._first_step:
             return
-        is_last = control.should_training_stop or float(state.epoch).is_integer()
+        is_last_of_epoch = control.should_training_stop or float(state.epoch).is_integer()
         self._notes.pop(step - 2, None)
         self._notes[step] = {
             "trainer": {**vars(state), "log_history": list(state.log_history)},
             "control": {name: getattr(control, name) for name in _FLAGS},
-            "ends_epoch": is_last and step != self._last_step_of_epoch,
+            "ends_epoch": is_last_of_epoch and step != self._last_step_of_epoch,
             "callbacks": [each.state().get("attributes", {}) for each in self._stateful_callbacks],
             "groups": [
                 {name: value for name, value in group.items() if name != "params"}
@@ -308,55 +366,70 @@ class LastStep:
     # -- saving ----------------------------------------------------------------------------------------------------
 
     def _save(self) -> None:
-        if not self._notes or not self._has_whole_state():
+        """Saves the last step that the weights include, if this rank has all of its state. It does not communicate."""
+        if not self._notes or not self._has_current_state():
             return
         if self._num_applied > self._trainer.state.global_step:
             self._complete_step()
         if (note := self._notes.get(self._num_applied)) is not None:
             self._write(self._num_applied, note)
 
-    def _write(self, progress: int, note: dict[str, Any]) -> None:
+    def _write(self, step: int, note: dict[str, Any]) -> None:
+        """Writes the state file if this is the host's first rank. A failure gives only a warning."""
         if self._ranks.local_rank > 0:
             return
         try:
             with self._optimizer.algorithm.without_forecast():
-                state_file.write(self._path, progress, self._state_with(note), self._file.origin)
+                state_file.write(self._path, step, self._state_with(note), self._file.origin)
         except (OSError, UsageError) as error:
             say(
                 f"pushreduce: warning: a restart may repeat many steps, because {self._path} cannot be saved ({error})"
             )
 
-    def _has_whole_state(self) -> bool:
-        """With local steps, a host that only follows the others has no current state of the optimizer."""
-        algorithm, source = self._optimizer.algorithm, self._optimizer.batches.source
+    def _has_current_state(self) -> bool:
+        """Returns whether the state of this rank's optimizer is up to date.
+
+        With local steps, it is outdated on a host that has no share of the batches and only follows the others.
+        """
+        algorithm = self._optimizer.algorithm
+        source = self._optimizer.batches.source
         if algorithm.replicas_are_identical or not isinstance(source, DividedScript):
             return True
         return source.shares.of_own_worker(algorithm) > 0
 
     def _complete_step(self) -> None:
-        """Does the trainer's counting for an update after which this rank was interrupted. It will not continue."""
-        trainer, state = self._trainer, self._trainer.state
+        """Counts and notes a step whose update was applied, but which the trainer had not counted when interrupted.
+
+        It advances the trainer's scheduler and counters, which is safe only because the process is about to end.
+        """
+        trainer = self._trainer
+        state = trainer.state
+        # A scheduler that takes metrics, such as `ReduceLROnPlateau`, advances only after evaluations.
         if "metrics" not in inspect.signature(trainer.lr_scheduler.step).parameters:
             trainer.lr_scheduler.step()
-        share = 1 / state.max_steps if self._is_stream else state.epoch / state.global_step
-        state.epoch = round(max(state.epoch, self._epoch) + share, 9)
+        epochs_per_step = 1 / state.max_steps if self._is_stream else state.epoch / state.global_step
+        state.epoch = round(max(state.epoch, self._epoch) + epochs_per_step, 9)
         state.global_step += 1
         DefaultFlowCallback().on_step_end(trainer.args, state, trainer.control)
-        self._note()
+        self._take_note()
         self._num_applied = state.global_step
 
     def _state_with(self, note: dict[str, Any]) -> dict[str, Any]:
-        model, scaler = self._trainer.model, self._trainer.accelerator.scaler
+        """Returns all that is saved: the note, the trained weights, the buffers, and the optimizer's state."""
+        model = self._trainer.model
+        scaler = self._trainer.accelerator.scaler
         of_optimizer = self._optimizer.consensus_state_dict()
         of_optimizer[STATE_KEY] = for_other_hosts(of_optimizer[STATE_KEY])
+        # The scheduler may have moved on since the noted step, so the learning rates come from the note.
         for group, noted in zip(of_optimizer["param_groups"], note["groups"], strict=True):
             group.update(noted)
         trained = {*self._optimizer.algorithm.parameters.parameters}
         stored = model.state_dict().keys()
         weights = {name: each for name, each in model.named_parameters() if each in trained}
+        buffers = {name: each for name, each in model.named_buffers() if name in stored}
         return {
             **note,
-            "weights": weights | {name: each for name, each in model.named_buffers() if name in stored},
+            "weights": weights | buffers,
             "optimizer": of_optimizer,
             "scaler": scaler and scaler.state_dict(),
             "wandb_run": self._wandb_run,
@@ -365,7 +438,7 @@ class LastStep:
 
 @contextmanager
 def _continuing_wandb_run(run: str | None) -> Iterator[None]:
-    """Returns a context in which the trainer's callback continues that run instead of starting another."""
+    """Returns a context in which the trainer continues the W&B run with this ID, instead of starting another."""
     wandb = sys.modules.get("wandb")
     # W&B reads its variables only once, which `wandb.login()` may have done long ago.
     settings = wandb.setup().settings if wandb and run else None

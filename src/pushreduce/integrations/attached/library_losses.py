@@ -1,7 +1,7 @@
-"""The closed list of losses of Transformers and TRL that are cut by rows without a trial.
+"""Lists the losses of Transformers and TRL whose micro-batches are cut by rows without a trial.
 
-A trial cannot judge a model whose weights have 16 bits, as most language models do. The tests run the trial in
-float32 for every entry instead.
+A trial computes a micro-batch both whole and in pieces, and compares the results. It cannot judge a model whose weights
+have 16 bits, as most language models do. The tests run the trial in float32 for every entry instead.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ LANGUAGE_MODELS = (
     "OPTForCausalLM Phi3ForCausalLM PhiForCausalLM Qwen2ForCausalLM Qwen3ForCausalLM Qwen3MoeForCausalLM "
     "SmolLM3ForCausalLM Starcoder2ForCausalLM"
 ).split()
-"""Their loss is a mean over the next labels, under `Trainer` and `SFTTrainer`, unless it balances experts."""
+"""The models whose loss under `Trainer` and `SFTTrainer` is a mean over the next labels, unless it balances experts."""
 DPO_LOSSES = (
     "sigmoid sigmoid_norm hinge ipo exo_pair nca_pair robust sppo_hard apo_zero apo_down discopop"
 ).split()
-"""Each is a mean over the pairs of answers."""
+"""The values of DPO's `loss_type` for which the loss is a mean over the pairs of answers."""
 
 _LIBRARIES = (
     "torch transformers kernels trl peft accelerate bitsandbytes liger_kernel pushreduce contextlib".split()
@@ -39,18 +39,18 @@ _METHODS_OF_LOSS = (
     "training_step _prepare_inputs compute_loss _compute_loss get_batch_loss_metrics concatenated_forward dpo_loss"
 ).split()
 _TRL_WITH_KNOWN_METRICS = (1, 17)
-"""Earlier releases take the means of some metrics over other tokens."""
+"""The first release of TRL whose metrics per token are listed here. Earlier ones average some over other tokens."""
 
 
 def layout_of(trainer: Any, inputs: Any) -> Layout:
     """Returns the layout of a trainer's inputs. TRL 0.x keeps DPO's answers apart, and later ones concatenate them."""
     is_paired = _derives_from(trainer, "DPOTrainer") and "chosen_input_ids" not in inputs
-    return Layout(2 if is_paired else 1)
+    return Layout(num_blocks=2 if is_paired else 1)
 
 
 def known_cut(trainer: Any, inputs: Any) -> Cut | None:
-    """Returns the cut of the trainer's loss if that is on the list."""
-    if not (isinstance(inputs, Mapping) and _has_librarys_loss(trainer) and _is_listed(trainer.model)):
+    """Returns how the trainer's loss is computed in pieces, or None if that loss is not listed."""
+    if not (isinstance(inputs, Mapping) and _has_standard_loss(trainer) and _is_listed(trainer.model)):
         return None
     layout = layout_of(trainer, inputs)
     if _derives_from(trainer, "DPOTrainer"):
@@ -65,25 +65,26 @@ def known_cut(trainer: Any, inputs: Any) -> Cut | None:
 
 
 def _derives_from(trainer: Any, name: str) -> bool:
+    """Returns whether the trainer is an instance of TRL's class with this name, without importing TRL."""
     return any(each.__name__ == name and each.__module__.startswith("trl.") for each in type(trainer).__mro__)
 
 
-def _has_librarys_loss(trainer: Any) -> bool:
+def _has_standard_loss(trainer: Any) -> bool:
+    """Returns whether only the libraries' code computes the loss, without label smoothing or an auxiliary term."""
     names = [each for each in _METHODS_OF_LOSS if hasattr(trainer, each)]
-    has_own_method = own_method(trainer, *names) or not all(
-        _is_of_libraries(getattr(trainer, each)) for each in names
-    )
+    methods = (getattr(trainer, each) for each in names)
+    has_own_method = own_method(trainer, *names) or not all(map(_is_of_libraries, methods))
     has_other_terms = trainer.label_smoother or getattr(trainer, "aux_loss_enabled", False)
     return not (has_own_method or has_other_terms or trainer.compute_loss_func)
 
 
 def _is_listed(model: nn.Module) -> bool:
-    """Returns whether it is a listed language model, perhaps with adapters, without any code of the script's."""
+    """Returns whether the model is in `LANGUAGE_MODELS`, perhaps with adapters, and runs none of the script's code."""
     base: Any = getattr(model, "get_base_model", lambda: model)()
     if type(base).__name__ not in LANGUAGE_MODELS or getattr(base.config, "output_router_logits", False):
         return False
     if any(each.is_prompt_learning for each in getattr(model, "peft_config", {}).values()):
-        return False  # Their virtual tokens make each row's first label count too.
+        return False  # The virtual tokens of a learned prompt make each row's first label count too.
     code = [base.loss_function]
     for each in model.modules():
         code += [each.forward, *torch_private.forward_hooks_of(each)]
@@ -91,11 +92,15 @@ def _is_listed(model: nn.Module) -> bool:
 
 
 def _is_of_libraries(function: Any) -> bool:
-    """Returns whether a function and all that it wraps are the libraries' code. `functools.wraps` hides that."""
+    """Returns whether a function and all that it wraps are the libraries' code.
+
+    The module's name comes from the function's globals, because `functools.wraps` overwrites `__module__`.
+    """
     if isinstance(function, partial):
         return _is_of_libraries(function.func)
     module = getattr(function, "__globals__", {}).get("__name__") or type(function).__module__
-    if module.partition(".")[0] not in _LIBRARIES:
+    library, _, _ = module.partition(".")
+    if library not in _LIBRARIES:
         return False
     return not hasattr(function, "__wrapped__") or _is_of_libraries(function.__wrapped__)
 
@@ -108,12 +113,21 @@ def _has_listed_dpo_loss(trainer: Any) -> bool:
 
 
 def _metrics_of_dpo() -> dict[str, Reduction]:
+    """Returns the reductions of the metrics that `DPOTrainer` logs, by their names."""
     of_pairs = (
         "rewards/chosen rewards/rejected rewards/accuracies rewards/margins logps/chosen logps/rejected"
     )
     metrics = {NUM_TOKENS: Reduction("sum"), **dict.fromkeys(of_pairs.split(), MEAN_OVER_ROWS)}
     if _has_known_metrics():
-        blocks = {"entropy": None, "mean_token_accuracy": 0, "logits/chosen": 0, "logits/rejected": 1}
+        # These are means over the tokens of one block of answers, or of both blocks for None.
+        chosen = 0
+        rejected = 1
+        blocks = {
+            "entropy": None,
+            "mean_token_accuracy": chosen,
+            "logits/chosen": chosen,
+            "logits/rejected": rejected,
+        }
         metrics |= {
             name: Reduction("sum", Count("completion_mask", "nonzero", each)) for name, each in blocks.items()
         }

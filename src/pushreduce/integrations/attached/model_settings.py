@@ -1,4 +1,8 @@
-"""Reads the settings of any model: its configuration if it has one, and its layers' classes and plain attributes."""
+"""Reads the settings of any model: its configuration if it has one, and its layers' classes and plain attributes.
+
+The hosts compare these settings before they train. Whatever may differ between hosts without harm is therefore left
+out, such as paths, devices and times. So are secrets.
+"""
 
 from __future__ import annotations
 
@@ -21,20 +25,27 @@ from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.communication.runtime.job.own_code import is_own_class
 
 _Settings = Iterator[tuple[str, str]]
+"""Pairs of a setting's name and the text of its value."""
 
 _OF_HOST = re.compile(
     r"(^|_)(dirs?|directory|folder|path|file|root|workers|threads|devices?|gpus?|host|hostname|pid|rank|version|cache"
     r"|dtype|checkpointing|flash|inplace|timestamp)(_|$)|^(training|architectures|run_name|is_(main|master).*)$"
     r"|(^|_)(time|process|process_index)$"
 )
-"""These names describe the machine, its libraries or a way to save memory. A low rank shows in the weights' shapes."""
+"""Matches the names that are left out because they describe the machine, its libraries or a way to save memory.
+
+"rank" also matches the rank of a low-rank layer, but a difference in that shows in the weights' shapes.
+"""
 _OF_SECRET = re.compile("token|key|secret|password|auth|credential")
 _PATH_OR_DEVICE = re.compile(r"[/\\]|^(cpu|cuda|mps)(:\d+)?$")
 _OF_VERSION = re.compile(r"(^|\.)(head_dim|tie_word_embeddings|[be]os_token_id)$|\.model_type$")
-"""Transformers 4 and 5 fill in these entries differently. They show in the weights' shapes, or do not affect them."""
+"""Matches the entries that are left out because Transformers 4 and 5 fill them in differently.
+
+They either show in the weights' shapes, or do not affect the weights.
+"""
 _OF_ADAPTERS = ("r", "lora_alpha", "lora_dropout", "use_rslora")
 _MAX_ENTRIES = 200
-"""A larger collection holds data, such as a vocabulary, and not settings."""
+"""The size of the largest collection that is read. A larger one holds data, such as a vocabulary."""
 _MAX_DEPTH = 4
 _SECONDS_PER_DAY = 86_400
 _MAX_TEXT_LENGTH = 80
@@ -44,7 +55,9 @@ def settings_of(model: nn.Module) -> dict[str, str]:
     """Returns the values by names such as `hidden_act` or `blocks.*.dropout.p`, in which `*` stands for any index."""
     of_configs: defaultdict[str, list[str]] = defaultdict(list)
     of_layers: defaultdict[str, list[str]] = defaultdict(list)
-    configured: list[str] = []
+    configured: list[
+        str
+    ] = []  # The prefixes of the layers with a configuration, which also covers their children.
     local = rank_local_tensors(model)
     for path, layer in model.named_modules():
         prefix = f"{path}." if path else ""
@@ -53,19 +66,20 @@ def settings_of(model: nn.Module) -> dict[str, str]:
             configured.append(prefix)
             is_configured = True
             for name, text in _of_config(config, getattr(layer, "peft_config", {})):
-                of_configs[_general(prefix) + name].append(text)
+                of_configs[_without_indices(prefix) + name].append(text)
         if not any(each in local for each in layer.parameters(recurse=False)):
             for name, text in _of_layer(layer, is_configured=is_configured):
-                of_layers[_general(prefix) + name].append(text)
+                of_layers[_without_indices(prefix) + name].append(text)
     return {name: _summary(texts) for name, texts in (of_configs | of_layers).items()}
 
 
-def _general(prefix: str) -> str:
+def _without_indices(prefix: str) -> str:
     """Returns a layer's path without its indices, and without what `torch.compile` adds."""
     return ".".join("*" if each.isdigit() else each for each in prefix.split(".") if each != "_orig_mod")
 
 
 def _summary(texts: list[str]) -> str:
+    """Returns one short text for the values that a setting has in several layers. A long one ends in a digest."""
     text = texts[0] if len(set(texts)) == 1 else ", ".join(texts)
     if len(text) <= _MAX_TEXT_LENGTH:
         return text
@@ -73,6 +87,7 @@ def _summary(texts: list[str]) -> str:
 
 
 def _is_config(value: object) -> bool:
+    """Returns whether the value is a configuration of Transformers, without importing that library."""
     return any(each.__module__ == "transformers.configuration_utils" for each in type(value).__mro__)
 
 
@@ -100,10 +115,16 @@ def _of_layer(layer: nn.Module, *, is_configured: bool) -> _Settings:
     attributes = dict(vars(layer))
     if "_hparams" in attributes:  # Lightning keeps the arguments of a module's constructor there.
         attributes["hparams"] = attributes["_hparams"]
+    # Nested objects are read only in the script's own layers.
     yield from _of_entries(attributes, depth=0 if is_own else _MAX_DEPTH)
 
 
 def _of_entries(entries: Mapping[Any, Any], depth: int) -> _Settings:
+    """Yields the plain values among the entries, and those of nested objects under names such as `options.width`.
+
+    Args:
+        depth: How deeply these entries are nested. At `_MAX_DEPTH`, no further object is opened.
+    """
     for key, value in entries.items():
         name = str(key)
         if name.startswith("_") or _OF_HOST.search(name.lower()):
@@ -117,7 +138,10 @@ def _of_entries(entries: Mapping[Any, Any], depth: int) -> _Settings:
 
 
 def _entries_in(value: object) -> Mapping[Any, Any]:
-    """Returns the entries of an object that holds settings. The script's parsed options get a warning instead."""
+    """Returns the entries of a mapping, a `SimpleNamespace` or an object of the script's own classes.
+
+    Any other object has none. That includes the options from argparse, in which a difference gives only a warning.
+    """
     if isinstance(value, Mapping):
         return value
     if isinstance(value, SimpleNamespace):

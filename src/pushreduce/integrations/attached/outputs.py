@@ -13,16 +13,22 @@ from pushreduce.communication.runtime.shared_folder import first_ranks_of
 from pushreduce.integrations.transformers_trainer.stages import stages_of
 
 _LOCAL_REPORTERS = ("TensorBoardCallback", "CodeCarbonCallback")
+"""The reporting callbacks that every host keeps, because they write to its own disk."""
 
 
 def share(trainer: Any, ranks: Communicator) -> None:
-    """It is collective, and its changes outlast `train()`."""
+    """Makes one rank write to each output folder, and one rank in the job report to trackers such as W&B.
+
+    It is collective, and its changes outlast `train()`.
+    """
     writers = first_ranks_of(Path(trainer.args.output_dir).absolute(), ranks, [], _unwritable)
     if writers[ranks.rank] != ranks.rank:
+        # A trainer writes files only as process 0, so its arguments get a copy of the state with another index.
         # Accelerate's own state must stay that of one process, or its loaders would wait for another's batches.
         shared = trainer.args.distributed_state
-        trainer.args.distributed_state = own = object.__new__(type(shared))
+        own = object.__new__(type(shared))
         vars(own).update(vars(shared), process_index=1, local_process_index=1)
+        trainer.args.distributed_state = own
     if len(set(writers)) < ranks.size:
         stages_of(trainer).add("outputs", save_model=_Saves(ranks, writers).save)
     for callback in list(trainer.callback_handler.callbacks):
@@ -39,14 +45,23 @@ def _unwritable(error: OSError) -> UsageError:
 
 
 class _Saves:
-    """Holds a rank until its writer has saved, since the script may read the files next. A writer never waits."""
+    """Makes a rank wait in `save_model` until its folder has been written, since the script may read the files next.
+
+    After each save, a writer sends an empty message to the other ranks with the same folder. A writer never waits.
+
+    Args:
+        writers: For each rank, the rank that writes to its folder. With [0, 0, 2], only rank 1 waits, for rank 0.
+    """
 
     def __init__(self, ranks: Communicator, writers: list[int]) -> None:
         self._ranks = ranks
         self._is_writer = writers[ranks.rank] == ranks.rank
-        self._readers = [rank for rank, writer in enumerate(writers) if writer == ranks.rank != rank]
+        self._readers = [
+            rank for rank, writer in enumerate(writers) if writer == ranks.rank and rank != writer
+        ]
         self._channel = ranks.open_byte_channel()
         self._num_awaited = 0
+        """The number of this rank's saves that its writer has not confirmed. It is negative if the writer is ahead."""
 
     def save(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
         original(*arguments, **keywords)
@@ -57,5 +72,6 @@ class _Saves:
             self._channel.send(each, b"")
 
     def _is_saved(self) -> bool:
+        """Receives the writer's messages, and returns whether it has confirmed all saves so far."""
         self._num_awaited -= len(self._channel.receive())
         return self._num_awaited <= 0

@@ -23,6 +23,7 @@ from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.settings.format_version import check_format, with_format
 
 _RECORD = struct.Struct("<QI")
+"""The prefix of a record: the length of its data in bytes, and their CRC-32."""
 
 
 class Origin(NamedTuple):
@@ -33,7 +34,7 @@ class Origin(NamedTuple):
     """The number of earlier calls of `train()` in the script."""
     facts: dict[str, str]
     command_facts: dict[str, str]
-    """What has chosen the folder. A state that another host has sent may have other ones."""
+    """The facts of the command, which determine the state's folder. They may differ in a state from another host."""
 
 
 class Choice(NamedTuple):
@@ -42,12 +43,13 @@ class Choice(NamedTuple):
     path: Path
     origin: Origin
     if_used: str = ""
-    """A warning for the case that the job resumes."""
+    """The warning to print if the job resumes, or ""."""
     if_unused: str = ""
-    """The reasons against other files, for the case that no host has a state."""
+    """The sentences that say why other files cannot be used, to print if the job starts afresh."""
 
 
 def write(path: Path, step: int, state: dict[str, Any], origin: Origin | None = None) -> None:
+    """Replaces the file atomically with the state after this number of steps."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with atomic_file(path) as file:
         _write(file, with_format({"step": step, "origin": None if origin is None else list(origin)}))
@@ -55,8 +57,9 @@ def write(path: Path, step: int, state: dict[str, Any], origin: Origin | None = 
 
 
 def read(path: Path) -> dict[str, Any]:
+    """Returns the state in a file. It raises UsageError if the file is damaged."""
     with path.open("rb") as file:
-        _read(file)
+        _read(file)  # This skips the header.
         return dict(_read(file))
 
 
@@ -79,17 +82,23 @@ def _header_of(path: Path) -> dict[str, Any]:
 
 
 def _write(file: BinaryIO, value: Any) -> None:
+    """Writes a value as one record, or a dictionary as a record of its keys followed by its values."""
     is_split = type(value) is dict
     data = codec.encode([is_split, list(value) if is_split else value])
     file.write(_RECORD.pack(len(data), zlib.crc32(data)))
     file.write(data)
-    for each in value.values() if is_split else ():
-        _write(file, each)
+    if is_split:
+        for each in value.values():
+            _write(file, each)
 
 
 def _read(file: BinaryIO) -> Any:
-    length, checksum = _RECORD.unpack(file.read(_RECORD.size).ljust(_RECORD.size, b"\xff"))
-    data = file.read(min(length, Path(file.name).stat().st_size))
+    """Reads the next value that `_write` has written, and checks its records."""
+    # A truncated prefix is padded, so that it fails the check below like any other damage.
+    prefix = file.read(_RECORD.size).ljust(_RECORD.size, b"\xff")
+    length, checksum = _RECORD.unpack(prefix)
+    file_size = Path(file.name).stat().st_size
+    data = file.read(min(length, file_size))  # A damaged length must not exhaust the memory.
     if not data or (len(data), zlib.crc32(data)) != (length, checksum):
         raise UsageError(f"{file.name} is damaged: delete it, and this host will fetch the state of another")
     is_split, value = codec.decode(data)
@@ -99,8 +108,9 @@ def _read(file: BinaryIO) -> Any:
 def fetch_newest(choice: Choice, ranks: Communicator) -> int:
     """Gives every host the file with the most steps, and returns their number. It is collective."""
     path = choice.path
-    # The names depend on the hosts' libraries, which may differ.
-    steps, names = zip(*agree(ranks, lambda: (step_of(path), path.name)), strict=True)
+    # The files' names are exchanged too, because they depend on the hosts' libraries, which may differ.
+    by_rank = agree(ranks, lambda: (step_of(path), path.name))
+    steps, names = zip(*by_rank, strict=True)
     newest = int(max(steps))
     if ranks.local_rank == 0:
         _warn(choice, resumes=newest > 0)

@@ -28,10 +28,12 @@ from pushreduce.integrations.transformers_trainer.stages import check_attributes
 
 
 def install() -> None:
+    """Patches `Trainer.train`, so that every trainer in this process trains with the other hosts."""
     patches.install("transformers.trainer:Trainer.train", _train, layer="run")
 
 
 def _train(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
+    """Wraps `Trainer.train`, so that its inner loop runs through `_train_together`."""
     if process.is_initialised() and not client().is_attached:  # The script has its own lines for pushreduce.
         return original(self, *arguments, **keywords)
     shutdown.install_exception_hook(usage_errors_in_one_line=True)
@@ -41,6 +43,7 @@ def _train(original: Callable[..., Any], self: Any, *arguments: Any, **keywords:
 
 
 def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    """Connects the hosts, restores their last saved step, and runs the trainer's loop with divided steps."""
     # These import the trainer's module, whose own import has only just ended when this module is loaded.
     from pushreduce.integrations.attached.last_step import LastStep
     from pushreduce.integrations.attached.unaware_trainer import UnawareTrainer, check
@@ -60,7 +63,10 @@ def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **k
 
 
 def _connect(trainer: Any) -> tuple[Communicator, state_file.Choice]:
-    """Returns the ranks, and this host's state file for this call of `train()`."""
+    """Connects to the other hosts unless that is done, and checks that all have the same job. It is collective.
+
+    It returns the ranks, and this host's state file for this call of `train()`.
+    """
     of_trainer = facts.of_trainer(trainer)
     own = own_code.facts() | of_trainer | facts.of_model(trainer.model)
     if not process.is_initialised():
@@ -83,14 +89,14 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
 
     def create_optimizer(original: Callable[..., Any], *arguments: Any) -> torch.optim.Optimizer:
         original(*arguments)
-        given = client().assignment
+        assignment = client().assignment
         divides = ranks.size > 1
         optimizer = DistributedOptimizer(
             trainer.optimizer,
             trainer.model,
-            given.algorithm or AUTO,
+            assignment.algorithm or AUTO,
             divide_batches=divides,
-            **given.settings,
+            **assignment.settings,
         )
         if divides:
             optimizer.batches.divide_micro_batches(trainer.args.gradient_accumulation_steps)

@@ -1,10 +1,10 @@
-"""Divides the steps and evaluations of a trainer that sees only its own process, so that no loss can communicate."""
+"""Divides the steps and evaluations of a Transformers `Trainer` that sees only its own process."""
 
 from __future__ import annotations
 
 import itertools
 from bisect import bisect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from statistics import fmean
 from typing import Any
@@ -23,6 +23,7 @@ from pushreduce.integrations.transformers_trainer.divided_trainer import Divided
 from pushreduce.integrations.transformers_trainer.pass_logs import metrics_in
 
 _GOLDEN_RATIO = 0.618034
+"""The fractional part of the golden ratio. Its multiples modulo 1 spread evenly over [0, 1), however many are taken."""
 _LOSS = "the loss"
 """The name of a pass's loss among the values of a trial."""
 
@@ -43,8 +44,25 @@ def check(trainer: Any) -> None:
         )
 
 
+def _ranks_in_turn(shares: Iterable[float]) -> Iterator[int]:
+    """Returns an endless sequence of ranks, in which each occurs in proportion to its share.
+
+    With the shares 0.75 and 0.25, it begins with 0, 0, 0, 1, 0, 0, 0, 0, 1.
+    """
+    bounds = list(itertools.accumulate(shares))[:-1]
+    return (bisect(bounds, index * _GOLDEN_RATIO % 1) for index in itertools.count())
+
+
 class UnawareTrainer(DividedTrainer):
-    """A divided trainer whose passes cannot communicate. Its parts may therefore always be unequal, or be pieces."""
+    """Divides the work of a trainer that does not know of the other ranks.
+
+    The loss of such a trainer makes no collective calls. The ranks may therefore always compute unequal amounts, and a
+    micro-batch may be cut into *pieces*, which are ranges of its rows. For example, two equally fast ranks divide 3
+    micro-batches of 8 rows into 12 rows each. `CutRule` decides whether the loss allows that. If it does not know the
+    loss, it runs a *trial*, which computes one micro-batch both whole and in pieces.
+
+    A method that takes `original` wraps a method of the trainer, which it receives in that argument.
+    """
 
     def __init__(self, trainer: Any, checkpoint: str | None, ranks: Communicator) -> None:
         super().__init__(trainer, checkpoint)
@@ -53,7 +71,7 @@ class UnawareTrainer(DividedTrainer):
         self._generates_batches = False
         self._rule: CutRule | None = None
         self._is_listed = False
-        """Whether the loss is on the closed list."""
+        """Whether the loss is listed in `library_losses`, and so needs no trial."""
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -65,6 +83,7 @@ class UnawareTrainer(DividedTrainer):
             yield
 
     def _divided_loader(self, original: Callable[[], Any]) -> Any:
+        """Returns the loader of one process, from which every rank draws all micro-batches."""
         with overriding(self._trainer.accelerator, prepare_data_loader=self._prepare_whole_loader):
             self._whole_loader = original()
         self._wrap(get_batch_samples=self._get_batch_samples)
@@ -73,30 +92,35 @@ class UnawareTrainer(DividedTrainer):
     # -- a step ----------------------------------------------------------------------------------------------------
 
     def _compute(self, training_step: Callable[..., Any]) -> list[torch.Tensor]:
+        """Runs this rank's pieces of the step, after a trial if one is due, and returns their weighted losses."""
         trainer = self._trainer
         micro_batches = self._collected
         inputs = [each.inputs for each in micro_batches]
-        rule = self._rule = self._rule or self._begin_rule(inputs[0])
+        if self._rule is None:
+            self._rule = self._begin_rule(inputs[0])
+        rule = self._rule
         losses = []
 
         def run_pass(
             number: int, rows: Any, first_row: int = 0, share: float = 1.0
         ) -> tuple[Any, dict[str, Any]]:
+            """Runs some rows of micro-batch `number`, whose weight is `share`. Returns their loss and logs."""
             micro_batch = micro_batches[number]
             if self._is_listed and micro_batch.num_items is not None:
                 # The piece's weight is then right whether or not the model divides by this number.
                 micro_batch = micro_batch._replace(num_items=micro_batch.num_items * share)
             is_last = number == len(micro_batches) - 1
-            return self._run_pass(
-                training_step, micro_batch, rows, hash((number, first_row)), is_last=is_last
-            )
+            seed = hash((number, first_row))
+            return self._run_pass(training_step, micro_batch, rows, seed, is_last=is_last)
 
         def try_pass(number: int, rows: Any) -> dict[str, Any]:
+            """Runs a pass of a trial, which logs nothing, and returns the values to compare."""
             with overriding(self, _log_others=lambda _: None):
                 loss, values = run_pass(number, rows)
             return {_LOSS: loss, **values}
 
-        def run(piece: Piece) -> None:
+        def run_piece(piece: Piece) -> None:
+            """Adds a piece's weighted gradient, loss and logged values to those of the step."""
             weight = piece.weight
             with weighing_gradients(trainer.model, weight):
                 loss, values = run_pass(piece.number, piece.inputs(), piece.rows.start, weight)
@@ -109,10 +133,11 @@ class UnawareTrainer(DividedTrainer):
         begins_epoch = float(trainer.state.epoch or 0).is_integer()
         is_last = trainer.state.global_step + 1 == trainer.state.max_steps
         rule.review(inputs, try_pass, begins_epoch=begins_epoch, is_last=is_last)
-        rule.compute(inputs, run, self._factor)
+        rule.compute(inputs, run_piece, self._factor)
         return losses
 
     def _begin_rule(self, inputs: Any) -> CutRule:
+        """Returns the rule that cuts this trainer's micro-batches, given the inputs of the first one."""
         trainer = self._trainer
         if clause := own_method(trainer, "training_step"):
             self._source.note_difference(f"{clause}, which sees only one rank's part of each step's gradient")
@@ -123,11 +148,13 @@ class UnawareTrainer(DividedTrainer):
         )
 
     def _before_log(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        """Wraps `_maybe_log_save_evaluate`, so that the logged loss is the mean over all ranks."""
         loss, grad_norm, *others = arguments
-        # A trainer that sees several processes averages the loss itself.
+        # A trainer that sees several processes would average the loss itself, but this one sees only its own.
         if self._trainer.control.should_log:
-            own = float(loss), None if grad_norm is None else float(grad_norm)
-            losses, norms = zip(*self._logs.merge_for_log(own), strict=True)
+            own_norm = None if grad_norm is None else float(grad_norm)
+            by_rank = self._logs.merge_for_log((float(loss), own_norm))
+            losses, norms = zip(*by_rank, strict=True)
             loss.fill_(fmean(losses))
             if grad_norm is not None and not self._has_mean_gradient:
                 grad_norm = max(norms)  # A rank without a part has the norm 0.
@@ -136,7 +163,12 @@ class UnawareTrainer(DividedTrainer):
     # -- evaluations -----------------------------------------------------------------------------------------------
 
     def _evaluate(self, original: Callable[..., Any], loader: Any, *arguments: Any, **keywords: Any) -> Any:
-        """Metrics need all predictions, which would take longer to send than to compute. Only a loss is divided."""
+        """Wraps `evaluation_loop`, and divides its batches between the ranks if it computes only a loss.
+
+        Each rank counts a loss of 0 for the other ranks' batches, so that the ranks' results add up to the true loss.
+        Other metrics need all predictions, which would take longer to send than to compute. In that case every rank
+        evaluates all batches, and takes the metrics of rank 0.
+        """
         trainer = self._trainer
         is_divisible = (
             keywords.get("prediction_loss_only")
@@ -150,8 +182,7 @@ class UnawareTrainer(DividedTrainer):
             output = original(loader, *arguments, **keywords)
             output.metrics.update(of_rank_0(output.metrics))  # All must stop early or none.
             return output
-        bounds = list(itertools.accumulate(self._source.shares.recent_shares))[:-1]
-        turns = (bisect(bounds, index * _GOLDEN_RATIO % 1) for index in itertools.count())
+        turns = _ranks_in_turn(self._source.shares.recent_shares)
 
         def in_turn(predict: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
             if next(turns) == self._rank:
@@ -161,18 +192,18 @@ class UnawareTrainer(DividedTrainer):
         with self._stages.serving("evaluation", prediction_step=in_turn):
             output = original(loader, *arguments, **keywords)
         name = f"{keywords['metric_key_prefix']}_loss"
-        # Without labels, there is no loss.
-        if total := sum(self._gather_with_metrics(output.metrics.pop(name, 0.0))):
+        own_loss = output.metrics.pop(name, 0.0)  # Without labels, there is no loss.
+        if total := sum(self._gather_with_metrics(own_loss)):
             output.metrics[name] = total
         return output
 
     def _gather_with_metrics(self, loss: float) -> list[float]:
         """Returns all ranks' losses, and gives a trainer of TRL the metrics of all their batches."""
         own = metrics_in(self._trainer, "eval")
-        told = self._source.worker.coordinator.meet("the trainer's evaluation", [loss, dict(own or {})])
+        by_rank = self._source.worker.coordinator.meet("the trainer's evaluation", [loss, dict(own or {})])
         if own is not None:
             own.clear()
-            for _, metrics in told:
+            for _, metrics in by_rank:
                 for name, values in metrics.items():
                     own[name] += values
-        return [each for each, _ in told]
+        return [each for each, _ in by_rank]

@@ -7,9 +7,9 @@
 | `facts` | What the hosts compare before the first step |
 | `fit` | Keeps the hosts' data and decisions the same between the steps |
 | `steps` | Holds the micro-batches of a step until the last one has come |
-| `division` | Runs this rank's passes of them |
+| `division` | Runs this rank's forward and backward passes of those micro-batches |
 | `records` | Takes what a pass logs and collects, and gives it to all ranks |
-| `metric_states` | The same for the metrics of torchmetrics |
+| `metric_states` | Takes what a pass adds to the metrics of torchmetrics, and adds it on all ranks |
 | `outlines` | Separates nested values into their shape and their numbers |
 | `files` | Which process writes checkpoints and logs |
 """
@@ -40,6 +40,7 @@ def install() -> None:
 
 
 def _with_strategy(package: Package, original: Callable[..., None], self: Any, **keywords: Any) -> None:
+    """Wraps `Trainer.__init__`, and replaces the script's strategy unless that is one of pushreduce's."""
     # The script may be importing these modules itself when this one is loaded.
     from pushreduce.integrations.attached.lightning.strategy import strategy_for
     from pushreduce.integrations.lightning_consensus import ConsensusStrategy

@@ -1,4 +1,8 @@
-"""Runs a rank's passes of a Lightning module by the rule of all trainers, and names what differs from one machine."""
+"""Runs one rank's share of each step of a Lightning module, and reports what differs from one machine.
+
+A *piece* is some or all rows of a micro-batch, and a *pass* is its forward and backward pass. `CutRule` gives each rank
+its pieces. A *record* holds what a pass has logged, collected and returned.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,11 @@ from pushreduce.integrations.overrides import overriding
 from pushreduce.settings.error_text import listed
 
 _READERS_OF_OUTPUTS = ("tuner.lr_finder", "callbacks.spike")
+"""Lightning's own modules whose callbacks read the outputs of `training_step`."""
 _BETWEEN_PASSES = ("on_train_batch_start", "on_after_backward", "on_train_batch_end")
+"""The hooks that one machine calls between the passes of a step."""
 _OF_GRADIENTS = ("on_before_optimizer_step", "configure_gradient_clipping")
+"""The hooks that expect the gradient of the whole step."""
 
 
 class MicroBatch(NamedTuple):
@@ -52,7 +59,18 @@ class MicroBatch(NamedTuple):
 
 
 class Division:
-    """One rank's side of the steps of one optimizer. All ranks call `review` and then `compute` for each step."""
+    """Computes one rank's share of the steps of one optimizer.
+
+    All ranks make these calls for each step:
+
+    1. `review` decides whether the micro-batches are cut. If `source.is_repeated_everywhere` is set afterwards, the
+       caller runs Lightning's own step instead of the next two calls.
+    2. `compute` runs this rank's pieces, and merges all ranks' records into one for each micro-batch.
+    3. `deliver` replays each of those records, as if this rank had computed the whole micro-batch.
+
+    Merging takes a collective call, so most steps skip it as long as no pass has logged anything. The records of those
+    steps are *late*: they are delivered at the next merge, or by `deliver_late_records`.
+    """
 
     def __init__(self, package: Package, trainer: Any, optimizer: DistributedOptimizer) -> None:
         self._package = package
@@ -75,6 +93,7 @@ class Division:
         self._has_logged = False
         """Whether any pass has logged or collected something. From then on, the ranks merge that in every step."""
         self._has_unmerged = False
+        """Whether a step has been computed since the ranks last merged their records."""
         self.is_in_pass = False
         self._repeat_if_indivisible()
         if len(trainer.strategy.parallel_devices) > 1:
@@ -89,6 +108,7 @@ class Division:
         self._rule = CutRule(self.source, Layout(), None, self._owners, "accumulate_grad_batches")
 
     def _repeat_if_indivisible(self) -> None:
+        """Makes every rank compute all of each step, with a warning, if `training_step` cannot be divided."""
         is_in_signature = self._package.module("utilities.signature_utils").is_param_in_hook_signature
         if not self._module.automatic_optimization:
             cause = "with manual optimization, training_step takes the step itself"
@@ -115,7 +135,7 @@ class Division:
         self._rule.review(
             inputs, partial(self._run_trial, micro_batches), begins_epoch=begins_epoch, is_last=is_last
         )
-        # Only one rank could compute anyway, and like this all have what a pass keeps in the module.
+        # Only one rank could compute anyway, and if all repeat its pass, all have what that keeps in the module.
         if self._rule.is_whole and self._accumulation == 1:
             self.source.repeat_everywhere()
 
@@ -133,16 +153,25 @@ class Division:
             self._rule.compute(inputs, partial(self._run_piece, micro_batches), self.source.ranks.size)
         self._note_hooks(len(micro_batches))
         self._has_unmerged = True
+        may_skip_step = scaler is not None and len(micro_batches) > 1
+        return self._records_of_step(len(micro_batches), may_skip_step=may_skip_step)
+
+    def _records_of_step(self, num_micro_batches: int, *, may_skip_step: bool) -> list[Record | None]:
+        """Returns the merged record of each micro-batch, or None for each if this step needs no merge.
+
+        Args:
+            may_skip_step: Whether the ranks need the last record to agree on skipping the step, as Lightning does
+                under a gradient scaler if the last micro-batch has no loss.
+        """
         # A pass may begin to log at any step, which the other ranks must learn before their loggers write.
         is_due = self._num_steps == 1 or self._trainer._logger_connector.should_update_logs
-        may_skip_step = scaler is not None and len(micro_batches) > 1
         if not (self._has_logged or self._reads_outputs or is_due or may_skip_step):
-            return [None] * len(micro_batches)
+            return [None] * num_micro_batches
         records = self._merge()
         # Hosts whose batches have just begun to differ may leave a micro-batch out, but its hooks need outputs.
         # The source reports that.
         stand_in = records[max(records)]
-        origins = [Origin(self._num_steps, number) for number in range(len(micro_batches))]
+        origins = [Origin(self._num_steps, number) for number in range(num_micro_batches)]
         present = [records.pop(each, stand_in) for each in origins]
         self._deliver_late(list(records.values()))
         return list(present)
@@ -181,10 +210,12 @@ class Division:
     # -- a pass ----------------------------------------------------------------------------------------------------
 
     def _run_trial(self, micro_batches: Sequence[MicroBatch], number: int, inputs: Any) -> Record:
+        """Runs a pass with which the rule compares a micro-batch with its pieces, and returns its record."""
         # The script may change its batch in place, and the step needs it again.
         return self._run_pass(micro_batches[number], apply_to_collection(inputs, torch.Tensor, torch.clone))
 
     def _run_piece(self, micro_batches: Sequence[MicroBatch], piece: Piece) -> None:
+        """Adds a piece's weighted gradient to the step's, and keeps its record for the next merge."""
         device = self._module.device
         position = self._trainer.global_step, piece.number
         # The loaders of all ranks draw from these generators, so a pass must leave them as they are.
@@ -192,6 +223,7 @@ class Division:
             Generators().restoring(),
             torch.random.fork_rng(devices=[device] if device.type == "cuda" else []),
         ):
+            # This seeds Python and NumPy alike for all pieces of a micro-batch. Torch is seeded for each piece below.
             reseed(hash(position) % (1 << 31), (True, True, False))
             with (
                 self._side_effects.seeded(device, torch.initial_seed(), *position, piece.rows.start),
@@ -201,6 +233,7 @@ class Division:
         self._logged.add(self._num_steps, piece, record)
 
     def _run_pass(self, micro_batch: MicroBatch, inputs: Any) -> Record:
+        """Runs `training_step` and the backward pass on some or all rows of a micro-batch, and returns the record."""
         optimization = self._loop.automatic_optimization
 
         @torch.enable_grad()
@@ -219,6 +252,7 @@ class Division:
     # -- differences from one machine ------------------------------------------------------------------------------
 
     def _note_hooks(self, num_micro_batches: int) -> None:
+        """Reports the script's hooks that run in another order, or see another gradient, than on one machine."""
         has_own = partial(self._package.has_own_hook, self._trainer)
         if num_micro_batches > 1 and (names := list(filter(has_own, _BETWEEN_PASSES))):
             self.source.note_difference(

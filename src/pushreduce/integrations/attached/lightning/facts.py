@@ -52,7 +52,10 @@ def compare_set_up(trainer: Any, ranks: Communicator) -> None:
 
 
 def compare_training(trainer: Any, ranks: Communicator) -> None:
-    """Does the same for what is known only when training starts, which includes the effect of a checkpoint."""
+    """Raises UsageError on all ranks if their data, optimizers or resumed steps differ. It is collective.
+
+    These facts are known only when training starts, after Lightning has loaded any checkpoint.
+    """
     loop = trainer.fit_loop
     training = loop._combined_loader.flattened
     validation = getattr(loop.epoch_loop.val_loop._combined_loader, "flattened", [])
@@ -69,6 +72,7 @@ def compare_training(trainer: Any, ranks: Communicator) -> None:
 
 
 def _describe_sets(loaders: list[Any]) -> str:
+    """Returns the lengths and digests of the loaders' data sets. A loader without one counts as a stream."""
     described = []
     for each in loaders:
         read = describe_in_worker if getattr(each, "num_workers", 0) else describe_samples
@@ -77,6 +81,7 @@ def _describe_sets(loaders: list[Any]) -> str:
 
 
 def _describe_setting(groups: list[dict[str, Any]], name: str) -> str:
-    """A tensor's own text would name its device."""
+    """Returns a text with the value that a setting has in each parameter group."""
     values: list[Any] = [each.get(name) for each in groups]
+    # Tensors become plain numbers, because a tensor's own text would name its device.
     return str([each.tolist() if hasattr(each, "tolist") else each for each in values])

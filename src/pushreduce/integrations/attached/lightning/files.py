@@ -1,4 +1,8 @@
-"""Gives each host its own checkpoints and logs, leaves a shared file to one process, and trackers to one in the job."""
+"""Decides which processes write Lightning's checkpoints and logs.
+
+Each host gets its own files. Where several processes see the same folder, only the first writes. Only one process in
+the job reports to trackers such as MLflow.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +21,22 @@ from pushreduce.communication.runtime.shared_folder import first_ranks_of
 from pushreduce.integrations.attached.lightning.package import Package
 from pushreduce.integrations.overrides import overriding, wrapping
 
-_OF_FILES = ("CSVLogger", "TensorBoardLogger")
-_OF_TRACKERS = ("CometLogger", "LitLogger", "MLFlowLogger", "NeptuneLogger")
-"""`pushreduce run` turns W&B off through the environment, which also reaches the script's own calls."""
+_FILE_LOGGERS = ("CSVLogger", "TensorBoardLogger")
+_TRACKER_LOGGERS = ("CometLogger", "LitLogger", "MLFlowLogger", "NeptuneLogger")
+"""The loggers that report to a tracking service.
+
+W&B is not listed: `pushreduce run` turns it off through the environment, which also reaches the script's own calls.
+"""
 _IS_MUTED = "_pushreduce_is_muted"
+"""The name of the attribute that mutes a logger, or a whole class of loggers."""
 
 
 def allow_muting_loggers(package: Package) -> None:
-    """Lets a logger act as on a further rank of DDP, although the script sees rank 0."""
+    """Patches Lightning's loggers so that they can be muted, and mutes the trackers unless this process reports.
+
+    Lightning's loggers write only on rank 0, but here every process sees itself as rank 0. The methods of a muted
+    logger therefore run with the rank set to 1.
+    """
     rank_zero_only = package.module("utilities.rank_zero").rank_zero_only
     rank_zero_only.rank = 0  # Lightning has taken it from variables such as Slurm's.
 
@@ -37,28 +49,30 @@ def allow_muting_loggers(package: Package) -> None:
         return call
 
     loggers = vars(package.module("loggers"))
-    for kind in (loggers[name] for name in (*_OF_FILES, *_OF_TRACKERS) if name in loggers):
-        for name in (each for each in dir(kind) if each == "__init__" or not each.startswith("_")):
+    for kind in (loggers[name] for name in (*_FILE_LOGGERS, *_TRACKER_LOGGERS) if name in loggers):
+        member_names = [each for each in dir(kind) if each == "__init__" or not each.startswith("_")]
+        for name in member_names:
             member = inspect.getattr_static(kind, name)
             if isinstance(member, property) and name == "experiment" and member.fget:
                 setattr(kind, name, member.getter(quiet_if_muted(member.fget)))
             elif inspect.isfunction(member):
                 setattr(kind, name, quiet_if_muted(member))
-        if kind.__name__ in _OF_TRACKERS:
+        if kind.__name__ in _TRACKER_LOGGERS:
             setattr(kind, _IS_MUTED, not client().assignment.reports)
 
 
 @contextmanager
 def sharing_logs(package: Package, trainer: Any, ranks: Communicator) -> Iterator[None]:
     """Returns a context in which one process writes to each folder of logs, and after which all can read them."""
-    kinds = tuple(getattr(package.module("loggers"), name) for name in _OF_FILES)
+    kinds = tuple(getattr(package.module("loggers"), name) for name in _FILE_LOGGERS)
     loggers = [each for each in trainer.loggers if isinstance(each, kinds)]
     if trainer.state.fn != "fit" and all(_IS_MUTED in vars(each) for each in loggers):
         yield  # A test after the fit does not need the other hosts.
         return
-    # This chooses the versions, before any rank creates a folder.
+    # Reading `log_dir` fixes a logger's version number, which must happen before any rank creates a folder.
     folders = [each.log_dir for each in loggers]
-    if len(set(_meet(ranks, "the loggers' folders", len(folders)))) > 1:
+    counts_by_rank = _meet(ranks, "the loggers' folders", len(folders))
+    if len(set(counts_by_rank)) > 1:
         raise UsageError(
             "the hosts differ in their CSV and TensorBoard loggers: give all the same kinds of logger"
         )
@@ -73,14 +87,18 @@ def writing_once(path: Any, ranks: Communicator | None) -> Iterator[bool]:
     """Returns a context that tells whether this process must write the file. Afterwards all can read it.
 
     Args:
-        ranks: If it is None, the call is not collective, and each process writes. Lightning replaces a file at once.
+        ranks: The ranks that make this call together. With None, the call is not collective, and each process writes
+            a local file itself. That is safe because Lightning replaces a file atomically.
     """
     if ranks is None:
         yield not _is_remote(path) or client().may_upload()
         return
-    folder, _, name = (
-        str(path).rpartition("/") if _is_remote(path) else (Path(path).parent, "", Path(path).name)
-    )
+    folder: str | Path
+    if _is_remote(path):
+        folder, _, name = str(path).rpartition("/")
+    else:
+        folder = Path(path).parent
+        name = Path(path).name
     is_writer = _is_writer(folder, name, ranks)
     yield is_writer and (not _is_remote(path) or client().may_upload())
     _meet(ranks, "the end of a checkpoint")
@@ -101,10 +119,13 @@ def preparing_data_in_turn(trainer: Any, ranks: Communicator) -> AbstractContext
 def _is_writer(folder: Any, name: str, ranks: Communicator) -> bool:
     """Returns whether this is the first rank with that file. It is collective, and each rank names its own."""
     if _is_remote(folder):
-        place = digest(str(folder).encode())  # A URL may hold a password.
+        folder_id = digest(str(folder).encode())  # A URL may hold a password.
     else:
-        place = str(first_ranks_of(Path(folder).absolute(), ranks, [], _unwritable)[ranks.rank])
-    return _meet(ranks, "the name of a file", [place, name]).index([place, name]) == ranks.rank
+        first_ranks = first_ranks_of(Path(folder).absolute(), ranks, [], _unwritable)
+        folder_id = str(first_ranks[ranks.rank])  # A folder is identified by the first rank that sees it.
+    own_file = [folder_id, name]
+    files_by_rank = _meet(ranks, "the name of a file", own_file)
+    return files_by_rank.index(own_file) == ranks.rank
 
 
 def _is_remote(path: Any) -> bool:
@@ -118,6 +139,7 @@ def _unwritable(error: OSError) -> UsageError:
 
 
 def _meet(ranks: Communicator, purpose: str, value: Any = None) -> list[Any]:
+    """Waits until all ranks have made this call with the same purpose, and returns their values by rank."""
     # The script may be importing the engine itself when this module is loaded.
     from pushreduce.engine.collectives.coordinator import coordinator_of
 

@@ -15,7 +15,7 @@ from pushreduce.integrations.overrides import wrapping
 
 
 class SharedFit:
-    """One rank's side of one fit.
+    """Synchronises one rank with the others at Lightning's hooks, during one call of `fit`.
 
     It wraps the function with which Lightning calls the callbacks. A callback of its own would be dropped by the
     learning-rate finder, and could not act both before the other callbacks and before those that monitor a value.
@@ -41,16 +41,19 @@ class SharedFit:
     def share_generators(self) -> None:
         """Gives all ranks the global generators of rank 0, from which the loaders draw. It is collective."""
         seeds = self._package.module("utilities.seed")
-        own = None if self._ranks.rank else seeds._collect_rng_states(include_cuda=False)
-        seeds._set_rng_states(self._meet("the order of the data", own)[0])
+        own = seeds._collect_rng_states(include_cuda=False) if self._ranks.rank == 0 else None
+        states_by_rank = self._meet("the order of the data", own)
+        seeds._set_rng_states(states_by_rank[0])
 
     def decide(self, decision: bool) -> bool:
         """Returns the decision of rank 0. It is collective, except inside a pass, which only some ranks run."""
         if self._steps.is_in_pass:
             return decision
-        return bool(self._meet("a decision of the trainer", bool(decision))[0])
+        decisions_by_rank = self._meet("a decision of the trainer", bool(decision))
+        return bool(decisions_by_rank[0])
 
     def _is_validation_due(self, original: Callable[..., bool], *arguments: Any) -> bool:
+        """Returns Lightning's decision whether to validate now, or rank 0's if it depends on the clock."""
         is_due = original(*arguments)
         is_by_clock = getattr(self._trainer, "_val_check_time_interval", None) is not None
         return self.decide(is_due) if is_by_clock else is_due
@@ -63,6 +66,12 @@ class SharedFit:
         original(trainer, hook, *arguments, **keywords)
 
     def _before(self, hook: str, *, are_monitors: bool) -> None:
+        """Does what the ranks must do together before Lightning calls a hook of its callbacks.
+
+        Args:
+            are_monitors: Whether the call is for the callbacks that monitor a value, such as `EarlyStopping`. Lightning
+                calls their `on_train_epoch_end` separately, after all others.
+        """
         strategy = self._trainer.strategy
         match hook:
             case "on_train_start":
@@ -87,14 +96,18 @@ class SharedFit:
                 strategy.end_training()
 
     def _share_monitored_values(self) -> None:
-        """Gives all ranks rank 0's values of the epoch, because another device may round differently."""
+        """Gives all ranks rank 0's values of the epoch, because another device may round differently.
+
+        If any rank wants to stop training, all do. It is collective.
+        """
         trainer = self._trainer
-        monitored = trainer.callback_metrics  # This computes them.
+        monitored = trainer.callback_metrics  # Reading this property computes the epoch's values.
         metrics = {key: each for key, each in trainer._results.valid_items() if each._computed is not None}
         own = {key: each._computed for key, each in metrics.items()}
-        told = self._meet("the logged values of an epoch", [own, trainer.should_stop])
-        values, wishes_to_stop = zip(*told, strict=True)
+        by_rank = self._meet("the logged values of an epoch", [own, trainer.should_stop])
+        values_by_rank, wishes_to_stop = zip(*by_rank, strict=True)
         trainer.should_stop = any(wishes_to_stop)
-        for key in own.keys() & values[0].keys():
-            metrics[key]._computed = values[0][key].to(own[key].device)
+        of_rank_0 = values_by_rank[0]
+        for key in own.keys() & of_rank_0.keys():
+            metrics[key]._computed = of_rank_0[key].to(own[key].device)
         monitored.update(trainer._logger_connector.metrics["callback"])

@@ -1,4 +1,8 @@
-"""Takes the part of a torchmetrics metric's state that one pass adds, and adds that of a whole micro-batch instead."""
+"""Gives the metrics of torchmetrics the updates of whole micro-batches, although a rank computes only some rows.
+
+A pass runs while each metric is `emptied`, so that `addition_to` can read what this pass alone has added. The ranks
+merge their additions, and each of them then calls `add` with the result.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ def mergeable_metrics(model: nn.Module) -> dict[str, Any]:
 
 
 def _is_mergeable(metric: Any) -> bool:
+    """Returns whether a metric wraps no other, and each of its states is a sum, a maximum, a minimum or a list."""
     is_wrapper = any(isinstance(each, Metric) for each in metric.children())
     return not is_wrapper and all(
         reduction in (dim_zero_sum, dim_zero_max, dim_zero_min, dim_zero_cat)
@@ -33,14 +38,19 @@ def _is_mergeable(metric: Any) -> bool:
 
 @contextmanager
 def emptied(metric: Any, on_reading: Callable[[], None], on_reset: Callable[[], None]) -> Iterator[None]:
-    """Returns a context in which the metric is as new. It reports if the script computes its value or resets it."""
+    """Returns a context in which the metric has its initial state. Afterwards it has its earlier state again.
+
+    Args:
+        on_reading: Is called when the script calls the metric's `compute`.
+        on_reset: Is called when the script calls the metric's `reset`.
+    """
 
     def reporting(report: Callable[[], None], original: Callable[[], Any]) -> Any:
         report()
         return original()
 
     def forward(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        # It resets the metric and computes it in order to get the value of its own batch.
+        # `Metric.forward` itself calls `reset` and `compute` to get its batch's value, which must not be reported.
         with overriding(metric, **unreported):
             return original(*arguments, **keywords)
 
@@ -63,7 +73,11 @@ def emptied(metric: Any, on_reading: Callable[[], None], on_reset: Callable[[], 
 
 @contextmanager
 def ungrouped(model: nn.Module) -> Iterator[None]:
-    """Returns a context in which a collection updates all its metrics. Each rank might find other groups of them."""
+    """Returns a context in which each `MetricCollection` updates all its metrics.
+
+    A collection normally groups the metrics whose states are equal, and updates one of each group. Ranks with different
+    rows might find different groups.
+    """
     with ExitStack() as stack:
         for each in model.modules():
             if isinstance(each, MetricCollection):
@@ -84,13 +98,13 @@ def addition_to(metric: Any) -> dict[str, Any]:
 
 @torch.no_grad()
 def add(metric: Any, addition: dict[str, Any]) -> None:
-    """Changes a metric as the pass did whose addition this is."""
+    """Adds a result of `addition_to` to a metric, as if the pass had updated that metric."""
     earlier = _state_of(metric)
     for name, value in addition["state"].items():
         setattr(metric, name, value)
     metric._update_count += addition["updates"]
     metric._computed = None
-    if addition["has_value"]:
+    if addition["has_value"]:  # The pass has called `forward`, which keeps the value of its own batch.
         metric._forward_cache = metric.compute()
         metric._computed = None
     metric._reduce_states(earlier)

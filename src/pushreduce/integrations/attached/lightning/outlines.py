@@ -1,4 +1,9 @@
-"""Separates nested values into an outline, which all pieces of a micro-batch share, and named arrays of numbers."""
+"""Separates nested values into an outline, which all pieces of a micro-batch share, and named arrays of numbers.
+
+For example, the value `{"loss": 0.5, "split": "train"}` with the name "out" has the outline `{"loss": _Leaf("out.loss",
+...), "split": "train"}`, and one array, "out.loss". The ranks merge the arrays of their pieces, and `filled` puts the
+results back into the outline.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +19,7 @@ class _Leaf(NamedTuple):
 
     name: str
     kind: Literal["tensor", "numpy", "python"]
+    """What the value was before it became a tensor, and what `filled` turns it back into."""
     dtype: torch.dtype
 
 
@@ -30,7 +36,7 @@ def outline_of(value: Any, name: str, arrays: dict[str, Any]) -> Any:
     if isinstance(value, np.ndarray | np.generic):
         return _leaf_of(torch.tensor(value, device="cpu"), name, "numpy", arrays)
     types = set(map(type, value)) if type(value) is list else {type(value)}
-    if types in ({int}, {float}):
+    if types in ({int}, {float}):  # The value is a number, or a list of numbers of one type.
         return _leaf_of(torch.tensor(np.asarray(value), device="cpu"), name, "python", arrays)
     if type(value) is dict and all(isinstance(key, str | int) for key in value):
         return {key: outline_of(each, f"{name}.{key}", arrays) for key, each in value.items()}
@@ -43,10 +49,14 @@ def filled(outline: Any, arrays: Mapping[str, Any], devices: Mapping[str, torch.
     """Returns the value with this outline and these arrays, whose tensors go to the devices with their names."""
     if isinstance(outline, _Leaf):
         array = arrays[outline.name]
-        array = (array if outline.dtype.is_floating_point else array.round()).to(outline.dtype)
+        if not outline.dtype.is_floating_point:  # Merging has turned integers into floats.
+            array = array.round()
+        array = array.to(outline.dtype)
         if outline.kind == "tensor":
             return array.to(devices[outline.name])
-        return array.numpy()[()] if outline.kind == "numpy" else array.tolist()
+        if outline.kind == "numpy":
+            return array.numpy()[()]  # The empty index turns an array without dimensions into a scalar.
+        return array.tolist()
     if isinstance(outline, dict):
         return {key: filled(each, arrays, devices) for key, each in outline.items()}
     if isinstance(outline, list | tuple):
@@ -55,6 +65,7 @@ def filled(outline: Any, arrays: Mapping[str, Any], devices: Mapping[str, torch.
 
 
 def _leaf_of(array: torch.Tensor, name: str, kind: Any, arrays: dict[str, Any]) -> _Leaf:
+    """Adds an array to `arrays` under a name that is still free, and returns the leaf that refers to it."""
     if array.is_complex() or array.layout != torch.strided:
         raise TypeError(f"{name} has a complex or sparse tensor")
     while name in arrays:  # A pass may log the same name several times.

@@ -20,7 +20,7 @@ class Package(NamedTuple):
         """Returns whether the module or a callback has this hook from outside Lightning.
 
         Args:
-            also_of: The paths of those modules of the package whose hooks count too.
+            also_of: Lightning's own modules whose hooks count too, by paths such as "callbacks.spike".
         """
         methods = (getattr(each, hook, None) for each in (trainer.lightning_module, *trainer.callbacks))
         origins = (getattr(each, "__module__", None) or "" for each in methods if each is not None)

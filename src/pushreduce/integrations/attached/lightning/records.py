@@ -1,8 +1,11 @@
-"""Takes what a pass of a Lightning module logs and collects out of the module, and repeats that on any rank.
+"""Records the effects of a forward and backward pass on a Lightning module, undoes them, and replays them on any rank.
 
-That covers `self.log`, the module's metrics of torchmetrics, what is appended to its lists, the outputs of
-`training_step`, learning rates that it sets, and a wish to stop. In between, the records of a micro-batch's pieces are
-merged into one.
+The effects are the calls of `self.log`, the updates of the module's torchmetrics, the items appended to its lists, the
+outputs of `training_step`, the learning rates that it sets, and a request to stop. Each rank records the rows that it
+computes. The records of a micro-batch are then merged into one, which every rank replays.
+
+A record keeps its numbers in named arrays, which can be merged. Everything else is in its *outline*, which refers to
+the arrays by name.
 """
 
 from __future__ import annotations
@@ -24,13 +27,14 @@ from pushreduce.integrations.overrides import overriding, wrapping
 Record = dict[str, Any]
 """The named arrays of a pass, and its `_Outline`."""
 _OUTLINE = "what training_step logs or returns"
+"""The key of the outline in a record. It is a phrase because messages quote it."""
 _REDUCTIONS: dict[str, Any] = {
     f"{each.__module__}.{each.__name__}": each
     for each in (torch.mean, torch.sum, torch.max, torch.min, sum, max, min)
 }
 """The functions that Lightning accepts as `reduce_fx`, by names that can be sent."""
 _MAX_SEARCHED_KEYS = 100
-"""A larger dictionary holds data, such as a vocabulary."""
+"""The size of the largest dictionary that is searched for lists. A larger one holds data, such as a vocabulary."""
 
 _Path = tuple[Any, ...]
 """The name of an attribute that is a list, or the name of a dictionary and the key of a list in it."""
@@ -51,16 +55,36 @@ class _Outline(NamedTuple):
 
     logs: list[_Log]
     metrics: dict[str, Any]
+    """What the pass has added to each metric of torchmetrics, by the metric's path in the module."""
     resets: list[str]
     """The paths of the metrics that the pass has reset."""
     appended: list[tuple[_Path, Any]]
+    """The path of each list that has grown, with its new items."""
     differences: list[str]
-    """Clauses that name what the record lacks."""
+    """The clauses that tell the user which effects of the pass could not be recorded."""
     outputs: dict[str, Any]
     settings: list[tuple[int, str, Any]]
     """The entries of the optimizer's groups that the pass has assigned, each with the number of its group."""
     has_loss: bool = False
     stops: bool = False
+    """Whether the pass has set `trainer.should_stop`."""
+
+
+class _ListEnd(NamedTuple):
+    """The end of a list before a pass, which shows afterwards whether the pass has only appended to it."""
+
+    length: int
+    last_item: Any
+
+    @classmethod
+    def of(cls, items: list[Any]) -> _ListEnd:
+        return cls(len(items), items[-1] if items else None)
+
+    def is_intact_in(self, items: list[Any]) -> bool:
+        """Returns whether the list still has its earlier last item at the same position, or was empty."""
+        if self.length == 0:
+            return True
+        return len(items) >= self.length and items[self.length - 1] is self.last_item
 
 
 def is_empty(record: Record) -> bool:
@@ -76,21 +100,27 @@ class Recorder:
 
     def __init__(self, package: Package, trainer: Any) -> None:
         self._trainer = trainer
-        self._module = module = trainer.lightning_module
+        module = trainer.lightning_module
+        self._module = module
         self._results = trainer.fit_loop.epoch_loop._results
         self._batch_size_of = package.module("utilities.data").extract_batch_size
         self._devices: dict[str, torch.device] = defaultdict(lambda: module.device)
         """Where this rank's own passes have kept each array. Another host may have another kind of device."""
 
     def record(self, run: Callable[[], dict[str, Any]], *, with_outputs: bool) -> Record:
-        """Runs a pass that returns its outputs, and takes out what it has left in the module and the trainer."""
+        """Runs a pass, moves its effects from the module and the trainer into a record, and returns that.
+
+        Args:
+            run: Runs the pass, and returns the outputs of `training_step`, which are empty if it has no loss.
+            with_outputs: Whether those outputs are recorded too.
+        """
         arrays: dict[str, Any] = {}
         outline = _Outline(
             logs=[], metrics={}, resets=[], appended=[], differences=[], outputs={}, settings=[]
         )
         metrics = metric_states.mergeable_metrics(self._module)  # A hook may have replaced some.
         groups = [dict(each) for each in self._groups]
-        ends = {path: (len(each), each[-1:]) for path, each in self._lists().items()}
+        ends = {path: _ListEnd.of(each) for path, each in self._lists().items()}
         with ExitStack() as stack:
             stack.enter_context(overriding(self._results, log=partial(self._take_log, outline, arrays)))
             stack.enter_context(overriding(self._trainer, should_stop=self._trainer.should_stop))
@@ -109,12 +139,8 @@ class Recorder:
             stops = bool(self._trainer.should_stop) and not was_stopping
         self._take_appended(ends, outline, arrays)
         self._take_settings(groups, outline, arrays)
-        for name, value in outputs.items() if with_outputs else ():
-            try:
-                outline.outputs[name] = outline_of(value, name, arrays)
-            except TypeError as error:
-                outline.outputs[name] = None
-                outline.differences.append(f"hooks get None for an output of training_step, because {error}")
+        if with_outputs:
+            _take_outputs(outputs, outline, arrays)
         self._devices.update({name: each.device for name, each in arrays.items()})
         return {**arrays, _OUTLINE: outline._replace(has_loss=bool(outputs), stops=stops)}
 
@@ -130,7 +156,10 @@ class Recorder:
             metric_states.add(self._module.get_submodule(path), fill(addition))
         for (name, *keys), items in outline.appended:
             container = getattr(self._module, name)
-            (container.setdefault(*keys, []) if keys else container).extend(fill(items))
+            if keys:  # The list is in a dictionary.
+                (key,) = keys
+                container = container.setdefault(key, [])
+            container.extend(fill(items))
         for number, name, setting in outline.settings:
             self._groups[number][name] = fill(setting)
         for log in outline.logs:
@@ -146,7 +175,7 @@ class Recorder:
     def _take_log(
         self, outline: _Outline, arrays: dict[str, Any], hook: str, name: str, value: Any, **options: Any
     ) -> None:
-        """Replaces the method to which `self.log` passes a value that it has checked."""
+        """Records a call of `self.log`. It replaces the method to which Lightning passes the checked value."""
         del options["sync_dist_fn"], options["sync_dist_group"]
         reduction = options["reduce_fx"]
         if not isinstance(reduction, str):  # Lightning refuses any other function when the call is replayed.
@@ -169,7 +198,7 @@ class Recorder:
     def _take_settings(
         self, earlier: list[dict[str, Any]], outline: _Outline, arrays: dict[str, Any]
     ) -> None:
-        """Gives the optimizer's groups their earlier entries back, such as their learning rates."""
+        """Records what the pass has assigned in the optimizer's groups, such as learning rates, and undoes it."""
         for number, (group, before) in enumerate(zip(self._groups, earlier, strict=False)):
             for name, value in before.items():
                 if group[name] is not value:
@@ -185,25 +214,38 @@ class Recorder:
                 found.update({(name, key): each for key, each in value.items() if isinstance(key, str | int)})
         return {path: each for path, each in found.items() if type(each) is list}
 
-    def _take_appended(
-        self, ends: dict[_Path, tuple[int, list[Any]]], outline: _Outline, arrays: dict[str, Any]
-    ) -> None:
-        """Removes the new items from the module's lists, given each one's earlier length and last item."""
+    def _take_appended(self, ends: dict[_Path, _ListEnd], outline: _Outline, arrays: dict[str, Any]) -> None:
+        """Moves the items that the pass has appended from the module's lists into the record.
+
+        A list stays as it is, and is reported, if it has changed in another way or its new items cannot be recorded.
+        """
         for path, items in self._lists().items():
-            if path not in ends and len(path) == 1:  # The pass has assigned it.
+            if (
+                path not in ends and len(path) == 1
+            ):  # The pass has assigned this attribute, and not appended to it.
                 continue
             name = ".".join(map(str, path))
-            length, last = ends.get(path, (0, []))
-            own = f"the values in {type(self._module).__name__}.{name} come from each host's own passes"
-            if len(items) < length or (last and items[length - 1] is not last[0]):
-                outline.differences.append(own)
-            elif len(items) > length:
+            end = ends.get(path, _ListEnd.of([]))
+            clause = f"the values in {type(self._module).__name__}.{name} come from each host's own passes"
+            if not end.is_intact_in(items):
+                outline.differences.append(clause)
+            elif len(items) > end.length:
                 try:
-                    outline.appended.append((path, outline_of(items[length:], name, arrays)))
+                    outline.appended.append((path, outline_of(items[end.length :], name, arrays)))
                 except TypeError:
-                    outline.differences.append(own)
+                    outline.differences.append(clause)
                 else:
-                    del items[length:]
+                    del items[end.length :]
+
+
+def _take_outputs(outputs: dict[str, Any], outline: _Outline, arrays: dict[str, Any]) -> None:
+    """Adds the outputs of `training_step` to a record. An output that cannot be recorded becomes None."""
+    for name, value in outputs.items():
+        try:
+            outline.outputs[name] = outline_of(value, name, arrays)
+        except TypeError as error:
+            outline.outputs[name] = None
+            outline.differences.append(f"hooks get None for an output of training_step, because {error}")
 
 
 @contextmanager

@@ -23,7 +23,14 @@ _BATCH_END = "on_train_batch_end"
 
 
 class DividedSteps:
-    """One rank's changes to Lightning's steps, for one fit. A method that takes `original` wraps Lightning's."""
+    """Changes Lightning's steps on one rank, for one fit.
+
+    For example, with `accumulate_grad_batches=3`, Lightning calls `_run` three times for a step. The first two calls
+    only hold their micro-batches, and Lightning's `on_train_batch_end` is skipped for them. The third computes this
+    rank's share of all three, makes up for the skipped hooks, and updates the weights.
+
+    A method that takes `original` wraps a function of Lightning, which it receives in that argument.
+    """
 
     def __init__(self, package: Package, trainer: Any) -> None:
         self._package = package
@@ -32,6 +39,7 @@ class DividedSteps:
         self._optimization = self._loop.automatic_optimization
         self._division: Division | None = None
         self._held: list[MicroBatch] = []
+        """The micro-batches of the present step that Lightning has handed over, and that no rank has computed yet."""
         self._skips_batch_end = False
         """Whether Lightning's coming calls of `on_train_batch_end` are for a micro-batch that is held."""
 
@@ -66,7 +74,7 @@ class DividedSteps:
         """Completes the epoch's passes, and delivers what they have logged. It is collective."""
         self._run_held_everywhere()
 
-    def _divided(self) -> Division:
+    def _current_division(self) -> Division:
         """Returns the division for the present optimizer, which a hook may have replaced."""
         (optimizer,) = self._trainer.optimizers
         if self._division is None or self._division.optimizer is not optimizer:
@@ -74,8 +82,9 @@ class DividedSteps:
         return self._division
 
     def _advance(self, original: Callable[..., None], fetcher: Any) -> None:
+        """Wraps one iteration of Lightning's loop, to first compute the micro-batches that an earlier step has left."""
         self._skips_batch_end = False
-        # No step has come if its last batch was None.
+        # Lightning skips a batch that is None. If that was the last of a step, the earlier ones are still held.
         if self._held and self._loop._accumulated_batches_reached():
             self._run_held_everywhere()
         original(fetcher)
@@ -83,6 +92,7 @@ class DividedSteps:
     def _call_hook(
         self, original: Callable[..., Any], trainer: Any, hook: str, *rest: Any, **keywords: Any
     ) -> Any:
+        """Calls a hook of the callbacks or the module, except `on_train_batch_end` for a micro-batch that is held."""
         if trainer is self._trainer and hook == _BATCH_END and self._skips_batch_end:
             return None
         return original(trainer, hook, *rest, **keywords)
@@ -91,7 +101,7 @@ class DividedSteps:
 
     def _run(self, original: Callable[..., Any], optimizer: Any, batch_idx: int, arguments: Any) -> Any:
         """Takes one micro-batch of automatic optimization, and returns the `outputs` for the hooks."""
-        division = self._divided()
+        division = self._current_division()
         if not division.source.is_repeated_everywhere:
             own = MicroBatch(arguments, batch_idx, deepcopy(self._loop.batch_progress))
             if self._loop._should_accumulate():
@@ -106,13 +116,14 @@ class DividedSteps:
             return original(optimizer, batch_idx, arguments)
 
     def _step(self, division: Division, last: MicroBatch) -> dict[str, Any]:
+        """Takes a divided step with the held micro-batches and the last one, and returns the last one's outputs."""
         outputs: dict[str, Any] = {}
 
         def closure() -> torch.Tensor | None:
             nonlocal outputs
-            *held, _ = micro_batches = [*self._held, last]
+            held = self._held
             self._held = []
-            *earlier_records, last_record = division.compute(micro_batches)
+            *earlier_records, last_record = division.compute([*held, last])
             for micro_batch, record in zip(held, earlier_records, strict=True):
                 with micro_batch.as_current(self._loop):
                     self._end_batch(micro_batch, division.deliver(record))
@@ -126,6 +137,7 @@ class DividedSteps:
         return outputs
 
     def _end_batch(self, micro_batch: MicroBatch, outputs: Any) -> None:
+        """Makes the calls of `on_train_batch_end` that were skipped while a micro-batch was held."""
         call = self._package.module("trainer.call")
         arguments = self._trainer, _BATCH_END, outputs, micro_batch.inputs, micro_batch.batch_idx
         with overriding(self, _skips_batch_end=False):
@@ -135,11 +147,14 @@ class DividedSteps:
     # -- steps that every rank computes ----------------------------------------------------------------------------
 
     def _run_held_everywhere(self) -> None:
+        """Computes all held micro-batches on every rank, with Lightning's own code. It is collective."""
         if self._division is None:
             return
         self._division.deliver_late_records()
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         optimizer = self._division.optimizer
+        # The instance's `run` is wrapped by `_run`, whereas the class still has Lightning's.
         run = partial(type(self._optimization).run, self._optimization, optimizer)
         for micro_batch in held:
             with micro_batch.as_current(self._loop):
@@ -150,8 +165,12 @@ class DividedSteps:
     def _optimizer_step(
         self, original: Callable[..., Any], optimizer: Any, closure: Callable[[], Any], **keywords: Any
     ) -> Any:
-        """Takes a step of automatic or manual optimization."""
-        source = self._divided().source
+        """Takes a step of automatic or manual optimization.
+
+        If every rank computes the whole step, the closure runs inside the source's `accumulate`, which times it and
+        combines the ranks' gradients.
+        """
+        source = self._current_division().source
         # With manual optimization the passes are over already, so the source could not time them.
         if not (source.is_repeated_everywhere and self._trainer.lightning_module.automatic_optimization):
             return original(optimizer, closure, **keywords)

@@ -22,20 +22,28 @@ from pushreduce.integrations.overrides import overriding, wrapping
 
 
 def strategy_for(package: Package) -> UnawareStrategy:
-    """Returns a strategy for a `Trainer` of this package."""
+    """Returns a strategy for a `Trainer` of this package.
+
+    Its class is created here, because each of Lightning's two packages has its own `SingleDeviceStrategy`.
+    """
     base = package.module("strategies").SingleDeviceStrategy
     kind: type[UnawareStrategy] = type(UnawareStrategy.__name__, (UnawareStrategy, base), {})
     return kind(package)
 
 
 class UnawareStrategy(ConsensusStrategy):
-    """A mixin for Lightning's `SingleDeviceStrategy`. Outside `fit`, each process computes everything by itself."""
+    """A mixin that makes Lightning's `SingleDeviceStrategy` train with the other hosts.
+
+    Each call of the trainer runs inside `running`. In `fit`, the ranks divide the steps and share their decisions from
+    `setup` until `teardown`. In the other calls, each process computes everything by itself.
+    """
 
     def __init__(self, package: Package) -> None:
-        given = client().assignment
-        super().__init__("process", {"algorithm": given.algorithm or AUTO, **given.settings})
+        assignment = client().assignment
+        super().__init__("process", {"algorithm": assignment.algorithm or AUTO, **assignment.settings})
         self._package = package
         self._fit: SharedFit | None = None
+        """The fit that is running, or None while this process takes its decisions alone."""
         self._has_saved = True
         """Whether this process has written the last checkpoint itself."""
         self.parallel_devices: list[torch.device] = []  # The trainer sets them.
@@ -48,7 +56,10 @@ class UnawareStrategy(ConsensusStrategy):
 
     @contextmanager
     def running(self, trainer: Any) -> Iterator[None]:
-        """Returns the context of one call of `fit`, `validate`, `test` or `predict`."""
+        """Returns the context of one call of `fit`, `validate`, `test` or `predict`.
+
+        The first call connects the hosts. Inside the context, one process writes to each folder of logs.
+        """
         is_fit = trainer.state.fn == "fit"
         is_first = not process.is_initialised()
         if is_first or is_fit:
@@ -66,6 +77,7 @@ class UnawareStrategy(ConsensusStrategy):
             yield
 
     def setup(self, trainer: Any) -> None:
+        """Sets the trainer up. For a fit, it also compares the hosts' jobs, wraps the optimizer and divides steps."""
         keep_from_syncing(self.lightning_module)
         if trainer.state.fn != "fit":
             super().setup(trainer)
@@ -87,6 +99,7 @@ class UnawareStrategy(ConsensusStrategy):
                 self._changes.enter_context(wrapping(each, _link_checkpoint=self._link_own_checkpoint))
 
     def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
+        """Returns a `DistributedOptimizer` around the script's optimizer, which must be a single plain one."""
         if len(self.optimizers) > 1 and process.size() > 1:
             raise UsageError(
                 "the hosts cannot divide the steps of a module with several optimizers: return one optimizer with "
@@ -113,15 +126,26 @@ class UnawareStrategy(ConsensusStrategy):
     # -- decisions -------------------------------------------------------------------------------------------------
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Lightning broadcasts paths, which each host keeps, and decisions by the clock, which all must share."""
+        """Returns rank 0's value for a Boolean during a fit, and otherwise this rank's own.
+
+        Lightning broadcasts decisions by the clock, which all ranks must share, and paths, which each host keeps.
+        """
         return self._decide(obj) if isinstance(obj, bool) else obj
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # Lightning's name
-        """Lightning asks with `all` whether a checkpoint is the best, and without it whether a file exists here."""
+        """Returns rank 0's decision if `all` is set during a fit, and otherwise this rank's own.
+
+        Lightning sets `all` when it asks whether a checkpoint is the best. Without `all`, it asks whether a file
+        exists, which each host must answer for its own disk.
+        """
         return self._decide(decision) if all else decision
 
     def _is_among_best(self, original: Callable[..., bool], *arguments: Any) -> bool:
-        """Shares the whole decision. After resuming, a host with another folder knows no earlier best models."""
+        """Wraps `check_monitor_top_k`, and returns rank 0's decision whether the model is among the best.
+
+        The original communicates only if it knows enough earlier models, and after resuming, a host with another folder
+        knows none. It therefore runs without communicating, and its result is shared afterwards.
+        """
         with overriding(self, _fit=None):
             is_among_best = original(*arguments)
         return self._decide(is_among_best)
@@ -132,7 +156,8 @@ class UnawareStrategy(ConsensusStrategy):
     # -- checkpoints -----------------------------------------------------------------------------------------------
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        if self._rendezvous.others_ended:  # It would hold this rank's model instead of the consensus model.
+        """Writes a checkpoint. During a fit, it is collective, and one of the ranks that share the file writes it."""
+        if self._rendezvous.others_ended:  # The file would hold this rank's model instead of the consensus.
             return
         ranks = process.own_communicator() if self._is_fitting and not self._has_failed else None
         with files.writing_once(filepath, ranks) as self._has_saved:
@@ -140,10 +165,12 @@ class UnawareStrategy(ConsensusStrategy):
                 super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
 
     def remove_checkpoint(self, filepath: Any) -> None:
+        """Removes a checkpoint, if this process is the one that writes them."""
         if self._has_saved:
             with suppress(FileNotFoundError):  # A process with the same folder may have removed it.
                 super().remove_checkpoint(filepath)
 
     def _link_own_checkpoint(self, original: Callable[..., None], *arguments: Any) -> None:
+        """Creates Lightning's link to the last checkpoint, if this process has written that checkpoint."""
         if self._has_saved:
             original(*arguments)

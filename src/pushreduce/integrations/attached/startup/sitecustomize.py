@@ -7,7 +7,7 @@ from importlib.util import find_spec, module_from_spec
 
 
 def _run_hidden_module() -> None:
-    """Runs the installation's own module of this name."""
+    """Runs the installation's own `sitecustomize`, which this module hides, if there is one."""
     others = [each for each in sys.path if each != os.path.dirname(__file__)]
     spec = PathFinder.find_spec("sitecustomize", others)
     if spec is not None and spec.loader is not None:
@@ -15,7 +15,10 @@ def _run_hidden_module() -> None:
 
 
 class _RefusalOfTorch:
-    """A helper may run in another environment, but a script would train alone there."""
+    """An import hook that ends a process without pushreduce when it imports `torch.optim`.
+
+    A helper program may run in another Python environment, but a training script would train alone there.
+    """
 
     def find_spec(self, name: str, *_: object, **__: object) -> None:
         if name == "torch.optim":
