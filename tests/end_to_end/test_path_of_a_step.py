@@ -4,6 +4,7 @@ import json
 import re
 
 import pytest
+import tomllib
 from launch import ROOT, launched, python, run_command
 from slow_cases import slow
 from test_run import FINETUNE, finish, hosts  # noqa: F401
@@ -47,6 +48,8 @@ if sys.argv[1] == "train":
     TrainingLoop._step = lambda self, step=TrainingLoop._step: watched(step, self) if self.num_steps else step(self)
     with contextlib.suppress(SystemExit):
         main("--model mlp --epochs 0.5 --run-dir run".split())
+    with open(f"imported{os.getpid()}", "w") as file:
+        json.dump(list(sys.modules), file)
 else:
     pushreduce.init()
     auto = [("localsgd", streaming(4, 1, 4, False).settings)]
@@ -92,6 +95,12 @@ def entered_in(folder):
     return [each for path in folder.glob("entered*") for each in json.loads(path.read_text())]
 
 
+def forbidden_for_papers():
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    (contract,) = (each for each in contracts if "the papers" in each["name"])
+    return set(contract["forbidden_modules"])
+
+
 def files_of_tour(subject):
     """Returns the files in the code tour's table for one step of the subject."""
     section = (ROOT / "docs" / "code.md").read_text().split(f"## One step of {subject}")[1].split("\n## ")[0]
@@ -101,7 +110,7 @@ def files_of_tour(subject):
 
 
 @pytest.mark.parametrize(
-    ("caller", "launcher"), [slow("auto", "torchrun"), ("algorithms", "mpirun"), slow("train", "mpirun")]
+    ("caller", "launcher"), [slow("auto", "torchrun"), ("algorithms", "mpirun"), ("train", "mpirun")]
 )
 def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
@@ -116,6 +125,9 @@ def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tm
     assert [each for each in files if each.startswith("_compat")] == []
     if caller == "train":
         assert files_of_tour("LASGD") <= files
+        imported = {each for path in tmp_path.glob("imported*") for each in json.loads(path.read_text())}
+        assert "pushreduce.engine.worker" in imported
+        assert not imported & forbidden_for_papers()
 
 
 @pytest.mark.slow

@@ -87,7 +87,7 @@ def test_a_forecast_stays_near_ddp_whatever_the_habits(hosts, reference, tmp_pat
     assert_same_branches(results)
     assert set(results[1]["fused_scaler"]["scales"]) == {1024, 512}
     assert [each["gan"]["scale"] for each in (*results, reference)] == [512] * 3
-    assert "the reference is this script under torchrun on 2 ranks" in output
+    assert "the model that torchrun would train on 2 ranks" in output
     assert "code that reads or clips .grad may see only that rank's" in output
     for cause in ("communication hook", "LBFGS", "join()"):
         assert re.search(f"no communication is hidden, because .*{re.escape(cause)}", output)

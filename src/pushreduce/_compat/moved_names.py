@@ -217,6 +217,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "training.model": {
         "training.model": "refuse_batch_of_one=check_batch_of_one refuse_other_files=check_model_files"
     },
+    "training.replication.recovery": {"training.replication.recovery": "Part=CheckpointFiles"},
     "training.run_state": {"_compat.adapters.run": "restore save save_final_model"},
     "training.straggler": {"training.reporting.straggler": "StragglerWatch=StragglerDetector"},
     "training.verified_files": {"training.checkpointing.verified_files": "damage_of=find_file_damage"},

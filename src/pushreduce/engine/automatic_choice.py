@@ -33,10 +33,10 @@ from pushreduce.algorithms.base.shares import Shares
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.accounting import account_of
-from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.collectives.coordinator import RESTART, without_autograd
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.reviewer import Reviewer
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.step_clock import NUM_TIMED_STEPS, StepClock
@@ -183,9 +183,9 @@ class AutomaticChoice:
         chooser, job = self._chooser, (self._communicator, self._model, self._optimizer)
         chooser.is_timed = True
         start = self._communicator.clock.now()
-        seconds = trial.seconds_by_rank(*job, chooser.is_robust)
+        seconds = trial.seconds_by_rank(*job, chooser.settles_choice)
         is_long = max(seconds) > LONG_PASS_SECONDS * trial.passes_per_step
-        if whole is not None and not (is_long and chooser.is_robust(seconds)):
+        if whole is not None and not (is_long and chooser.settles_choice(seconds)):
             self.describe(whole_seconds=whole.seconds_by_rank(*job, lambda _: True))
         chooser.start_up_seconds += max(self._communicator.allgather(self._communicator.clock.now() - start))
         return self._choose_finally(seconds)
@@ -195,7 +195,7 @@ class AutomaticChoice:
         if self._for_joining is not None and not self._has_begun:
             self._has_begun = True
             if self._communicator.rank == 0:
-                say(f"pushreduce: {self.chosen.reason}")
+                say_above_bars(f"pushreduce: {self.chosen.reason}")
         if self.is_final:
             if clock is not None and self.shares is not None and self._reviewer is not None:
                 self._review_if_due(worker, clock, self._reviewer, self.shares)
@@ -249,7 +249,7 @@ class AutomaticChoice:
         with keeping(self._frozen_weights() if worker.algorithm.holds_shared_weights else set()):
             self._adopt(worker, _as_data(choice), when)
         if choice.warning and self._communicator.rank == 0:
-            say(f"pushreduce: {choice.warning}")
+            say_above_bars(f"pushreduce: {choice.warning}")
 
     def _review_if_due(
         self, worker: GuardedWorker, clock: StepClock, reviewer: Reviewer, shares: Shares
@@ -337,7 +337,7 @@ class AutomaticChoice:
             worker.passes.stop_listening(self._count_pass)
             self._count_pass = None
         if self._communicator.rank == 0:
-            say(textwrap.indent(f"{when}{chosen.reason}", "pushreduce: "))
+            say_above_bars(textwrap.indent(f"{when}{chosen.reason}", "pushreduce: "))
         self._switch_to(worker, chosen, trained)
 
     def _switch_to(self, worker: GuardedWorker, chosen: Chosen, trained: Collection[str] = ()) -> None:

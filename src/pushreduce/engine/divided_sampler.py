@@ -11,7 +11,7 @@ from torch.utils.data import Sampler
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.loop.iterations import Iteration
 from pushreduce.engine.batches.sampler_use import BatchUse
-from pushreduce.engine.batches.weighing import Part
+from pushreduce.engine.batches.weighing import BatchPart
 from pushreduce.engine.membership.description import describe_samples
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.sampler import claim_optimizer, order_of_epoch
@@ -92,7 +92,7 @@ class DividedBatchSampler(Sampler[list[int]]):
         order = order_of_epoch(self._dataset, epoch, self._seed, self._shuffle)
         yield from self._use.watch(self._loop.iterations.hand_out(iteration, self._parts(iteration, order)))
 
-    def _parts(self, iteration: Iteration, order: np.ndarray) -> Iterator[tuple[Part, list[int]]]:
+    def _parts(self, iteration: Iteration, order: np.ndarray) -> Iterator[tuple[BatchPart, list[int]]]:
         for index in range(self._length):
             batch = order[index * self._batch_size :][: self._batch_size].tolist()
             part, rows = self._loop.cut(iteration, index, batch)

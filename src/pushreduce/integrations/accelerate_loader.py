@@ -14,7 +14,7 @@ from accelerate.utils import recursively_apply, send_to_device
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.loader import PreparedLoader, reads_whole_batches
 from pushreduce.engine.batches.loop.divided_loader import DividedLoader
-from pushreduce.engine.batches.weighing import Part
+from pushreduce.engine.batches.weighing import BatchPart
 from pushreduce.engine.collectives.tensors import gather
 from pushreduce.integrations.held_batches import Held, looking_ahead
 
@@ -56,7 +56,7 @@ class AcceleratedLoader:
         self._is_non_blocking = accelerator.non_blocking
         self._num_skipped = 0
         """The number of batches that an iteration loads and discards at its start."""
-        self._held = Held(None, Part(1, 1))
+        self._held = Held(None, BatchPart(1, 1))
         """The batch that the script has received last, or a placeholder before the first one."""
 
     def __iter__(self) -> Iterator[Any]:
@@ -74,7 +74,9 @@ class AcceleratedLoader:
         finally:
             whole.gradient_state._remove_dataloader(self)
 
-    def _skip_and_look_ahead(self, parts: Iterator[tuple[Part, Any]]) -> Iterator[tuple[Part, Held]]:
+    def _skip_and_look_ahead(
+        self, parts: Iterator[tuple[BatchPart, Any]]
+    ) -> Iterator[tuple[BatchPart, Held]]:
         """Drops the batches that are to be skipped, and notes for each other one whether it is the last."""
         read_state = self._prepared.state_dict if self.use_stateful_dataloader else lambda: None
         return looking_ahead(islice(parts, self._num_skipped, None), read_state)
@@ -121,7 +123,7 @@ class AcceleratedLoader:
 
     def load_state_dict(self, state: Any) -> None:
         self._prepared.load_state_dict(state)
-        self._held = Held(None, Part(1, 1))
+        self._held = Held(None, BatchPart(1, 1))
 
     def __len__(self) -> int:
         return len(self._whole)

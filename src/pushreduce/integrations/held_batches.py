@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from pushreduce.engine.batches.weighing import Part
+from pushreduce.engine.batches.weighing import BatchPart
 
 
 class Held(NamedTuple):
@@ -13,7 +13,7 @@ class Held(NamedTuple):
 
     batch: Any
     """This rank's rows of the batch."""
-    part: Part
+    part: BatchPart
     """The number of those rows, and how they relate to the whole batch."""
     is_last: bool = False
     """Whether no batch follows in this iteration. Only `looking_ahead` sets it."""
@@ -21,14 +21,14 @@ class Held(NamedTuple):
     """The loader's state just after it had loaded this batch. Only `looking_ahead` sets it."""
 
 
-def one_by_one(parts: Iterator[tuple[Part, Any]]) -> Iterator[tuple[Part, Held]]:
+def one_by_one(parts: Iterator[tuple[BatchPart, Any]]) -> Iterator[tuple[BatchPart, Held]]:
     """Wraps each batch in a `Held`, without loading ahead."""
     return ((part, Held(batch, part)) for part, batch in parts)
 
 
 def looking_ahead(
-    parts: Iterator[tuple[Part, Any]], read_state: Callable[[], Any] = lambda: None
-) -> Iterator[tuple[Part, Held]]:
+    parts: Iterator[tuple[BatchPart, Any]], read_state: Callable[[], Any] = lambda: None
+) -> Iterator[tuple[BatchPart, Held]]:
     """Wraps each batch in a `Held`, and loads one batch ahead in order to recognise the last one.
 
     Args:

@@ -12,7 +12,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.loader import changed
-from pushreduce.engine.batches.weighing import Part
+from pushreduce.engine.batches.weighing import BatchPart
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.held_batches import Held, looking_ahead, one_by_one
 
@@ -42,7 +42,7 @@ class TrainingLoader:
         self._deferred_iteration: Iterator[Held] | None = None
         """The iteration that `prepare_with` has begun for an earlier iterator, until it is first read."""
         self._is_iteration_deferred = False
-        self._latest = Held(None, Part(1, 1))
+        self._latest = Held(None, BatchPart(1, 1))
         """The batch that Lightning has fetched last, or a placeholder before the first one."""
 
     def prepare_with(self, optimizer: DistributedOptimizer) -> None:
@@ -96,7 +96,7 @@ class TrainingLoader:
             self._latest = held
             yield held.batch
 
-    def begin_batch(self) -> Part:
+    def begin_batch(self) -> BatchPart:
         """Returns the part that Lightning has just fetched, and tells Lightning if that is the last one."""
         if self._latest.is_last:
             self._fit_loop._data_fetcher.done = True

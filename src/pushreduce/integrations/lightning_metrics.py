@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from pushreduce.engine.batches.weighing import Part
+from pushreduce.engine.batches.weighing import BatchPart
 
 Gather = Callable[[str, Any], list[Any]]
 """A function that takes a purpose and this rank's value, and returns the values of the ranks that have one."""
@@ -138,7 +138,7 @@ class DividedMetrics:
         self._loop = epoch_loop
         self._gather = gather
         self._metrics: dict[str, _Metric] = {}
-        self.part = Part(1, 1)
+        self.part = BatchPart(1, 1)
         """This rank's part of the batch that Lightning is training on."""
         epoch_loop._results.update_metrics = self._update
 

@@ -26,8 +26,8 @@ from pushreduce.workloads.interface import WholeStream, Workload
 _PARTS_PER_RANK = 32
 
 
-class Part(NamedTuple):
-    """This rank's part of one batch."""
+class StepPlan(NamedTuple):
+    """How one step's batch is divided, and which micro-batches make up this rank's part."""
 
     shares: list[float]
     """Each rank's share of the batch's rows."""
@@ -51,7 +51,7 @@ class PartsOrder(ABC):
                 f"{workload.sample_noun}: lower it"
             )
         self._batch_size, self._micro_batch_size = batch_size, workload.batch_size_per_rank
-        self._parts: deque[Part] = deque()  # They begin with that of the coming step.
+        self._parts: deque[StepPlan] = deque()  # They begin with that of the coming step.
         self._first_position, self._depth = 0, 1
 
     @property
@@ -60,10 +60,10 @@ class PartsOrder(ABC):
         """Says how the ranks get their parts, as the continuation of "N samples in each step"."""
 
     @abstractmethod
-    def _draw(self) -> Part:
+    def _draw(self) -> StepPlan:
         """Returns the part that follows those in `_parts`."""
 
-    def begin_step(self) -> Part:
+    def begin_step(self) -> StepPlan:
         """Returns the part whose micro-batches come next."""
         # Drawing may wait for other ranks, which would count as this rank's time if the loader did it.
         while len(self._parts) < self._depth:
@@ -120,13 +120,13 @@ class AssignedOrder(PartsOrder):
             else " of each rank"
         )
 
-    def begin_step(self) -> Part:
+    def begin_step(self) -> StepPlan:
         part = super().begin_step()
         for _ in range(self._num_units.popleft()):
             self.units.count_used()
         return part
 
-    def _draw(self) -> Part:
+    def _draw(self) -> StepPlan:
         count = units_per_step(self._worker, self._batch_size if self._divides else None)
         all_rows, all_words = zip(
             *(self.units.request(self._num_drawn + each) for each in range(count)), strict=True
@@ -136,7 +136,7 @@ class AssignedOrder(PartsOrder):
         rows, words = np.concatenate(all_rows), None if all_words[0] is None else np.concatenate(all_words)
         rows_per_batch = self._batch_size if self._divides else len(rows)
         micro_batches = self._cut(Request(rows, words), np.arange(len(rows)), rows_per_batch)
-        return Part(
+        return StepPlan(
             [len(rows) / rows_per_batch] * self._worker.algorithm.communicator.size, len(rows), micro_batches
         )
 
@@ -214,13 +214,13 @@ class DividedOrder(PartsOrder):
             first, *others = self._ranks.allgather(self.shares.by_latest_speeds(num_parts))[0]
             self._workload.validation_shares = [max(first, 1), *others]  # Rank 0 shows some of its samples.
 
-    def _draw(self) -> Part:
+    def _draw(self) -> StepPlan:
         request = self._order.request(self._position_after(len(self._parts)))
         num_rows = len(request.rows)
         counts = self.source.divide(num_rows)
         own = np.arange(num_rows)[self.source.own_rows(counts)]
         micro_batches = self._cut(request, own if len(own) else np.arange(1), num_rows)
-        return Part([each / num_rows for each in counts], len(own), micro_batches)
+        return StepPlan([each / num_rows for each in counts], len(own), micro_batches)
 
     def _position_after(self, further_steps: int) -> int:
         return self._origin + (self.shares.num_steps + further_steps) * self._order.stride

@@ -31,7 +31,7 @@ from pushreduce.engine.switching import expect_noisier_gradients, share_state
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
-from pushreduce.training.global_batches import Part
+from pushreduce.training.global_batches import StepPlan
 from pushreduce.training.joining import LiveHosts
 from pushreduce.training.memory import out_of_memory
 from pushreduce.training.reporting.host_shares import HostShares
@@ -355,7 +355,7 @@ class TrainingLoop(Run):
         """Returns whether this host has taken over the job's model since its last step began."""
         return self._worker.live is not None and self._worker.live.generation != self._generation
 
-    def _add_times(self, facts: StepFacts, part: Part | None, times: Times) -> None:
+    def _add_times(self, facts: StepFacts, part: StepPlan | None, times: Times) -> None:
         facts.update(cast(StepFacts, times))
         if self.divided_order is not None and part is not None:
             self.divided_order.shares.add_times(
@@ -390,7 +390,7 @@ class TrainingLoop(Run):
             if self._live_hosts is not None:
                 self._live_hosts.show(self.view, record["samples"], self.clock.now())
 
-    def _forward_backward(self, part: Part | None = None) -> tuple[torch.Tensor, int]:
+    def _forward_backward(self, part: StepPlan | None = None) -> tuple[torch.Tensor, int]:
         """Runs the forward and backward passes of one step.
 
         Afterwards, `.grad` holds the gradient of the summed per-sample losses divided by `samples_per_step`.

@@ -342,7 +342,7 @@ class Chooser:
             return f"a rank has no memory for {_COPIES_OF_FORECAST} more copies of the trained weights"
         return ""
 
-    def is_robust(self, first_seconds: list[float]) -> bool:
+    def settles_choice(self, first_seconds: list[float]) -> bool:
         """Returns whether the ranks' first step times settle the choice, so that no more steps need to be timed.
 
         The first times include a warm-up, which differs between the ranks. The choice must therefore stay the same if

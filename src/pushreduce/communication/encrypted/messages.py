@@ -54,7 +54,7 @@ class Card(Struct, frozen=True, array_like=True, tag=0):
     status: bytes
 
 
-class Part(Struct, frozen=True, array_like=True, tag=1):
+class MeshMessage(Struct, frozen=True, array_like=True, tag=1):
     """One host's message in one exchange of a mesh."""
 
     token: Label
@@ -77,7 +77,7 @@ class Receipt(Struct, frozen=True, array_like=True, tag=3):
     count: Count
 
 
-Content = Card | Part | Letter | Receipt
+Content = Card | MeshMessage | Letter | Receipt
 
 
 class Frame(Struct, frozen=True, array_like=True):

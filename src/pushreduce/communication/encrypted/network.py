@@ -27,8 +27,8 @@ from pushreduce.communication.encrypted.messages import (
     Frame,
     Lane,
     Letter,
+    MeshMessage,
     Neighbour,
-    Part,
     Receipt,
 )
 from pushreduce.communication.encrypted.neighbours import MAX_WAITING_BYTES, Link, Neighbours
@@ -203,9 +203,11 @@ class EncryptedNetwork(HostNetwork):
             if frame.sender != link.peer.name:
                 raise BadMessageError("a frame is passed on only once")
             if (onward := self._neighbours.link_to(frame.receiver)) is not None:
-                token = content.token if isinstance(content, Part) and len(data) > _SHORT_BYTES else None
+                token = (
+                    content.token if isinstance(content, MeshMessage) and len(data) > _SHORT_BYTES else None
+                )
                 onward.send(lane, data, lambda: token is None or self._has_open(frame.receiver, token))
-        elif isinstance(content, Part):
+        elif isinstance(content, MeshMessage):
             if (mesh := self._meshes.get(content.token)) is not None:
                 mesh.receive(frame.sender, content)
         elif isinstance(content, Letter):
@@ -353,15 +355,15 @@ class _Mesh(Mesh):
         self._transfers[number] = transfer
         for name, data in zip(self._names, messages, strict=True):
             if name == self._network.name:
-                self.receive(name, Part(self.token, number, data))
+                self.receive(name, MeshMessage(self.token, number, data))
             elif len(data) <= _SHORT_BYTES:
-                self._network.send(name, self._lane, Part(self.token, number, data))
+                self._network.send(name, self._lane, MeshMessage(self.token, number, data))
             else:
                 self._network.send(
-                    name, self._lane, Part(self.token, number, data), lambda: not self._is_closed
+                    name, self._lane, MeshMessage(self.token, number, data), lambda: not self._is_closed
                 )
 
-    def receive(self, sender: str, part: Part) -> None:
+    def receive(self, sender: str, part: MeshMessage) -> None:
         self._waiting_bytes += len(part.data)
         if sender not in self._names or self._waiting_bytes > MAX_WAITING_BYTES:
             return

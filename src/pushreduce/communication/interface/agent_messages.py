@@ -97,7 +97,7 @@ class RendezvousInfo(Struct, frozen=True, tag=True):
 
 
 class Interruption(Struct, frozen=True, tag=True):
-    is_loss: bool
+    has_lost_rank: bool
     """Whether some rank will not answer any more."""
     is_final: bool
     """Whether this host leaves the job, so that even a script that needs no other rank must stop."""

@@ -140,11 +140,11 @@ class AgentClient:
                 else:
                     self.interrupt(message)
         self._is_orphan.set()
-        self.interrupt(Interruption(is_loss=True, is_final=True))
+        self.interrupt(Interruption(has_lost_rank=True, is_final=True))
 
     def interrupt(self, interruption: Interruption) -> None:
         """Makes the rank stop when it next needs the others. A script that has finished its training runs on."""
-        if self.stop_together is not None and not interruption.is_loss:
+        if self.stop_together is not None and not interruption.has_lost_rank:
             if not self._is_stopping:
                 self._is_stopping = True
                 self.stop_together()

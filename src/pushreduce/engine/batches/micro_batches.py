@@ -20,7 +20,7 @@ from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.batches.assignment import Assignment
-from pushreduce.engine.batches.divided import DividedScript
+from pushreduce.engine.batches.divided_script import DividedScript
 from pushreduce.engine.collectives.coordinator import call_site
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.step_clock import StepClock
@@ -30,7 +30,7 @@ _UNEVEN_RATIO = 1.5
 _NUM_FIRST_SIZES = 16
 
 
-class WholeMicroBatches(DividedScript):
+class DividedMicroBatches(DividedScript):
     """A source that divides the micro-batches of each step among the ranks.
 
     Before each step, all ranks call one of two methods once. Suppose that a step has 4 micro-batches of 8 samples:
@@ -179,9 +179,9 @@ class WholeMicroBatches(DividedScript):
         count = sum(num_rows)
         if self.communicates or self.is_repeated_everywhere:
             self._num_passes = self._num_passes or count
-            self.give_each(count, self._num_passes)
+            self.set_least_rows(count, self._num_passes)
         else:
-            self.give_each(self._least)
+            self.set_least_rows(self._least)
         counts = self.divide(count)
         num_own = counts[self.ranks.rank]
         assignment = Assignment(num_rows, counts)

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pushreduce.algorithms.base.shares import fewest_rows
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.join_facts import Data
 from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.worker import Worker
+
+if TYPE_CHECKING:
+    from pushreduce.engine.guards.worker import GuardedWorker
 
 _MAX_UNITS = 64
 """The largest number of units in a divided batch. It is small, because the hosts' ledger lists every unit."""

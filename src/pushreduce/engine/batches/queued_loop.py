@@ -28,7 +28,7 @@ from pushreduce.engine.batches.loop.passes import Passes
 from pushreduce.engine.batches.queued import Assigned, QueuedBatches, rows_per_unit
 from pushreduce.engine.batches.schedulers import JobScheduler, position_of
 from pushreduce.engine.batches.source import BatchSource
-from pushreduce.engine.batches.weighing import Part, RunPass, send_passes_to, stop_sending_passes_to
+from pushreduce.engine.batches.weighing import BatchPart, RunPass, send_passes_to, stop_sending_passes_to
 from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.membership.description import short_hash
 from pushreduce.engine.resuming.part import PartKeeper
@@ -221,7 +221,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
             self._held = held
             self._is_evaluated = False
             num_rows = len(held[-1].rows)
-            self._passes.hand_out(Part(num_rows, self._divided_size or num_rows))
+            self._passes.hand_out(BatchPart(num_rows, self._divided_size or num_rows))
             yield batch
 
     def _draw(self, queue: QueuedBatches, epoch: int) -> bool:

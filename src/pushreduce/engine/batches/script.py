@@ -12,11 +12,11 @@ from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine import joining
 from pushreduce.engine.automatic_choice import AutomaticChoice
-from pushreduce.engine.batches.divided import DividedScript
+from pushreduce.engine.batches.divided_script import DividedScript
 from pushreduce.engine.batches.loader import batch_size_of, describe_loader, reads_whole_batches
 from pushreduce.engine.batches.loop.divided_loader import CollatingLoader, DividedLoader
 from pushreduce.engine.batches.loop.divided_loop import DividedLoop, whole_number
-from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.engine.batches.micro_batches import DividedMicroBatches
 from pushreduce.engine.batches.queued_loop import QueuedLoop
 from pushreduce.engine.batches.source import BatchSource
 from pushreduce.engine.batches.unequal_speeds import EqualStepsNotice
@@ -63,7 +63,7 @@ class ScriptBatches:
 
     - `prepare` sets a `QueuedLoop` if the ranks take unequal steps, and otherwise a `DividedLoop`.
     - `divide_in_loop` sets a `DividedLoop`, also for a sampler.
-    - `divide_micro_batches` sets a `WholeMicroBatches`, for a trainer.
+    - `divide_micro_batches` sets a `DividedMicroBatches`, for a trainer.
     - `follow_ddp` sets the source of a DDP script.
 
     Args:
@@ -168,9 +168,9 @@ class ScriptBatches:
         self._worker.has_sampler = True
         return loop
 
-    def divide_micro_batches(self, count: int) -> WholeMicroBatches:
+    def divide_micro_batches(self, count: int) -> DividedMicroBatches:
         """Divides the `count` micro-batches of each step. The optimizer needs `divide_batches=True`."""
-        self.source = source = WholeMicroBatches(self._worker, self._clock, self._automatic, count)
+        self.source = source = DividedMicroBatches(self._worker, self._clock, self._automatic, count)
         return source
 
     def follow_ddp(self, source: BatchSource) -> None:

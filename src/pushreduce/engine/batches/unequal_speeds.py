@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from pushreduce.algorithms.auto.speeds import speeds_of
-from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.step_clock import StepClock
 
 _MIN_GAIN = 1.25
@@ -42,7 +42,7 @@ class EqualStepsNotice:
         gain = speeds_of(seconds).gain
         is_costly = gain >= _MIN_GAIN and max(seconds) - min(seconds) >= _MIN_SECONDS
         if is_costly and len(set(steps_by_rank)) == 1 and ranks.rank == 0:
-            say(
+            say_above_bars(
                 f"pushreduce: rank {seconds.index(max(seconds))} takes {max(seconds):.3g} s per step and rank "
                 f"{seconds.index(min(seconds))} takes {min(seconds):.3g} s, so equal steps waste "
                 f"{100 * (1 - 1 / gain):.0f} % of the ranks' capacity: {self._remedy()}"

@@ -61,7 +61,7 @@ def _backward(original: Callable[..., None], tensors: Any, *arguments: Any, **ke
         weigher(tensors if isinstance(tensors, torch.Tensor) else None, run)
 
 
-class Part(NamedTuple):
+class BatchPart(NamedTuple):
     """This rank's part of one batch."""
 
     num_rows: int
@@ -128,7 +128,7 @@ class ExactWeights:
         )
 
     def of_terms(
-        self, terms: Sequence[Term], part: Part, own: Divisors, others: Collection[Divisors]
+        self, terms: Sequence[Term], part: BatchPart, own: Divisors, others: Collection[Divisors]
     ) -> list[float | None]:
         """Returns each term's weight, or None where its divisor says nothing about the part."""
         if not any(own.values):
@@ -198,7 +198,7 @@ def _are_equal(values: Sequence[float]) -> bool:
     return math.isclose(min(values), max(values), rel_tol=1e-6)
 
 
-def local_weights(terms: Sequence[Term], part: Part) -> list[float]:
+def local_weights(terms: Sequence[Term], part: BatchPart) -> list[float]:
     """Returns the weights that make this rank's gradient an estimate of the whole batch's, for a local step.
 
     For 8 rows of a batch of 32, a sum gets the weight 4. A mean gets 1, or 0 if it is a mean over nothing.
@@ -308,7 +308,7 @@ class UnclearLoss:
         self._normalised: set[int] = set()
         """The indices of the terms that have shown that they are no unmarked sums."""
 
-    def add_part(self, part: Part) -> None:
+    def add_part(self, part: BatchPart) -> None:
         """Records the size of a part that the script gets."""
         self._num_parts += 1
         self._first_rows = self._first_rows or part.num_rows

@@ -20,7 +20,7 @@ from pushreduce.settings.format_version import check_format
 if TYPE_CHECKING:
     from pushreduce.engine.guards.worker import GuardedWorker
 
-Part = dict[str, Any]
+AlgorithmState = dict[str, Any]
 STATE_KEY = "pushreduce"
 """The key of the part, beside torch's "state" and "param_groups"."""
 _CHOSEN = "chosen"
@@ -48,7 +48,7 @@ class PartKeeper:
     def _name(self) -> str:
         return self._given_name if self._automatic is None else self._automatic.chosen.algorithm
 
-    def save(self, *, with_own: bool = True) -> Part:
+    def save(self, *, with_own: bool = True) -> AlgorithmState:
         """Returns the part. A rank's own state does not belong to the consensus model, so it is left out there."""
         part = saved_state.save(
             self.worker, self._name, with_own=with_own and not self.worker.is_in_consensus
@@ -59,7 +59,7 @@ class PartKeeper:
             part[_EPOCHS] = self.completed_epochs
         return part
 
-    def load(self, part: Part | None, *, is_strict: bool = False) -> None:
+    def load(self, part: AlgorithmState | None, *, is_strict: bool = False) -> None:
         """Loads a part, or restarts the algorithm if there is none.
 
         Args:
@@ -97,7 +97,7 @@ class PartKeeper:
                     stacklevel=1,
                 )
 
-    def _return_to_choice(self, automatic: AutomaticChoice, part: Part) -> Part:
+    def _return_to_choice(self, automatic: AutomaticChoice, part: AlgorithmState) -> AlgorithmState:
         if _CHOSEN not in part:
             if part["samples"] > 0:
                 self.warn_of_missing("auto has not chosen for the loaded state", "name that run's algorithm")
@@ -122,7 +122,7 @@ def is_key(key: object) -> bool:
     return isinstance(key, str) and key.partition(":")[0] == STATE_KEY
 
 
-def split(state: Mapping[str, Any]) -> tuple[dict[str, Any], Part | None]:
+def split(state: Mapping[str, Any]) -> tuple[dict[str, Any], AlgorithmState | None]:
     """Returns torch's entries of an optimizer's state, and the part."""
     plain = {key: each for key, each in state.items() if not is_key(key)}
     if len(plain) < len(state) and isinstance(plain.get("state"), dict):
@@ -135,22 +135,22 @@ def split(state: Mapping[str, Any]) -> tuple[dict[str, Any], Part | None]:
     return plain, next((each for key, each in state.items() if is_key(key) and each), None)
 
 
-def outline_of(part: Part | None) -> Part | None:
+def outline_of(part: AlgorithmState | None) -> AlgorithmState | None:
     """Returns a part without its tensors. A rank that loads this receives the common ones from rank 0."""
     return {**part, "own": None, "common": {}} if part else None
 
 
-def for_other_hosts(part: Part) -> Part:
+def for_other_hosts(part: AlgorithmState) -> AlgorithmState:
     """Returns the part to load after a restart. It keeps `auto`'s choice only if there is an outer momentum to keep."""
     return part if part.get("common") else starting_afresh(part)
 
 
-def starting_afresh(part: Part) -> Part:
+def starting_afresh(part: AlgorithmState) -> AlgorithmState:
     """Returns a part with which the algorithm starts afresh, so that `auto` chooses for the hosts that load it."""
     return {name: each for name, each in part.items() if name not in (_CHOSEN, "common")} | {"samples": 0}
 
 
-def is_own(part: Part | None, communicator: Communicator) -> bool:
+def is_own(part: AlgorithmState | None, communicator: Communicator) -> bool:
     """Returns whether this rank can resume exactly from a part."""
     return bool(part and saved_state.own_state_in(part, communicator))
 

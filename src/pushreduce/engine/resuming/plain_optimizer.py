@@ -11,11 +11,11 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 from torch.optim import SGD, Optimizer
 
 from pushreduce import patches, torch_private
-from pushreduce.engine.resuming.part import STATE_KEY, Part, PartKeeper, split
+from pushreduce.engine.resuming.part import STATE_KEY, AlgorithmState, PartKeeper, split
 
 keepers: WeakSet[PartKeeper] = WeakSet()
 """The keeper of each `DistributedOptimizer`."""
-_waiting: WeakKeyDictionary[Optimizer, Part] = WeakKeyDictionary()
+_waiting: WeakKeyDictionary[Optimizer, AlgorithmState] = WeakKeyDictionary()
 """The parts that were loaded into optimizers which have not been wrapped yet."""
 _loaded: WeakValueDictionary[int, Optimizer] = WeakValueDictionary()
 """The optimizers that have loaded a state since the patches were installed, by ID, since some cannot be hashed."""
@@ -46,7 +46,7 @@ def keeper_of(optimizer: Optimizer) -> PartKeeper | None:
     )
 
 
-def part_of(optimizer: Optimizer) -> Part | None:
+def part_of(optimizer: Optimizer) -> AlgorithmState | None:
     """Returns the part to save with an optimizer's state."""
     if _is_handled.get():
         return None
@@ -54,7 +54,7 @@ def part_of(optimizer: Optimizer) -> Part | None:
     return _waiting.get(optimizer) if keeper is None else keeper.save()
 
 
-def load_part(optimizer: Optimizer, part: Part | None) -> None:
+def load_part(optimizer: Optimizer, part: AlgorithmState | None) -> None:
     """Loads a part into the optimizer's algorithm, or keeps it until there is one."""
     _forget(optimizer)
     if (keeper := keeper_of(optimizer)) is None:
@@ -68,7 +68,7 @@ def load_part(optimizer: Optimizer, part: Part | None) -> None:
         keeper.warn_of_missing("the loaded state is that of a plain optimizer", "load that run's whole state")
 
 
-def take_waiting(optimizer: Optimizer) -> Part | None:
+def take_waiting(optimizer: Optimizer) -> AlgorithmState | None:
     """Returns the part that was loaded before `optimizer` was wrapped, and forgets it."""
     return next((_waiting.pop(each) for each in list(_waiting) if _are_one(each, optimizer)), None)
 

@@ -35,7 +35,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health.shutdown import say
-from pushreduce.engine.batches.divided import DividedScript
+from pushreduce.engine.batches.divided_script import DividedScript
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.resuming.part import STATE_KEY, for_other_hosts
@@ -251,7 +251,7 @@ class LastStep:
         ):
             # A machine that shuts down sends SIGTERM to every process. Only the main thread can set a handler.
             if threading.current_thread() is threading.main_thread():
-                stop = Interruption(is_loss=True, is_final=True)
+                stop = Interruption(has_lost_rank=True, is_final=True)
                 before = signal.signal(signal.SIGTERM, lambda *_: client().interrupt(stop))
                 self._changes.callback(signal.signal, signal.SIGTERM, before)
             yield

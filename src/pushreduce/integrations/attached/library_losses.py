@@ -17,7 +17,7 @@ from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.runtime.host_facts import release
 from pushreduce.integrations.cutting.cut import MEAN_OVER_ROWS, Cut, Reduction
 from pushreduce.integrations.cutting.rows import Count, Layout
-from pushreduce.integrations.transformers_trainer.divided_trainer import own_method
+from pushreduce.integrations.transformers_trainer.divided_trainer import replaced_method_clause
 from pushreduce.integrations.transformers_trainer.pass_logs import NUM_TOKENS
 
 LANGUAGE_MODELS = (
@@ -73,7 +73,7 @@ def _has_standard_loss(trainer: Any) -> bool:
     """Returns whether only the libraries' code computes the loss, without label smoothing or an auxiliary term."""
     names = [each for each in _METHODS_OF_LOSS if hasattr(trainer, each)]
     methods = (getattr(trainer, each) for each in names)
-    has_own_method = own_method(trainer, *names) or not all(map(_is_of_libraries, methods))
+    has_own_method = replaced_method_clause(trainer, *names) or not all(map(_is_of_libraries, methods))
     has_other_terms = trainer.label_smoother or getattr(trainer, "aux_loss_enabled", False)
     return not (has_own_method or has_other_terms or trainer.compute_loss_func)
 

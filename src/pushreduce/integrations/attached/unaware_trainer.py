@@ -18,8 +18,11 @@ from pushreduce.integrations.attached.library_losses import known_cut, layout_of
 from pushreduce.integrations.cutting.cut import Piece, weighing_gradients
 from pushreduce.integrations.cutting.rule import CutRule
 from pushreduce.integrations.overrides import overriding
-from pushreduce.integrations.transformers_trainer.data_order import of_rank_0
-from pushreduce.integrations.transformers_trainer.divided_trainer import DividedTrainer, own_method
+from pushreduce.integrations.transformers_trainer.data_order import broadcast_from_rank_0
+from pushreduce.integrations.transformers_trainer.divided_trainer import (
+    DividedTrainer,
+    replaced_method_clause,
+)
 from pushreduce.integrations.transformers_trainer.pass_logs import metrics_in
 
 _GOLDEN_RATIO = 0.618034
@@ -139,7 +142,7 @@ class UnawareTrainer(DividedTrainer):
     def _begin_rule(self, inputs: Any) -> CutRule:
         """Returns the rule that cuts this trainer's micro-batches, given the inputs of the first one."""
         trainer = self._trainer
-        if clause := own_method(trainer, "training_step"):
+        if clause := replaced_method_clause(trainer, "training_step"):
             self._source.note_difference(f"{clause}, which sees only one rank's part of each step's gradient")
         known = known_cut(trainer, inputs)
         self._is_listed = known is not None
@@ -173,14 +176,14 @@ class UnawareTrainer(DividedTrainer):
         is_divisible = (
             keywords.get("prediction_loss_only")
             and trainer.evaluation_loop.__module__ == "transformers.trainer"
-            and not own_method(trainer, "prediction_step", "get_eval_dataloader")
+            and not replaced_method_clause(trainer, "prediction_step", "get_eval_dataloader")
             and not isinstance(loader.dataset, IterableDataset)
         )
         if self._source.worker.is_closed:
             return original(loader, *arguments, **keywords)
         if not is_divisible:
             output = original(loader, *arguments, **keywords)
-            output.metrics.update(of_rank_0(output.metrics))  # All must stop early or none.
+            output.metrics.update(broadcast_from_rank_0(output.metrics))  # All must stop early or none.
             return output
         turns = _ranks_in_turn(self._source.shares.recent_shares)
 

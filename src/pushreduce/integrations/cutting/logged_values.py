@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 import torch
 
-from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.engine.batches.micro_batches import DividedMicroBatches
 from pushreduce.integrations.cutting.cut import MEAN_OVER_ROWS, Operation, Piece, Reduction, combined
 from pushreduce.integrations.cutting.trial import as_logged, is_zero
 
 
-class Origin(NamedTuple):
+class MicroBatchId(NamedTuple):
     """The micro-batch to which a value belongs."""
 
     step: int
@@ -25,7 +25,7 @@ class Origin(NamedTuple):
 class _Term(NamedTuple):
     """One piece's part of a logged value."""
 
-    origin: Origin
+    origin: MicroBatchId
     first_row: int
     num_rows: int
     is_whole: bool
@@ -52,7 +52,7 @@ class LoggedValues:
     CPU.
     """
 
-    def __init__(self, source: WholeMicroBatches) -> None:
+    def __init__(self, source: DividedMicroBatches) -> None:
         self._source = source
         self._terms: list[_Term] = []
 
@@ -60,7 +60,7 @@ class LoggedValues:
         """Notes what one of this rank's passes has logged."""
         if self._source.is_repeated_everywhere and self._source.ranks.rank > 0:
             return  # Rank 0 has computed the same micro-batch, which must count only once.
-        origin = Origin(step, piece.number)
+        origin = MicroBatchId(step, piece.number)
         for name, given in values.items():
             value = as_logged(given)
             if piece.cut is not None and isinstance(value, torch.Tensor):
@@ -82,12 +82,12 @@ class LoggedValues:
             )
             self._terms.append(term)
 
-    def merge(self) -> dict[Origin, dict[str, Any]]:
+    def merge(self) -> dict[MicroBatchId, dict[str, Any]]:
         """Returns each micro-batch's values by name, in the order of one machine. It is collective."""
         values, _ = self.merge_and_gather("the values that the passes have logged", None)
         return values
 
-    def merge_and_gather(self, call: str, own: Any) -> tuple[dict[Origin, dict[str, Any]], list[Any]]:
+    def merge_and_gather(self, call: str, own: Any) -> tuple[dict[MicroBatchId, dict[str, Any]], list[Any]]:
         """Returns the result of `merge` and each rank's `own`, which travels in the same message.
 
         Args:
@@ -98,9 +98,11 @@ class LoggedValues:
         self._terms = []
         return self._by_micro_batch(terms_by_rank), list(gathered)
 
-    def _by_micro_batch(self, terms_by_rank: Sequence[list[_Term]]) -> dict[Origin, dict[str, Any]]:
+    def _by_micro_batch(self, terms_by_rank: Sequence[list[_Term]]) -> dict[MicroBatchId, dict[str, Any]]:
         """Groups all ranks' terms by micro-batch and by name, and merges each group into one value."""
-        terms: defaultdict[Origin, defaultdict[str, list[_Term]]] = defaultdict(lambda: defaultdict(list))
+        terms: defaultdict[MicroBatchId, defaultdict[str, list[_Term]]] = defaultdict(
+            lambda: defaultdict(list)
+        )
         all_terms = [term for each in terms_by_rank for term in each]
         for term in sorted(all_terms, key=attrgetter("origin", "first_row")):
             terms[term.origin][term.name].append(term)

@@ -16,7 +16,7 @@ from statistics import fmean
 from typing import Any
 
 from pushreduce.algorithms.base.shares import has_batch_statistics
-from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.engine.batches.micro_batches import DividedMicroBatches
 from pushreduce.engine.membership.description import describe_sample
 from pushreduce.integrations.cutting.cut import Cut, Piece, Reduction
 from pushreduce.integrations.cutting.rows import Count, Layout, size_of
@@ -55,7 +55,7 @@ class CutRule:
 
     def __init__(
         self,
-        source: WholeMicroBatches,
+        source: DividedMicroBatches,
         layout: Layout,
         known: Cut | None,
         owners: Sequence[object],
@@ -133,7 +133,7 @@ class CutRule:
         self._has_cut_untried |= self.cut is not None and self._last_trial < self._num_steps
 
     def compute(self, micro_batches: Sequence[Any], run: Callable[[Piece], object], factor: float) -> None:
-        """Runs this rank's pieces. See `WholeMicroBatches.accumulate` for the result and for `factor`."""
+        """Runs this rank's pieces. See `DividedMicroBatches.accumulate` for the result and for `factor`."""
         num_rows = [1 if self._is_whole else self._layout.num_rows(each) for each in micro_batches]
 
         def run_rows(number: int, rows: range) -> None:

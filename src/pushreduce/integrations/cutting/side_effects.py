@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.engine.batches.micro_batches import DividedMicroBatches
 from pushreduce.engine.batches.random_state import Generators
 from pushreduce.integrations.cutting.saved_state import SavedState
 from pushreduce.settings.error_text import listed
@@ -55,7 +55,7 @@ class SideEffects:
                 self._has_drawn |= _random_state(device) != before
 
     @contextmanager
-    def watching(self, source: WholeMicroBatches) -> Iterator[None]:
+    def watching(self, source: DividedMicroBatches) -> Iterator[None]:
         """Returns the context of all passes of a step.
 
         Copying the state takes time, so only steps 1, 2, 4, 8 and so on are watched. In those steps, leaving the

@@ -83,6 +83,6 @@ def _connect(request: Request) -> None:
     _num_setup_calls = coordinator_of(ranks).num_calls
     if ranks.rank == 0:
         shutdown.say(
-            f"pushreduce: with --ddp, the reference is this script under torchrun on {ranks.size} "
+            f"pushreduce: with --ddp, the job aims at the model that torchrun would train on {ranks.size} "
             f"{'rank' if ranks.size == 1 else 'ranks'}. In most scripts, the batch grows with the number of ranks"
         )

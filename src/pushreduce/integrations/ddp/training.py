@@ -26,6 +26,7 @@ from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards.ddp import PassiveDDP
 from pushreduce.engine.guards.parameters import sharding_of
+from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.ddp import connection, wrappers
@@ -321,4 +322,4 @@ def _say_nothing_is_hidden(cause: str) -> None:
 def _say_once(line: str) -> None:
     """Prints a line on rank 0. The cache keeps the same line from being printed again."""
     if process.rank() == 0:
-        shutdown.say(f"pushreduce: {line}")
+        say_above_bars(f"pushreduce: {line}")

@@ -56,7 +56,7 @@ def _set_states(states: dict[str, Any]) -> None:
     torch.set_rng_state(torch.from_numpy(np.asarray(states["cpu"], dtype=np.uint8)))
 
 
-def of_rank_0(value: Any) -> Any:
+def broadcast_from_rank_0(value: Any) -> Any:
     """Returns the value that rank 0 has passed, without Accelerate's pickling. All ranks must call it."""
     ranks = process.own_communicator()
     try:
@@ -223,7 +223,7 @@ def has_sharded_order(checkpoint: str | None) -> bool:
     if checkpoint is None:
         return False
     names = {each.name for each in Path(checkpoint).glob("rng_state*.pth")}
-    return bool(of_rank_0(names and STATES_FILE not in names))
+    return bool(broadcast_from_rank_0(names and STATES_FILE not in names))
 
 
 class ShardedOrder:

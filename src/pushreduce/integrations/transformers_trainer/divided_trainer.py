@@ -26,9 +26,9 @@ from transformers.trainer import Trainer
 from transformers.trainer_utils import seed_worker
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime.health.shutdown import say
-from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.engine.batches.micro_batches import DividedMicroBatches
 from pushreduce.engine.collectives import objects
+from pushreduce.engine.notices import say_above_bars
 from pushreduce.integrations.accelerate import distributed_optimizer_in
 from pushreduce.integrations.cutting.cut import Piece, weighing_gradients
 from pushreduce.integrations.cutting.side_effects import SideEffects
@@ -37,8 +37,8 @@ from pushreduce.integrations.transformers_trainer.data_order import (
     ShardedOrder,
     SharedGenerators,
     TrainerOrder,
+    broadcast_from_rank_0,
     has_sharded_order,
-    of_rank_0,
 )
 from pushreduce.integrations.transformers_trainer.pass_logs import (
     NUM_TOKENS,
@@ -57,7 +57,7 @@ _KNOWN_MODULES = (Trainer.__module__, "trl.trainer.sft_trainer", "trl.trainer.dp
 _LOADER_METHODS = ("get_train_dataloader", "_get_dataloader")
 
 
-def own_method(trainer: Trainer, *names: str) -> str:
+def replaced_method_clause(trainer: Trainer, *names: str) -> str:
     """Returns a clause such as "MyTrainer has its own compute_loss", for use in a message.
 
     It names the first of these methods that a subclass or the script has replaced, and is "" if none is replaced.
@@ -128,13 +128,15 @@ class DividedTrainer:
         """The accumulation steps that the script has asked for, which are meant for one rank."""
         self._job_accumulation = self._given_accumulation * self._num_ranks
         """The accumulation steps of all ranks together."""
-        self._has_known_loss = not own_method(trainer, "compute_loss")
-        self._own_loader_clause = own_method(trainer, *_LOADER_METHODS)
+        self._has_known_loss = not replaced_method_clause(trainer, "compute_loss")
+        self._own_loader_clause = replaced_method_clause(trainer, *_LOADER_METHODS)
         """The clause that says that the trainer builds its loader in its own way, or "" if it does not."""
         # A trainer with its own loader and its own `_prepare_inputs` may keep a buffer of batches for each rank, as
         # the trainers that generate their batches do.
-        self._generates_batches = bool(self._own_loader_clause and own_method(trainer, "_prepare_inputs"))
-        self._reason_for_equal_parts = own_method(trainer, "training_step", "_prepare_inputs")
+        self._generates_batches = bool(
+            self._own_loader_clause and replaced_method_clause(trainer, "_prepare_inputs")
+        )
+        self._reason_for_equal_parts = replaced_method_clause(trainer, "training_step", "_prepare_inputs")
         """The clause that tells the user why all ranks must compute equally many micro-batches, or ""."""
         self._has_loaded = False
         """Whether the loop has asked for its training loader."""
@@ -170,11 +172,11 @@ class DividedTrainer:
         self._changes.enter_context(self._stages.serving("division", **handlers))
 
     @property
-    def _source(self) -> WholeMicroBatches:
+    def _source(self) -> DividedMicroBatches:
         """The object that assigns the micro-batches to the ranks, and combines their gradients."""
         optimizer = distributed_optimizer_in(self._trainer.optimizer)
         assert optimizer is not None
-        assert isinstance(optimizer.batches.source, WholeMicroBatches)
+        assert isinstance(optimizer.batches.source, DividedMicroBatches)
         return optimizer.batches.source
 
     @cached_property
@@ -200,7 +202,7 @@ class DividedTrainer:
             return self._as_shard(original(), reason)
         earlier_order = ShardedOrder(original(), self._trainer.args.seed) if was_sharded else None
         with (
-            SharedGenerators(of_rank_0).in_use(),
+            SharedGenerators(broadcast_from_rank_0).in_use(),
             overriding(self._trainer.args, gradient_accumulation_steps=self._job_accumulation),
             overriding(self._trainer.accelerator, prepare_data_loader=self._prepare_whole_loader),
         ):
@@ -231,7 +233,7 @@ class DividedTrainer:
             or not trainer.accelerator.even_batches
         ):
             return "the checkpoint continues a run in which each rank had a fixed shard of the data"
-        return own_method(trainer, "get_batch_samples")
+        return replaced_method_clause(trainer, "get_batch_samples")
 
     def _as_shard(self, loader: Any, reason: str) -> Any:
         """Notes that each rank loads its own micro-batches, and why. Returns the loader unchanged."""
@@ -248,7 +250,7 @@ class DividedTrainer:
 
     def _in_order(self, loader: Any) -> Any:
         """Makes the trainer draw from the loader in the order of one process. Returns the loader unchanged."""
-        share = of_rank_0 if self._num_ranks > 1 else None
+        share = broadcast_from_rank_0 if self._num_ranks > 1 else None
         self.order = TrainerOrder(self._trainer, loader, self._checkpoint, share)
         self._changes.enter_context(self.order.installed())
         return loader
@@ -326,7 +328,7 @@ class DividedTrainer:
         own = self._draw(iterator, num_wanted) if self._rank == 0 else None
         drawn: tuple[list[Any], bool, bool]
         if self._source.ranks.unpickles:
-            drawn = of_rank_0(own)
+            drawn = broadcast_from_rank_0(own)
             return drawn
         try:
             data = objects.encode(own)
@@ -335,7 +337,7 @@ class DividedTrainer:
                 "a stream's batch holds an object that is not plain data, so rank 0 cannot send it to the others: "
                 'let every rank read the stream, with accelerator_config={"dispatch_batches": False}'
             ) from error
-        drawn = objects.decode(of_rank_0(data))
+        drawn = objects.decode(broadcast_from_rank_0(data))
         return drawn
 
     def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
@@ -441,7 +443,7 @@ class DividedTrainer:
         if self._reason_for_equal_parts and not source.communicates:
             source.communicates = True
             if self._rank == 0:
-                say(
+                say_above_bars(
                     "pushreduce: a fast host cannot compute more of each batch than a slow one, because "
                     f"{self._reason_for_equal_parts}"
                 )

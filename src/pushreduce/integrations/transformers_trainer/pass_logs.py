@@ -22,9 +22,9 @@ from typing import Any
 
 import torch
 
-from pushreduce.engine.batches.micro_batches import WholeMicroBatches
+from pushreduce.engine.batches.micro_batches import DividedMicroBatches
 from pushreduce.integrations.cutting.cut import Piece
-from pushreduce.integrations.cutting.logged_values import LoggedValues, Origin
+from pushreduce.integrations.cutting.logged_values import LoggedValues, MicroBatchId
 from pushreduce.integrations.cutting.trial import as_logged
 from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.transformers_trainer.stages import stages_of
@@ -126,7 +126,7 @@ class PassLogs:
     In each step, every rank calls `begin_step`, then `add` for each of its passes, and then `merge_if_due`.
     """
 
-    def __init__(self, trainer: Any, source: WholeMicroBatches) -> None:
+    def __init__(self, trainer: Any, source: DividedMicroBatches) -> None:
         self._trainer = trainer
         self._source = source
         self._values = LoggedValues(source)
@@ -174,7 +174,7 @@ class PassLogs:
         self._repeat_all(merged)
         return gathered
 
-    def _repeat_all(self, merged: Mapping[Origin, dict[str, Any]]) -> None:
+    def _repeat_all(self, merged: Mapping[MicroBatchId, dict[str, Any]]) -> None:
         """Repeats what each micro-batch has logged, and adds its tokens to the trainer's total."""
         if self._epoch_by_step:
             self._merges_every_step = False

@@ -43,7 +43,7 @@ Seal = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Part:
+class CheckpointFiles:
     """The files of one checkpoint that one disk holds."""
 
     folder: str
@@ -66,10 +66,10 @@ class Part:
 class Found:
     """A checkpoint whose manifest and consensus model are intact on some disk."""
 
-    part: Part
+    part: CheckpointFiles
     manifest: dict[str, Any]
     """The manifest in the current format."""
-    sources: dict[str, dict[int, Part]]
+    sources: dict[str, dict[int, CheckpointFiles]]
     """Maps each state file to the disks on which it is intact."""
     has_own_states: bool
     """Whether the job has the checkpoint's layout, and the state of every rank is intact."""
@@ -89,14 +89,14 @@ class Found:
         }
         return [CONSENSUS, *(f"rank{rank}.pt" for rank in sorted(loaded))]
 
-    def follows(self, older: Part) -> bool:
+    def follows(self, older: CheckpointFiles) -> bool:
         """Returns whether `older` is from the same start of the run, or is the checkpoint that this one continued."""
         return older.generation == self.part.generation or older.mark == self.manifest.get(
             PREVIOUS, older.mark
         )
 
 
-def read_parts(directory: Path) -> list[Part]:
+def read_parts(directory: Path) -> list[CheckpointFiles]:
     """Returns what the directory of checkpoints holds. The state files are not read."""
     parts = []
     for folder in sorted(directory.glob("*")):
@@ -115,7 +115,7 @@ def read_parts(directory: Path) -> list[Part]:
             name: seal for name, seal in seals.items() if seal["mark"] == mark and _STATE.fullmatch(name)
         }
         generation = None if manifest is None else manifest.get("generation", 0)
-        parts.append(Part(folder.name, match[1], int(match[2]), mark, generation, seals))
+        parts.append(CheckpointFiles(folder.name, match[1], int(match[2]), mark, generation, seals))
     return parts
 
 
@@ -228,11 +228,11 @@ class Recovery:
         agree(self._communicator, partial(self._publish, folder, name))
         return inside(self._directory, name)
 
-    def _own_part(self, wanted: Part) -> Part | None:
+    def _own_part(self, wanted: CheckpointFiles) -> CheckpointFiles | None:
         own = self._parts_of[self._communicator.rank]
         return next((part for part in own if part.mark == wanted.mark), None)
 
-    def _inspect(self, wanted: Part, worker_of_rank: Sequence[int]) -> Found:
+    def _inspect(self, wanted: CheckpointFiles, worker_of_rank: Sequence[int]) -> Found:
         own = self._own_part(wanted)
 
         def read_manifest() -> dict[str, Any] | None:
@@ -247,14 +247,14 @@ class Recovery:
         manifest = next(filter(None, agree(self._communicator, read_manifest)))
         same_layout = manifest["worker_of_rank"] == list(worker_of_rank)
 
-        def verify() -> tuple[Part | None, dict[str, str | None]]:
+        def verify() -> tuple[CheckpointFiles | None, dict[str, str | None]]:
             if own is None:
                 return None, {}
             needed = [name for name in own.seals if same_layout or name == CONSENSUS]
             folder = self._directory / own.folder
             return own, {name: find_file_damage(folder / name, own.seals[name]) for name in needed}
 
-        sources: dict[str, dict[int, Part]] = {}
+        sources: dict[str, dict[int, CheckpointFiles]] = {}
         for leader, (part, damage_of) in enumerate(agree(self._communicator, verify)):
             for name, damage in damage_of.items():
                 assert part is not None
@@ -268,7 +268,7 @@ class Recovery:
             wanted, manifest, sources, has_all, _stand_ins(worker_of_rank, surviving) if same_layout else ()
         )
 
-    def _make_room(self, chosen: Part) -> list[str]:
+    def _make_room(self, chosen: CheckpointFiles) -> list[str]:
         """Moves the checkpoints of an abandoned history out of the way, and returns their new names."""
         set_aside = []
         for part in self._parts_of[self._communicator.rank]:
@@ -282,7 +282,9 @@ class Recovery:
                 shutil.rmtree(self._directory / part.folder)
         return set_aside
 
-    def _fetch(self, found: Found, folder: Path, manifest_source: int, manifest_part: Part) -> None:
+    def _fetch(
+        self, found: Found, folder: Path, manifest_source: int, manifest_part: CheckpointFiles
+    ) -> None:
         if self._exchange is None:
             return
         rank, own = self._communicator.rank, self._own_part(found.part)

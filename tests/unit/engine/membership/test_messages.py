@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pushreduce.algorithms.streaming.algorithm import gain_of
-from pushreduce.communication.encrypted.messages import Card, Frame, Hello, Neighbour, Part
+from pushreduce.communication.encrypted.messages import Card, Frame, Hello, MeshMessage, Neighbour
 from pushreduce.communication.interface.peer_messages import BadMessageError, decode, encode
 from pushreduce.compression.formats import format_named
 from pushreduce.engine.membership import screening
@@ -97,7 +97,7 @@ CASES = {
         Frame("a", "b", Card(1, {"b": Neighbour("1", PLACE, PLACE)}, ("c",), ("t",), ("u",), b"s")),
         encode,
     ),
-    "part": (Frame("a", "b", Part("a 1", 3, b"data")), encode),
+    "part": (Frame("a", "b", MeshMessage("a 1", 3, b"data")), encode),
     "status": (STATUS, lambda each: (each.precedence, each.next and each.next.hosts[0])),
     "claim": (
         Claim(VERSION, VERSION, True, False),

@@ -14,10 +14,10 @@ from pushreduce.engine.batches.loader import PreparedLoader, batch_sampler_of, c
 from pushreduce.engine.batches.loop.divided_loop import DividedLoop
 from pushreduce.engine.batches.loop.iterations import Iteration
 from pushreduce.engine.batches.random_state import State
-from pushreduce.engine.batches.weighing import Part
+from pushreduce.engine.batches.weighing import BatchPart
 from pushreduce.engine.membership.description import describe_sample, short_hash
 
-Stage = Callable[[Iterator[tuple[Part, Any]]], Iterator[tuple[Part, Any]]]
+Stage = Callable[[Iterator[tuple[BatchPart, Any]]], Iterator[tuple[BatchPart, Any]]]
 """A trainer's wrapper around an iterator of parts, each of which comes with its loaded data."""
 
 
@@ -43,20 +43,20 @@ class DividedLoader(PreparedLoader):
     def _begin(self, stage: Stage) -> Iterator[Any]:
         """Begins an iteration now, and returns the iterator for the script."""
         iteration = self.loop.begin_iteration(self._generators.state())
-        parts: Iterator[tuple[Part, Any]]
+        parts: Iterator[tuple[BatchPart, Any]]
         if iteration.epoch is None:  # An evaluation, or a look by one rank, gets whole batches.
-            parts = ((Part(1, 1), each) for each in self.original)
+            parts = ((BatchPart(1, 1), each) for each in self.original)
         else:
             parts = self._parts(iteration, list(iteration.epoch.order))
         return self.loop.iterations.hand_out(iteration, stage(parts))
 
-    def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[Part, Any]]:
+    def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[BatchPart, Any]]:
         """Starts the loader, and returns an iterator of this rank's parts, each with its loaded data.
 
         Args:
             shared: The random state from which all ranks draw the batches.
         """
-        drawn: deque[Part] = deque()  # The parts whose data the loader has yet to yield.
+        drawn: deque[BatchPart] = deque()  # The parts whose data the loader has yet to yield.
         is_starting = True
 
         def own_indices(batches: Iterator[Any]) -> Iterator[list[Any]]:
@@ -88,13 +88,15 @@ class CollatingLoader(DividedLoader):
             self.state_dict = self._of_samples.state_dict
             self.load_state_dict = self._of_samples.load_state_dict
 
-    def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[Part, Any]]:
+    def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[BatchPart, Any]]:
         self._salt_gpu()
         with self._generators.continuing(shared):
             batches = iter(self._of_samples)
         return self._collated(iteration, self._generators.iterate(batches, shared))
 
-    def _collated(self, iteration: Iteration, batches: Iterator[list[Any]]) -> Iterator[tuple[Part, Any]]:
+    def _collated(
+        self, iteration: Iteration, batches: Iterator[list[Any]]
+    ) -> Iterator[tuple[BatchPart, Any]]:
         """Yields this rank's part of each list of samples, with the collated data of that part."""
         checksum = ""
         is_pinned = self.original.pin_memory and torch.cuda.is_available()

@@ -20,14 +20,15 @@ from pushreduce.algorithms.base.algorithm import WEIGHTED
 from pushreduce.algorithms.base.shares import fewest_rows, has_batch_statistics
 from pushreduce.communication.interface.errors import CoordinationError, UsageError
 from pushreduce.engine.automatic_choice import AutomaticChoice
-from pushreduce.engine.batches.divided import DividedScript, differences_of_layers
+from pushreduce.engine.batches.divided import differences_of_layers
+from pushreduce.engine.batches.divided_script import DividedScript
 from pushreduce.engine.batches.loop.gradient_edits import GradientEdits
 from pushreduce.engine.batches.loop.iterations import Iteration, Iterations
 from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents
 from pushreduce.engine.batches.loop.passes import DividedPasses
 from pushreduce.engine.batches.loop.skipped_steps import Announcement, SkippedSteps
 from pushreduce.engine.batches.schedulers import SharedPlateau
-from pushreduce.engine.batches.weighing import Part, RunPass, send_passes_to, stop_sending_passes_to
+from pushreduce.engine.batches.weighing import BatchPart, RunPass, send_passes_to, stop_sending_passes_to
 from pushreduce.engine.guards.worker import GuardedWorker, workers_of
 from pushreduce.engine.step_clock import StepClock
 
@@ -142,7 +143,7 @@ class DividedLoop(DividedScript):
         """Decides whether the parts must be equal, and otherwise how small they may get."""
         self._has_equal_parts = self._is_coupled or self._has_other_mean
         fewest = fewest_rows(self.worker.model, self.batch_size // self.ranks.size)
-        self.give_each(sys.maxsize if self._has_equal_parts else max(fewest, self._min_part_rows))
+        self.set_least_rows(sys.maxsize if self._has_equal_parts else max(fewest, self._min_part_rows))
 
     def share_metric(self, scheduler: object) -> object:
         """Returns a scheduler that decides alike on all ranks."""
@@ -166,14 +167,14 @@ class DividedLoop(DividedScript):
 
     def cut(
         self, iteration: Iteration, index: int, batch: list[T], checksum: str = ""
-    ) -> tuple[Part, list[T]]:
+    ) -> tuple[BatchPart, list[T]]:
         """Returns this rank's part of an iteration's batch with that index, and the rows of that part.
 
         A loader may call it far ahead of the script. Every rank gets all rows of a batch that is too small to divide.
         """
         size = len(batch)
         if size < self._min_part_rows * self.ranks.size:
-            return Part(size, size, self.ranks.size, checksum), batch
+            return BatchPart(size, size, self.ranks.size, checksum), batch
         if (epoch := iteration.epoch) is None:
             counts = list(self.shares.by_latest_speeds(size))
         else:
@@ -182,7 +183,7 @@ class DividedLoop(DividedScript):
             if number == self.shares.first_timed_batch and not self._has_equal_parts:
                 self._make_unequal(counts)
         rows = batch[self.own_rows(counts)]
-        return Part(len(rows), size, 1, checksum), rows
+        return BatchPart(len(rows), size, 1, checksum), rows
 
     def _make_unequal(self, counts: list[int]) -> None:
         """Changes nearly equal parts in place, such as [8, 8] to [9, 7].

@@ -15,10 +15,10 @@ from torch.utils.hooks import RemovableHandle
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.loader import NUM_WARM_UP_STEPS, UNUSED_LOADER, is_evaluating
-from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents, Place
+from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents, LoopPosition
 from pushreduce.engine.batches.loop.passes import DividedPasses
 from pushreduce.engine.batches.loop.skipped_steps import Announcement, SkippedSteps
-from pushreduce.engine.batches.weighing import Part, Weigher, send_passes_to
+from pushreduce.engine.batches.weighing import BatchPart, Weigher, send_passes_to
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.membership.description import short_hash
 
@@ -113,7 +113,7 @@ class Iterations:
         self._forward_hook: RemovableHandle | None = None
         self._has_completed = False
         """Whether the script has gone through a whole epoch."""
-        self._unconfirmed: tuple[Place, _Start] | None = None
+        self._unconfirmed: tuple[LoopPosition, _Start] | None = None
         """The place and the value of the event whose answers `begin` has gone on without."""
         self.current = Iteration(None)
         """The iteration whose batch the script holds."""
@@ -171,7 +171,7 @@ class Iterations:
             self.current = Iteration(None)
             self.is_alone = True
 
-    def _hear_all(self, place: Place, own: _Start) -> dict[int, _Start]:
+    def _hear_all(self, place: LoopPosition, own: _Start) -> dict[int, _Start]:
         """Returns the values of all ranks if they all begin an iteration at this place, and otherwise none."""
         told = {rank: _Start(*each) for rank, each in self._events.hear(place).items()}
         told[self._ranks.rank] = own
@@ -196,7 +196,7 @@ class Iterations:
             self._skipped.note_schedule()
             self._skipped.catch_up(has_ended=True)
 
-    def hand_out(self, iteration: Iteration, parts: Iterator[tuple[Part, T]]) -> Iterator[T]:
+    def hand_out(self, iteration: Iteration, parts: Iterator[tuple[BatchPart, T]]) -> Iterator[T]:
         """Yields the batches to the script, and records each request and the part that the script then holds."""
         outer = self.current
         outer_part = self._passes.part

@@ -32,7 +32,7 @@ class Event(IntEnum):
     """The rank takes a step. The event's value is its `Announcement`."""
 
 
-class Place(NamedTuple):
+class LoopPosition(NamedTuple):
     """The place of an event in the loop. Places compare in the order in which a rank gets to them."""
 
     num_calls: int
@@ -50,7 +50,7 @@ class Place(NamedTuple):
 class _Message(NamedTuple):
     """An event of another rank, with the positions of that rank's schedulers."""
 
-    place: Place
+    place: LoopPosition
     value: Any
     schedule: dict[str, int]
 
@@ -84,12 +84,12 @@ class LoopEvents:
         self.schedule: dict[str, int] = {}
         """The positions of this rank's schedulers after its last step, which go with every event."""
 
-    def tell(self, event: Event, value: Any = None) -> Place:
+    def tell(self, event: Event, value: Any = None) -> LoopPosition:
         """Sends an event without waiting, and returns its place."""
         is_step = event is Event.STEP
         if event in (Event.BACKWARD, Event.STEP):
             self.has_ended = False
-        place = Place(
+        place = LoopPosition(
             self._num_calls,
             self._num_iterations,
             self.has_ended,
@@ -106,7 +106,7 @@ class LoopEvents:
         """Releases the ranks that wait for this one, which enters a collective call instead."""
         self._num_calls += 1
         self.has_ended = False
-        self._send(Place(self._num_calls), None)
+        self._send(LoopPosition(self._num_calls), None)
 
     def count_batches(self, count: int) -> None:
         """Advances this rank's place by `count` batches."""
@@ -119,25 +119,25 @@ class LoopEvents:
         self.has_ended = False
         self.num_passes = 0
 
-    def hear(self, place: Place) -> dict[int, Any]:
+    def hear(self, place: LoopPosition) -> dict[int, Any]:
         """Returns the values of the ranks that have an event at this place. It returns early after a `missed_step`."""
         algorithm = self._worker.algorithm
         with Timed(algorithm.stats, "blocked_seconds", self._ranks.clock, algorithm.device_timer):
             self._worker.coordinator.wait_assisting(lambda: self._is_answered(place))
         return {rank: each.value for rank, each in self._next_messages().items() if each.place == place}
 
-    def is_answered_within(self, place: Place, seconds: float) -> bool:
+    def is_answered_within(self, place: LoopPosition, seconds: float) -> bool:
         """Waits at most so many seconds for the answers to an event, and returns whether they have come."""
         return self._ranks.wait_until(lambda: self._is_answered(place), seconds)
 
-    def _is_answered(self, place: Place) -> bool:
+    def _is_answered(self, place: LoopPosition) -> bool:
         """Returns whether a wait can end: all ranks have answered, this one has missed a step, or one is exiting."""
         self._read_up_to(place)
         return (
             all(self._inboxes.values()) or self.missed_step(place) is not None or shutdown.has_exiting_rank()
         )
 
-    def missed_step(self, place: Place) -> Any:
+    def missed_step(self, place: LoopPosition) -> Any:
         """Returns the value of a step before this place that another rank has taken without this one, or None."""
         return next((each.value for each in self._next_messages().values() if each.place < place), None)
 
@@ -153,18 +153,18 @@ class LoopEvents:
         """Returns the first event of each inbox that has one, by its sender."""
         return {rank: inbox[0] for rank, inbox in self._inboxes.items() if inbox}
 
-    def _send(self, place: Place, value: Any) -> None:
+    def _send(self, place: LoopPosition, value: Any) -> None:
         if self._direct is not None:
             self._direct.send_to_all(self._topic, self._ranks.serialise([list(place), value, self.schedule]))
             self._read_up_to(place)
 
-    def _read_up_to(self, place: Place) -> None:
+    def _read_up_to(self, place: LoopPosition) -> None:
         """Receives new events, and drops those before a place, except for steps that this rank has yet to take."""
         arrived = self._direct.take_arrived(self._topic) if self._direct else ()
         for sender, data in arrived:
             if sender in self._inboxes:
                 its_place, value, schedule = self._ranks.deserialise(data)
-                self._inboxes[sender].append(_Message(Place(*its_place), value, schedule))
+                self._inboxes[sender].append(_Message(LoopPosition(*its_place), value, schedule))
         for inbox in self._inboxes.values():
             while inbox:
                 oldest = inbox[0].place

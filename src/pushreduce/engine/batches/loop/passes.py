@@ -9,12 +9,12 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents, Place
+from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents, LoopPosition
 from pushreduce.engine.batches.loss_terms import Term, read_loss
 from pushreduce.engine.batches.weighing import (
+    BatchPart,
     Divisors,
     ExactWeights,
-    Part,
     RunPass,
     UnclearLoss,
     add_gradients,
@@ -46,9 +46,9 @@ class Passes:
     def __init__(self, worker: Worker, *, is_strict: bool) -> None:
         self._worker = worker
         self.unclear = UnclearLoss(is_strict=is_strict)
-        self._uncounted: deque[Part] = deque(maxlen=_MAX_AHEAD)
+        self._uncounted: deque[BatchPart] = deque(maxlen=_MAX_AHEAD)
         """The parts that the script has got, and whose rows no step has counted yet."""
-        self.part = Part(1, 1)
+        self.part = BatchPart(1, 1)
         """The part that the script has got last."""
         self._is_divided = False
         """Whether any part so far has been smaller than its batch."""
@@ -63,7 +63,7 @@ class Passes:
         self.num_rows = 0
         """The rows that this rank has trained on in this step."""
 
-    def hand_out(self, part: Part) -> None:
+    def hand_out(self, part: BatchPart) -> None:
         """Records that the script gets a part."""
         self.part = part
         self._uncounted.append(part)
@@ -71,7 +71,7 @@ class Passes:
         if self._is_divided:
             self.unclear.add_part(part)
 
-    def return_to(self, part: Part) -> None:
+    def return_to(self, part: BatchPart) -> None:
         """Forgets the parts that the script has only looked at since it got this one."""
         self.part = part
         while self._uncounted and self._uncounted[-1] is not part:
@@ -167,7 +167,7 @@ class DividedPasses(Passes):
             place = self._events.tell(Event.BACKWARD, list(own))
         add_gradients(gradients, weights[0])
 
-    def _weights(self, place: Place, terms: Sequence[Term], own: Divisors) -> list[float]:
+    def _weights(self, place: LoopPosition, terms: Sequence[Term], own: Divisors) -> list[float]:
         """Waits for the other ranks' divisors, and returns each term's weight divided by `weight`.
 
         The result is empty if the others still wait in an earlier step, which this rank must take first.

@@ -119,7 +119,7 @@ class Division:
         else:
             return
         self.source.repeat_everywhere()
-        self.source.give_each(self.source.ranks.size, self.source.ranks.size)
+        self.source.set_least_rows(self.source.ranks.size, self.source.ranks.size)
         self.source.note_idle_ranks(cause, remedy)
 
     # -- a step ----------------------------------------------------------------------------------------------------

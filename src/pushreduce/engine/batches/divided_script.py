@@ -1,0 +1,150 @@
+"""What divided batches need in a user's script, beyond what they need in `pushreduce train`."""
+
+from __future__ import annotations
+
+import math
+
+from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.errors import CoordinationError
+from pushreduce.engine.automatic_choice import AutomaticChoice
+from pushreduce.engine.batches.divided import DividedBatches
+from pushreduce.engine.batches.source import BatchSource
+from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.notices import say_above_bars
+from pushreduce.engine.step_clock import StepClock
+
+
+class DividedScript(DividedBatches, BatchSource):
+    """The base of the sources that divide the batches of a user's script.
+
+    It tells `auto` about the job, and tells the user what differs from training on one machine. It also keeps the
+    exchange of speeds from hanging if the script stops at different steps on different ranks.
+
+    Args:
+        automatic: The object that chooses the algorithm for `auto`, or None if the script has named an algorithm.
+    """
+
+    worker: GuardedWorker
+
+    def __init__(
+        self, worker: GuardedWorker, clock: StepClock, automatic: AutomaticChoice | None, batch_size: int
+    ) -> None:
+        super().__init__(worker, batch_size, wait=self._wait_for_speeds)
+        self.clock = clock
+        self._automatic = automatic
+        self._differences: list[str] = []
+        self._notices: set[str] = set()
+        self.num_expected_steps = math.inf
+        self.set_least_rows(0)
+        if automatic is not None:
+            automatic.shares = self.shares
+        elif not worker.algorithm.follows_shares:
+            self._say(
+                "this algorithm divides each batch equally, and its result is not that of one machine: choose "
+                "the algorithm auto for that"
+            )
+
+    def set_least_rows(self, least: int, computed_rows: int | None = None) -> None:
+        """Changes the rows that every rank computes at least. All ranks call it before the same batch.
+
+        Args:
+            least: The rows that even the slowest rank gets. A value as large as the batch gives equal parts.
+            computed_rows: The rows that all ranks together compute for a batch, if several compute the same ones.
+        """
+        self.shares.least = least
+        if self._automatic is not None:
+            self._automatic.describe(
+                batch_size=self.batch_size, least_rows=least, computed_rows=computed_rows
+            )
+
+    def note_difference(self, clause: str) -> None:
+        """Tells the user once of something that is not as on one machine.
+
+        If `auto` has yet to choose, the clause is printed later, with its choice.
+        """
+        if clause in self._differences:
+            return
+        self._differences.append(clause)
+        if self._automatic is not None:
+            self._automatic.describe(differences=tuple(self._differences))
+        if not self._awaits_choice:
+            self._say(f"unlike on one machine, {clause}")
+
+    def rely_on_trials(self, trial_batches: float) -> None:
+        """Tells `auto` that only trials have shown the division to be exact, so that it says so and counts their cost.
+
+        Args:
+            trial_batches: What every rank computes in all trials of the job together, in whole batches.
+        """
+        if self._automatic is not None:
+            self._automatic.describe(rests_on_trials=True, trial_batches=trial_batches)
+
+    def note_loss_scaling(self) -> None:
+        self.note_difference("an overflow in float16 may skip other samples, or shift the schedule by a step")
+
+    @property
+    def _awaits_choice(self) -> bool:
+        """Whether `auto` has yet to make its final choice."""
+        return self._automatic is not None and not self._automatic.is_final
+
+    def note_inexact_value(self, name: str) -> None:
+        """Warns of a logged value whose reduction over the pieces of a micro-batch is not known."""
+        self.say_once(
+            f"warning: the logged {name!r} may differ from one machine's, because it is taken for a mean over the "
+            "rows of each micro-batch. That does not change the gradients"
+        )
+
+    def say_once(self, notice: str) -> None:
+        """Prints a notice on rank 0, unless it has been printed before."""
+        if notice not in self._notices:
+            self._notices.add(notice)
+            self._say(notice)
+
+    def expect_steps(self, num_steps: float) -> None:
+        """Tells `auto` the length of the job. It must be the same on all ranks."""
+        if self._automatic is not None and num_steps > 0:
+            self.num_expected_steps = num_steps
+            self._automatic.describe(num_steps=num_steps)
+
+    def announce_equal_parts(self) -> None:
+        """Tells the user that collective calls keep the parts from following the ranks' speeds."""
+        self._say(
+            "the ranks compute equal parts of each batch, because the model or its loss makes collective calls: "
+            "remove those to let a fast host compute more"
+        )
+
+    def _say(self, notice: str) -> None:
+        """Prints a notice on rank 0 of a job with several ranks."""
+        if self.ranks.rank == 0 and self.ranks.size > 1:
+            say_above_bars(f"pushreduce: {notice}")
+
+    def _wait_for_speeds(self, handle: Handle) -> None:
+        """Waits for an exchange of speeds. Raises CoordinationError if a rank has stopped too early to take part."""
+        coordinator = self.worker.coordinator
+        self.ranks.wait_until(lambda: handle.done() or bool(coordinator.left_behind()))
+        if not handle.done() and (who := coordinator.left_behind()):
+            raise CoordinationError(
+                f"{who} after fewer steps than rank {self.ranks.rank}, but ranks that divide each batch must all "
+                "take every step: end training on all ranks at once"
+            )
+
+    def at_drain(self) -> None:
+        """Completes the exchange of speeds, unless a rank has taken fewer steps and so may not have begun it."""
+        if not self.shares.follow_speeds:
+            return
+        steps_by_rank = self.ranks.allgather(self.shares.num_steps)
+        if len(set(steps_by_rank)) == 1:
+            self.shares.settle()
+
+    def close(self) -> None:
+        """Prints the differences that `auto` has not got to print, and completes all exchanges of speeds."""
+        if self._awaits_choice and self._differences:
+            self._say(f"unlike on one machine, {'; '.join(self._differences)}")
+        steps_by_rank = self.worker.coordinator.meet("close()", self.shares.num_steps)
+        self.settle_at(max(steps_by_rank))
+
+    def settle_at(self, num_steps: int) -> None:
+        """Completes the exchanges of speeds up to that step. A rank that has stopped early still owes its times."""
+        for _ in range(self.shares.num_steps, num_steps):
+            self.shares.end_step()
+        self.shares.settle()
