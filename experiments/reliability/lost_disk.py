@@ -18,8 +18,8 @@ from typing import Any
 from experiments.harness import own_results, timing
 from experiments.harness.checkout import ROOT
 from experiments.harness.table_files import markdown_table, write_rows, write_table
-from experiments.task_suite import data
-from experiments.task_suite.plan import RULES
+from experiments.slow_links.task_suite import data
+from experiments.slow_links.task_suite.plan import RULES
 from pushreduce.training.checkpointing.names import complete_checkpoints
 from pushreduce.training.reporting.summary import read_summary
 

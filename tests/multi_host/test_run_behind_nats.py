@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from experiments.changing_hosts.train_hosts import hide_behind_nat
-from experiments.unchanged_script.hosts import RunHosts
+from experiments.slow_links.changing_hosts.train_hosts import hide_behind_nat
+from experiments.slow_links.unchanged_script.hosts import RunHosts
 
 AVERAGES = """
 import itertools, pathlib, sys, torch

@@ -6,7 +6,7 @@ import shutil
 import pytest
 from emulated import ROOT
 
-from experiments.unchanged_script.ssh_hosts import (
+from experiments.slow_links.unchanged_script.ssh_hosts import (
     LACKING,
     SshTerminal,
     close_ports,

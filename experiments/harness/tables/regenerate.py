@@ -22,18 +22,18 @@ from experiments.harness.readme_tables import insert_table
 from experiments.harness.tables import algorithm_table
 from experiments.lasgd_paper.accuracy import analyse
 from experiments.lasgd_paper.times import reduced_scale
+from experiments.slow_links.task_suite import report as task_suite
+from experiments.slow_links.task_suite import same_job
+from experiments.slow_links.time_to_loss import report as time_to_loss
 from experiments.speed import network_tables
 from experiments.speed import tables as speed_tables
 from experiments.speed.simulator import against_emulated
-from experiments.task_suite import report as task_suite
-from experiments.task_suite import same_job
-from experiments.time_to_loss import report as time_to_loss
 
 _WITH_REPORT = (
-    "changing_hosts.behind_nat",
+    "slow_links.changing_hosts.behind_nat",
     "fashion_mnist.consensus_distance",
-    "fine_tuning.one_rank",
-    "fine_tuning.whole_job",
+    "slow_links.fine_tuning.one_rank",
+    "slow_links.fine_tuning.whole_job",
     "many_ranks.real_ranks",
     "many_ranks.simulated",
     "real_size.memory",
@@ -42,12 +42,12 @@ _WITH_REPORT = (
     "reliability.checkpoints",
     "reliability.provoke",
     "reliability.slowed",
-    "second_machine.calculate",
+    "slow_links.second_machine.calculate",
     "speed.simulator.against_simgrid",
     "speed.simulator.fair_links",
     "speed.simulator.overlap",
-    "time_to_loss.whole_job",
-    "unequal_hosts.divided",
+    "slow_links.time_to_loss.whole_job",
+    "slow_links.unequal_hosts.divided",
 )
 """The modules whose `report(folder)` writes their tables from the rows in that folder."""
 
@@ -65,9 +65,9 @@ def regenerate() -> None:
     reduced_scale.report(reduced_scale.FOLDER, reduced_scale.SPEED)
     against_emulated.report(against_emulated.FOLDER, against_emulated.FOLDER)
     algorithm_table.write_tables()
-    task_suite.write_report(EXPERIMENTS / "task_suite")
-    same_job.write_report(EXPERIMENTS / "task_suite")
-    time_to_loss.write_report(EXPERIMENTS / "time_to_loss")
+    task_suite.write_report(EXPERIMENTS / "slow_links" / "task_suite")
+    same_job.write_report(EXPERIMENTS / "slow_links" / "task_suite")
+    time_to_loss.write_report(EXPERIMENTS / "slow_links" / "time_to_loss")
 
 
 def copy_tables() -> None:

@@ -164,6 +164,7 @@ MOVED_MODULES: dict[str, str] = {
     "communication.simulated.cluster.event_queue": "communication.simulated.cluster.queues",
     "communication.simulated.cluster.shorthands": "communication.simulated.cluster.model",
     "communication.simulated.side_channel": "communication.simulated.exchange",
+    "communication.simulated.host_network": "experiments.slow_links.host_network",
     "communication.simulated_exchange": "communication.simulated.exchange",
     "communication.simulated_mailbox": "communication.simulated.mailbox",
     "communication.simulated_transport": "communication.simulated.transport",

@@ -6,9 +6,9 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader
 
+from experiments.slow_links.host_network import SimulatedHosts
 from pushreduce import DistributedOptimizer
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.membership import host
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize(("num_hosts", "rate"), [(2, 2e-4), (4, 1e-6)])]

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from experiments.changing_hosts.schedule import Event, draw, live_seconds, stops_of_survivors
+from experiments.slow_links.changing_hosts.schedule import Event, draw, live_seconds, stops_of_survivors
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -102,22 +102,26 @@ def command(monkeypatch, capsys):
     [
         ("many_ranks.simulated defaults --ranks 50 --only lasgd", "train", "many_ranks/simulated.csv"),
         ("many_ranks.real_ranks lasgd-8", "measure", "many_ranks/real_ranks.csv"),
-        ("fine_tuning.one_rank steps --num-seeds 1 --recipes lora", "measure_steps", "fine_tuning/steps.csv"),
+        (
+            "slow_links.fine_tuning.one_rank steps --num-seeds 1 --recipes lora",
+            "measure_steps",
+            "slow_links/fine_tuning/steps.csv",
+        ),
     ],
 )
 def test_a_published_case_is_measured_and_stored_alone(command, monkeypatch, runs, line, function, file):
     row = read_rows(EXPERIMENTS / file)[0]
     monkeypatch.setattr(f"experiments.{line.split()[0]}.{function}", lambda *_: row)
     command(line)
-    assert read_rows(runs / file) == [row]
+    assert read_rows(runs / file.replace("slow_links/", "slow_links-")) == [row]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("program", ["run --rules auto-2.5", "same_job"])
 def test_the_suite_resumes_only_its_own_runs(command, monkeypatch, runs, program):
     train = Mock(side_effect=lambda run: {"loss": math.log(run.rate) ** 2 + 1 / run.steps, "time_share": 0.5})
-    monkeypatch.setattr("experiments.task_suite.run.train", train)
-    monkeypatch.setattr("experiments.task_suite.data.prepare", Mock())
+    monkeypatch.setattr("experiments.slow_links.task_suite.run.train", train)
+    monkeypatch.setattr("experiments.slow_links.task_suite.data.prepare", Mock())
     for _ in range(2):
-        command(f"task_suite.{program} --tasks convolutional --num-seeds 1")
-        assert train.call_count == len(read_rows(runs / "task_suite" / "results.csv")) > 0
+        command(f"slow_links.task_suite.{program} --tasks convolutional --num-seeds 1")
+        assert train.call_count == len(read_rows(runs / "slow_links-task_suite" / "results.csv")) > 0

@@ -1,7 +1,7 @@
 """Checks that the manual's table of what a second machine gains follows the rule of `auto`."""
 
 from experiments.harness.checkout import ROOT
-from experiments.second_machine import calculate
+from experiments.slow_links.second_machine import calculate
 
 
 def test_the_published_table_is_what_auto_would_choose():

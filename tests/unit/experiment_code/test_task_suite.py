@@ -4,9 +4,9 @@ import math
 
 import pytest
 
-from experiments.task_suite.plan import ALONE, DDP, FLEET, HERE, RULES, TASKS, WHITENED
-from experiments.task_suite.report import AUTOMATIC, read_outcomes
-from experiments.task_suite.results import Comparison, mean_of, read_results
+from experiments.slow_links.task_suite.plan import ALONE, DDP, FLEET, HERE, RULES, TASKS, WHITENED
+from experiments.slow_links.task_suite.report import AUTOMATIC, read_outcomes
+from experiments.slow_links.task_suite.results import Comparison, mean_of, read_results
 from pushreduce.algorithms.auto.candidates import all_streaming
 from pushreduce.training.settings.command_line import parse
 

@@ -5,10 +5,10 @@ import math
 import pytest
 
 from experiments.harness.peers import fragments_of
-from experiments.time_to_loss import plan
-from experiments.time_to_loss.plan import Setting
-from experiments.time_to_loss.report import tables_of
-from experiments.time_to_loss.tune import batches_to_target, best_of
+from experiments.slow_links.time_to_loss import plan
+from experiments.slow_links.time_to_loss.plan import Setting
+from experiments.slow_links.time_to_loss.report import tables_of
+from experiments.slow_links.time_to_loss.tune import batches_to_target, best_of
 from pushreduce.workloads.language.model import GPT, SIZES
 
 

@@ -15,10 +15,10 @@ from fake_device import CUDA, run_on_fake_gpus
 from sharded_on_one_rank import Weights, like, mesh_of_one_rank, sharded
 from test_staged_arithmetic import VirtualLock
 
+from experiments.slow_links.host_network import SimulatedHosts
 from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.sharding.shards import Shards
 from pushreduce.engine.worker import build_algorithm

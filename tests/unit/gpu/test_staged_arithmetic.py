@@ -11,6 +11,7 @@ from fake_device import CUDA, run_on_fake_gpus
 from slow_cases import slow
 from torch import nn
 
+from experiments.slow_links.host_network import SimulatedHosts
 from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
@@ -19,7 +20,6 @@ from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.membership.group import Group
 from pushreduce.engine.worker import build_algorithm

@@ -1,8 +1,8 @@
 """The algorithms and settings among which `auto` chooses. This module imports no torch.
 
 Most candidates are streaming Local SGD: the workers take local steps, and average one fragment of the model at a time
-in the background. An outer step then applies the workers' mean change to that fragment. experiments/task_suite
-validates the candidates.
+in the background. An outer step then applies the workers' mean change to that fragment.
+experiments/slow_links/task_suite validates the candidates.
 """
 
 from __future__ import annotations

@@ -40,6 +40,5 @@ SPEC = AlgorithmSpec(
     memory_model_sizes=_memory_model_sizes,
     exact="workers with the same hardware stay identical and apply every mean gradient exactly once",
     straggler="all workers wait for it, `--staleness` steps later",
-    choose_when="you train with SGD and an all-reduce takes up to one step, or more with compression; add "
-    "`--look-ahead 1`",
+    choose_when="an all-reduce takes up to one step, or more with compression; add `--forecast`",
 )

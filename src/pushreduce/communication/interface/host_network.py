@@ -1,7 +1,7 @@
 """The interface between a host and the others of a job whose hosts come and go (`engine/membership`).
 
 Each host publishes a status, and reads those of the others. Hosts that have agreed on a list connect as a `Mesh`.
-`encrypted` implements it for real hosts, and `simulated/host_network.py` in virtual time.
+`encrypted` implements it for real hosts, and `experiments/slow_links/host_network.py` in virtual time.
 """
 
 from __future__ import annotations

@@ -10,5 +10,5 @@ forward and backward pass computes. There are two policies:
 
 `script.py` chooses the source for a `DistributedOptimizer`, and `source.py` is the interface between the two.
 `loader.py` connects a script's `DataLoader` to either policy. A trainer whose ranks all have the micro-batches of
-each step uses `micro_batches.py`.
+each step uses `micro_batches.py`. `divided_script.py` has what such a trainer shares with a divided loop.
 """

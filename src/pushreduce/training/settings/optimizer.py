@@ -44,8 +44,8 @@ class OptimizerSettings(Section):
     """The number of backward passes per step. Their gradients are averaged."""
     global_batch_size: int | None = field(default=None, kw_only=True)
     """Train on this many samples in each step, however many ranks there are. The ranks divide each batch, by their
-    speeds with --algorithm auto or allreduce. --batch-size-per-rank is then only the largest piece that a rank
-    computes at once. With --pace own among fixed hosts, each rank takes whole batches of this size instead.
+    speeds with --algorithm auto or allreduce, or with --forecast. --batch-size-per-rank is then only the largest piece
+    that a rank computes at once. With --pace own among fixed hosts, each rank takes whole batches of this size instead.
     """
     schedule: Literal["constant", "step", "cosine", "inverse-sqrt"] = "cosine"
     """The learning-rate schedule after the warm-up. inverse-sqrt decays with the square root of the samples seen."""

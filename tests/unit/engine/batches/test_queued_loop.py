@@ -9,9 +9,9 @@ from slow_cases import slow
 from torch import nn
 from torch.utils.data import DataLoader
 
+from experiments.slow_links.host_network import SimulatedHosts
 from pushreduce import DistributedOptimizer
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.membership import host
 
 pytestmark = pytest.mark.filterwarnings(r"error::UserWarning:pushreduce\.engine\.(batches|guards.schedule).*")

@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch import nn
 
+from experiments.slow_links.host_network import SimulatedHosts
 from pushreduce import DistributedOptimizer, SharedBatchSampler
 from pushreduce.communication.interface.errors import JoinError
-from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.membership import host
 from pushreduce.engine.membership.recovery import transfers
 

@@ -10,9 +10,9 @@ import torch
 from small_loop import build
 from torch import nn
 
+from experiments.slow_links.host_network import SimulatedHosts
 from pushreduce import DistributedOptimizer, SharedBatchSampler
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.membership import host
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.settings.command_line import parse

@@ -7,10 +7,10 @@ import torch
 from slow_cases import slow
 from torch import nn
 
+from experiments.slow_links.host_network import SimulatedHosts
 from pushreduce import DistributedOptimizer, SharedBatchSampler
 from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.membership import host
 from pushreduce.training.settings.command_line import parse
 

@@ -10,9 +10,9 @@ import pytest
 import torch
 from live_oracle import Oracle
 
+from experiments.slow_links.host_network import SimulatedHosts
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.communication.interface.errors import JoinError
-from pushreduce.communication.simulated.host_network import SimulatedHosts
 from pushreduce.engine.join_facts import Data
 from pushreduce.engine.membership import members, rounds
 from pushreduce.engine.membership.recovery import transfers

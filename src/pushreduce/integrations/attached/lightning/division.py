@@ -20,7 +20,7 @@ from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.attached.lightning.package import Package
 from pushreduce.integrations.attached.lightning.records import Record, Recorder, is_empty
 from pushreduce.integrations.cutting.cut import Piece, weighing_gradients
-from pushreduce.integrations.cutting.logged_values import LoggedValues, Origin
+from pushreduce.integrations.cutting.logged_values import LoggedValues, MicroBatchId
 from pushreduce.integrations.cutting.rows import Layout
 from pushreduce.integrations.cutting.rule import CutRule
 from pushreduce.integrations.cutting.side_effects import SideEffects
@@ -171,7 +171,7 @@ class Division:
         # Hosts whose batches have just begun to differ may leave a micro-batch out, but its hooks need outputs.
         # The source reports that.
         stand_in = records[max(records)]
-        origins = [Origin(self._num_steps, number) for number in range(num_micro_batches)]
+        origins = [MicroBatchId(self._num_steps, number) for number in range(num_micro_batches)]
         present = [records.pop(each, stand_in) for each in origins]
         self._deliver_late(list(records.values()))
         return list(present)
@@ -189,7 +189,7 @@ class Division:
         if self._has_unmerged:
             self._deliver_late(list(self._merge().values()))
 
-    def _merge(self) -> dict[Origin, Record]:
+    def _merge(self) -> dict[MicroBatchId, Record]:
         self._has_unmerged = False
         return self._logged.merge()
 

@@ -1,0 +1,1 @@
+"""The experiments on a few hosts with slow links: `run`, `auto` and `join`."""

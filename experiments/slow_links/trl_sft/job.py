@@ -1,0 +1,127 @@
+"""The job's texts and commands, and the timing of one run."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import sys
+import tempfile
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from huggingface_hub import snapshot_download
+
+from experiments.harness import timing
+from experiments.harness.emulated_cluster import Emulated
+from experiments.slow_links.changing_hosts.train_hosts import TrainHosts
+from experiments.slow_links.task_suite import data
+from experiments.slow_links.unchanged_script.hosts import adapters_in, printed_speed_up
+
+NUM_STEPS = 40
+STEPS_PER_LOG = 5
+_ROWS = 2
+_NUM_MICRO_BATCHES = 8
+_MIN_WORDS = 20
+_LINK = "--rate 6mbit --delay 30"
+_TIMEOUT_SECONDS = 3600
+
+
+class Result(NamedTuple):
+    """One host's run. Its times count from the command."""
+
+    seconds: float
+    times: list[float]
+    """The times at which the `losses` were logged."""
+    losses: list[float]
+    adapters: torch.Tensor
+    printed_speed_up: float | None
+
+
+class Commands:
+    """Downloads the model, writes the texts into `folder`, and gives each system's commands."""
+
+    def __init__(self, folder: Path) -> None:
+        model = snapshot_download(
+            "HuggingFaceTB/SmolLM2-135M", allow_patterns=["*.json", "*.txt", "*.safetensors"]
+        )
+        rows = [json.dumps({"text": each}) for each in _paragraphs(NUM_STEPS * _ROWS * _NUM_MICRO_BATCHES)]
+        (folder / "train.jsonl").write_text("\n".join(rows))
+        self._options = (
+            f"--model_name_or_path {model} --dataset_name {folder} --output_dir out --use_peft "
+            "--lora_target_modules all-linear --lora_dropout 0 --learning_rate 1e-4 --warmup_steps 5 "
+            f"--num_train_epochs 1 --max_length 128 --per_device_train_batch_size {_ROWS} --use_cpu --bf16 false "
+            f"--gradient_checkpointing false --disable_tqdm true --logging_steps {STEPS_PER_LOG}"
+        )
+
+    def alone(self) -> str:
+        return f"trl sft {self._options} --gradient_accumulation_steps {_NUM_MICRO_BATCHES}"
+
+    def reshuffled(self) -> str:
+        return f"{self.alone()} --data_seed 1"
+
+    def under_run(self) -> list[str]:
+        return [f"{sys.executable} -m pushreduce run --hosts node0,node1 {self.alone()}"] * 2
+
+    def under_ddp(self) -> list[str]:
+        return [
+            f"env RANK={rank} WORLD_SIZE=2 LOCAL_RANK=0 LOCAL_WORLD_SIZE=1 MASTER_ADDR=node0 MASTER_PORT=29500 "
+            f"GLOO_SOCKET_IFNAME=eth0 {sys.executable} -m experiments.slow_links.trl_sft.under_ddp {self._options} "
+            f"--gradient_accumulation_steps {_NUM_MICRO_BATCHES // 2} --ddp_find_unused_parameters false "
+            "--ddp_broadcast_buffers false"
+            for rank in range(2)
+        ]
+
+
+def _paragraphs(count: int) -> list[str]:
+    """Returns different paragraphs of scikit-learn's documentation, at their natural lengths."""
+    pages = [each.read_text() for each in data.all_manual_pages()]
+    paragraphs = {" ".join(each.split()) for page in pages for each in page.split("\n\n")}
+    long_enough = sorted(each for each in paragraphs if len(each.split()) >= _MIN_WORDS)
+    return random.Random(0).sample(long_enough, count)
+
+
+class _HostsWithOneCore(TrainHosts):
+    """Hosts whose options are whole commands."""
+
+    def _command(self, host: int) -> list[str]:
+        core = sorted(os.sched_getaffinity(0))[host]
+        return ["taskset", "-c", str(core), *self._options[host].split()]
+
+
+def measure(commands: Sequence[str], *, is_one_job: bool) -> list[Result]:
+    """Runs one command on each of two hosts, and returns the result of each job."""
+    cluster = Emulated("sft")
+    hosts = _HostsWithOneCore(cluster, commands)
+
+    def seconds_to_exit(host: int) -> float:
+        hosts.processes[host].wait(_TIMEOUT_SECONDS)
+        return timing.now() - start
+
+    def result_of(host: int, seconds: float) -> Result:
+        lines = hosts.lines_of(host)
+        logs = {
+            at - start: float(found[1])
+            for at, line in lines
+            if (found := re.match(r"\{'loss': '?([\d.]+)", line))
+        }
+        adapters = adapters_in(cluster.disk(host))
+        return Result(seconds, list(logs), list(logs.values()), adapters, printed_speed_up(lines))
+
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(2) as pool:
+        try:
+            cluster.up("--hosts", "2", *_LINK.split(), "--private-disks", f"{folder}/disks")
+            start = timing.now()
+            hosts.start(0)
+            hosts.start(1)
+            seconds = list(pool.map(seconds_to_exit, range(2)))
+            hosts.finish(_TIMEOUT_SECONDS)
+            if is_one_job:
+                return [result_of(0, max(seconds))]
+            return [result_of(host, each) for host, each in enumerate(seconds)]
+        finally:
+            cluster.remove()
