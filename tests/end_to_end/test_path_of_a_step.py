@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 
 import pytest
 import tomllib
@@ -114,7 +115,9 @@ def files_of_tour(subject):
 )
 def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
-    command = launched(2, python("program.py", caller), launcher)
+    # A warm start has imported more than a run needs.
+    program = [sys.executable, "program.py", caller] if caller == "train" else python("program.py", caller)
+    command = launched(2, program, launcher)
     done = run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
     assert done.exit_code == 0, done.output
     entered = entered_in(tmp_path)

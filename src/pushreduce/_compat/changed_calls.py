@@ -167,7 +167,7 @@ The adapter receives the current function, followed by the arguments of the old 
 """
 
 INTERCEPTED_CALLS: dict[str, str] = {
-    "algorithms.families.weight_averaging:WeightAveraging.__init__": "streaming:init_weight_averaging",
+    "algorithms.families.weight_averaging:WeightAveraging.__init__": "streaming_arguments:init_weight_averaging",
     "algorithms.localsgd.algorithm:LocalSGD.__init__": "streaming:init_local_sgd",
     "engine.resuming.saved_state:load": "engine:load_state_dict",
     "engine.process:mean": "engine:mean",

@@ -11,5 +11,6 @@ from pushreduce.communication.runtime.health.shutdown import say
 
 def say_above_bars(message: str) -> None:
     """Prints a message on lines of its own, and draws the script's progress bars again below it."""
-    with tqdm.external_write_mode(file=sys.stderr):
+    # Creating tqdm's lock would fix the start method of multiprocessing, which the script may yet want to set.
+    with tqdm.external_write_mode(file=sys.stderr, nolock=True):
         say(message)

@@ -1,8 +1,7 @@
-"""Release 0.3.0 ran streaming Local SGD as a mode of `LocalSGD` and of `WeightAveraging`."""
+"""Release 0.3.0 ran streaming Local SGD as a mode of `LocalSGD`."""
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -33,23 +32,3 @@ def init_local_sgd(
     own = () if type(self) is LocalSGD else (type(self),)
     self.__class__ = type(type(self).__name__, (*own, FixedRounds, skipping), {})
     FixedRounds.__init__(self, model, optimizer, communicator, settings, **keywords)  # type: ignore[arg-type]
-
-
-def init_weight_averaging(
-    current: Callable[..., None],
-    self: WeightAveraging,
-    model: Any,
-    optimizer: Any,
-    communicator: Any,
-    *,
-    streams: bool = False,
-    offload: bool = False,
-    **keywords: Any,
-) -> None:
-    if streams or offload:
-        warnings.warn(
-            "WeightAveraging ignores streams and offload, so it keeps its messages and a residual beside the model: "
-            "remove those arguments, or build on algorithms/streaming to save that memory",
-            stacklevel=1,
-        )
-    current(self, model, optimizer, communicator, **keywords)

@@ -75,13 +75,15 @@ class DividedBatches:
         loss_divisor: int | None = None,
         weight: float = 1.0,
     ) -> None:
-        """Takes a step with this rank's part, which may have no samples. See `Worker.step` for the keywords.
+        """Takes a step with this rank's part. A rank without samples takes part in the step without a gradient.
 
         Args:
             shares: Each rank's share of the batch. By default, it is that of a typical batch.
+            loss_divisor: The number by which this rank's loss was divided, such as its tokens, if not its samples.
+            weight: The factor by which this rank's gradients are multiplied first.
         """
         algorithm = self.worker.algorithm
-        self.shares.continue_with(algorithm)
+        self.shares.continue_with(algorithm)  # `auto` may have replaced the algorithm since the last step.
         if algorithm.follows_shares:
             algorithm.weigh_by(shares or self.shares.recent_shares)
         self.worker.utilisation.batch_share = self.shares.recent_shares[self.ranks.rank]

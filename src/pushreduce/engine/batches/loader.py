@@ -174,9 +174,12 @@ def batch_size_of(loader: DataLoader[Any]) -> int:
         return size
 
     def first_batches() -> Iterator[Any]:
+        """Yields the sampler's first batches. As a generator, it draws nothing until it is iterated."""
         yield from islice(copy(sampler), _NUM_MEASURED_BATCHES)  # A sampler may count its iterations.
 
-    return max(map(len, Generators(loader).draw_all(first_batches(), 0)), default=0)
+    # All ranks draw with the same seed, and the script's random state is restored afterwards.
+    batches = Generators(loader).draw_all(first_batches(), seed=0)
+    return max(map(len, batches), default=0)
 
 
 def describe_data(loader: DataLoader[Any]) -> dict[str, str]:

@@ -190,6 +190,7 @@ class Division:
             self._deliver_late(list(self._merge().values()))
 
     def _merge(self) -> dict[MicroBatchId, Record]:
+        """Returns all ranks' records since the last merge, as one for each micro-batch. It is collective."""
         self._has_unmerged = False
         return self._logged.merge()
 
