@@ -181,8 +181,7 @@ parts_that_compute() {
   fi
   # The shorter part comes first, so that its failures show early.
   tests_in_one_process "$num_workers"
-  # These tests often wait for their commands, so one more worker keeps the cores busy.
-  [ "$extent" = fast ] || tests_of_commands "${PUSHREDUCE_TEST_WORKERS:-$((num_workers < max_workers ? num_workers + 1 : num_workers))}"
+  [ "$extent" = fast ] || tests_of_commands "$num_workers"
 }
 
 # These parts spend much of their time waiting for other ranks, slow links and time-outs. They run one at a time.
