@@ -32,6 +32,7 @@ def run_in_one_launch(programs: list[Path], folder: Path) -> str:
         launched(2, python("run_all.py", *map(str, programs))),
         cwd=folder,
         env={"PYTHONPATH": str(ROOT / "src"), "HF_HUB_OFFLINE": "1"},
+        timeout_seconds=280,
     )
     assert finished.exit_code == 0, finished.output
     for program in programs:

@@ -214,7 +214,7 @@ def test_a_script_that_resumes_goes_on_without_a_lost_host(hosts, monkeypatch): 
     first.wait_until(lambda: "you get nearly" in first.output, SECONDS)
     second.kill()
     (output,) = finish([first])
-    assert "torchrun on 1 rank" in output
+    assert "torchrun would train on 1 rank" in output
     assert torch.load(hosts.disk(0) / "rank0.pt")["variables"]["WORLD_SIZE"] == "1"
 
 

@@ -31,4 +31,4 @@ def test_a_host_sends_one_message_unless_it_cannot_share_memory(hosts, tmp_path,
     jobs = [hosts.start(host, "--processes", str(host + 1), str(script), shared_memory) for host in range(2)]
     outputs = finish(jobs)
     assert f"bytes per value: {by_rank}" in outputs[0]
-    assert ("docker run --shm-size" in outputs[0]) == (shared_memory == "/missing")
+    assert ("mount a tmpfs there" in outputs[0]) == (shared_memory == "/missing")

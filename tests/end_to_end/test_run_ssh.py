@@ -137,7 +137,9 @@ def test_a_dropped_connection_restarts_nothing_and_a_wiped_host_joins_again(term
     refusal.unlink()
     await_text(job, "working with 2 after 2 saves")
     terminal.hold.unlink()
-    assert "from b" in finish([job])[0].splitlines()[-1]
+    *_, about_results, last_line = finish([job])[0].splitlines()
+    assert "from b" in about_results
+    assert "the job has finished" in last_line
 
 
 @pytest.mark.slow

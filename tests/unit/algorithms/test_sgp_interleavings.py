@@ -20,7 +20,7 @@ from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
-pytestmark = pytest.mark.timeout(900)  # A hundred examples take a minute on an idle core.
+pytestmark = pytest.mark.timeout(900)  # The examples of --all take about a minute on a busy machine.
 
 DIMENSION = 3
 DIRECTED_EXPONENTIAL = ["exponential", "n-peer-exponential", "alternating-exponential"]
