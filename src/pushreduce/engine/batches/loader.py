@@ -53,8 +53,6 @@ class PreparedLoader(ABC):
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
         self._own_loader = changed(loader, **{name: self._indices})
         """The copy of the script's loader that takes its batches from `_indices`."""
-        if salt:
-            self._own_loader.worker_init_fn = partial(_start_process, salt, loader.worker_init_fn)
 
     @abstractmethod
     def __iter__(self) -> Iterator[Any]: ...
@@ -75,11 +73,19 @@ class PreparedLoader(ABC):
             super().__setattr__(name, value)
         else:
             setattr(self.original, name, value)
-            setattr(self._own_loader, name, value)
+            self._set_on_copy(name, value)
+
+    def _set_on_copy(self, name: str, value: object) -> None:
+        """Passes an attribute that the script has set after `prepare` on to the copy that loads the batches."""
+        setattr(self._own_loader, name, value)
 
     def _load(self, indices: Callable[[], Iterator[list[Any]]]) -> Iterator[Any]:
         """Starts to load the batches with these indices, in the way of the script's loader and with its processes."""
         self._salt_gpu()
+        if self._salt:
+            # The script may have replaced its own function since `prepare`.
+            init_of_script = self.original.worker_init_fn
+            self._own_loader.worker_init_fn = partial(_start_process, self._salt, init_of_script)
         if not self._salt or self.original.num_workers:
             self._indices.begin = indices
             return iter(self._own_loader)

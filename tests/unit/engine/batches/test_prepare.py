@@ -17,6 +17,7 @@ from torch.utils.data import (
     IterableDataset,
     RandomSampler,
     WeightedRandomSampler,
+    get_worker_info,
 )
 
 from pushreduce import DistributedOptimizer, DividedBatchSampler, mark_loss
@@ -355,6 +356,39 @@ def test_random_samples_differ_between_ranks_and_epochs(data, num_workers):
 
     run(loop, lambda: DataLoader(data(), 16, num_workers=num_workers))
     assert len(seen) >= 3 * 64 - 8  # Only the first batch shows that the samples are random.
+
+
+def test_a_worker_init_fn_that_is_set_after_prepare_leaves_each_rank_its_own_random_samples():
+    seen = set()
+
+    def loop(script):
+        script.loader.worker_init_fn = abs
+        for numbers in script.loader:
+            seen.update(numbers.tolist())
+            script.train([numbers % len(ROWS)])
+
+    run(loop, lambda: DataLoader(RandomItems(), 16, num_workers=1))
+    assert len(seen) == 64
+
+
+class ShiftableStream(IterableDataset):
+    shift = 0
+
+    def __iter__(self):
+        return ((row + self.shift) % len(ROWS) for row in ROWS)
+
+
+def shift_stream(_):
+    get_worker_info().dataset.shift = 5
+
+
+def test_a_stream_is_read_with_the_attributes_that_are_set_after_prepare():
+    def loop(script):
+        script.loader.worker_init_fn = shift_stream
+        script.loader.collate_fn = lambda rows: torch.tensor(rows) // 2
+        script.train()
+
+    assert_like_one_process(loop, lambda: DataLoader(ShiftableStream(), 16, num_workers=1))
 
 
 @pytest.mark.parametrize("num_steps", [12, 14])

@@ -19,6 +19,8 @@ from pushreduce.engine.membership.description import describe_sample, short_hash
 
 Stage = Callable[[Iterator[tuple[BatchPart, Any]]], Iterator[tuple[BatchPart, Any]]]
 """A trainer's wrapper around an iterator of parts, each of which comes with its loaded data."""
+_UNCOLLATED = {"collate_fn": list, "pin_memory": False}
+"""The attributes with which a loader yields each batch as a list of samples."""
 
 
 class DividedLoader(PreparedLoader):
@@ -82,11 +84,15 @@ class CollatingLoader(DividedLoader):
 
     def __init__(self, loader: DataLoader[Any], loop: DividedLoop) -> None:
         super().__init__(loader, loop)
-        self._of_samples: Any = changed(loader, collate_fn=list, pin_memory=False)
+        self._of_samples: Any = changed(loader, **_UNCOLLATED)
         """A copy of the script's loader that yields each batch as a list of samples."""
         if hasattr(self._of_samples, "state_dict") and hasattr(self._of_samples, "load_state_dict"):
             self.state_dict = self._of_samples.state_dict
             self.load_state_dict = self._of_samples.load_state_dict
+
+    def _set_on_copy(self, name: str, value: object) -> None:
+        if name not in _UNCOLLATED:  # `_collated` takes these from the script's loader.
+            setattr(self._of_samples, name, value)
 
     def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[BatchPart, Any]]:
         self._salt_gpu()
