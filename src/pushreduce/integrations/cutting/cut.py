@@ -113,8 +113,10 @@ def weighing_gradients(model: nn.Module, weight: float) -> Iterator[None]:
             yield
         return
     _scale_gradients(parameters, 1 / weight)
-    yield
-    _scale_gradients(parameters, weight)
+    try:
+        yield
+    finally:  # A script may catch the error, and keep its earlier gradients.
+        _scale_gradients(parameters, weight)
 
 
 @torch.no_grad()

@@ -183,6 +183,14 @@ def test_the_weighted_pieces_of_a_step_have_its_gradient(inputs):
     torch.testing.assert_close(model.weight.grad, expected)
 
 
+def test_a_pass_that_fails_leaves_the_earlier_gradients_as_they_were():
+    model = nn.Linear(1, 1)
+    model(torch.ones(1)).backward()
+    with pytest.raises(torch.OutOfMemoryError), weighing_gradients(model, 0.25):
+        raise torch.OutOfMemoryError
+    assert model.weight.grad.item() == 1
+
+
 def test_a_weak_term_counts_if_it_has_parameters_of_its_own(inputs):
     class Model(nn.ModuleList):
         def forward(self, features):
