@@ -11,6 +11,7 @@ import sysconfig
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -165,7 +166,8 @@ def command_of(words: Sequence[str]) -> list[str]:
 def visible_gpus() -> list[str]:
     """Returns the values of CUDA_VISIBLE_DEVICES that each select one GPU. Asking torch would take seconds."""
     if (given := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
-        return [each for each in given.replace(",", " ").split() if not each.startswith("-")]
+        # CUDA ignores a negative number and all that follow it.
+        return list(takewhile(lambda each: not each.startswith("-"), given.replace(",", " ").split()))
     if shutil.which("nvidia-smi") is None:
         return []
     try:
