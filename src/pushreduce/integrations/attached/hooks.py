@@ -132,6 +132,7 @@ class _LoneTraining:
         """Checks before any optimizer's step that a `DistributedOptimizer` is open.
 
         If none is, the script is ended. It gets only a warning if it has trained with the other hosts before.
+        `pushreduce train` needs none.
         """
         if client().rendezvous is None:
             _refuse()

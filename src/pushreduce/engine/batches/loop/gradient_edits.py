@@ -26,7 +26,10 @@ class GradientEdits:
         """The binary logarithm of the factor by which the script is expected to scale its gradients."""
 
     def after_pass(self, step: int) -> None:
-        """Records the gradients' norms after a backward pass of the steps 0, 1, 3, 7, 15 and so on."""
+        """Records the gradients' norms after a backward pass of the steps 0, 1, 3, 7, 15 and so on.
+
+        It records none under local steps, whose replicas differ.
+        """
         self._has_called = False
         is_checked = (step + 1).bit_count() == 1  # The check waits for a GPU, so it gets rarer.
         self._norms = (
