@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce.cluster.ssh import copying, ledger
+from pushreduce.cluster.ssh import copying, ledger, selection
 from pushreduce.cluster.ssh.copying import Download, Upload
 from pushreduce.cluster.ssh.display import Display
-from pushreduce.cluster.ssh.helper.files import stamps_below
+from pushreduce.cluster.ssh.helper.files import stamp_of, stamps_below
 from pushreduce.cluster.ssh.host import Host
 from pushreduce.cluster.ssh.selection import IGNORE_FILE, Selection, may_be_result
 from pushreduce.cluster.ssh.targets import parse_targets
@@ -93,6 +93,31 @@ def test_only_changes_travel_and_deletions_follow(host):
     assert copy(host) == {"edited", "spoilt", "becomes_folder/x"}
     assert not (THERE / "out").exists()
     assert copy(host) == set()
+
+
+def test_a_link_that_leads_to_another_file_of_the_same_size_and_time_is_a_change(host, tmp_path, monkeypatch):
+    def without_time(path):
+        return stamp_of(path) and stamp_of(path)._replace(changed_ns=0)
+
+    monkeypatch.setattr(selection, "stamp_of", without_time)
+    write({"a/rate": "1e-3", "b/rate": "1e-4"}, tmp_path)
+    Path("current").symlink_to("../a")
+    copy(host)
+    Path("current").unlink()
+    Path("current").symlink_to("../b")
+    copy(host)
+    assert (THERE / "current/rate").read_text() == "1e-4"
+
+
+def test_nothing_is_written_or_deleted_through_a_link_that_leads_out_of_the_hosts_folder(host, tmp_path):
+    write({"data/edited": "mine", "data/deleted": "mine"})
+    copy(host)
+    write({"edited": "theirs", "deleted": "theirs"}, shared := tmp_path / "shared")
+    shutil.rmtree(THERE / "data")
+    (THERE / "data").symlink_to(shared)
+    os.remove("data/deleted")
+    assert copy(host) == {"data/edited"}
+    assert [(shared / each).read_text() for each in ("edited", "deleted")] == ["theirs", "theirs"]
 
 
 def test_a_large_copy_is_refused_with_its_largest_entries(host):

@@ -28,6 +28,8 @@ class Stamp(NamedTuple):
     size: int
     changed_ns: int
     """The time of the inode's last change. Unlike that of modification, no program can set it back."""
+    inode: int = 0
+    """The inode's number. Files that were written together can have equal times, and a link may lead to either."""
 
 
 def stamp_of(path: Path) -> Stamp | None:
@@ -38,7 +40,7 @@ def stamp_of(path: Path) -> Stamp | None:
         if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
             return None
         raise
-    return Stamp(facts.st_size, facts.st_ctime_ns) if stat.S_ISREG(facts.st_mode) else None
+    return Stamp(facts.st_size, facts.st_ctime_ns, facts.st_ino) if stat.S_ISREG(facts.st_mode) else None
 
 
 def is_environment_or_cache(folder: Path) -> bool:
@@ -65,6 +67,11 @@ def digest_of(path: Path) -> str:
         while chunk := file.read(_CHUNK_BYTES):
             digest.update(chunk)
     return digest.hexdigest()
+
+
+def is_inside(path: Path, root: Path) -> bool:
+    """Returns whether a path is still below `root`, or is `root` itself, after all links have been followed."""
+    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(root))
 
 
 def remove(path: Path) -> None:

@@ -13,6 +13,7 @@ from pushreduce.cluster.ssh.helper.agent_process import AgentProcess
 from pushreduce.cluster.ssh.helper.files import (
     Stamp,
     digest_of,
+    is_inside,
     receive,
     remove,
     send,
@@ -68,14 +69,18 @@ class Helper:
         return [digest_of(self._folder / part / each) for each in paths]
 
     def remove(self, part: str, paths: list[str]) -> None:
-        for each in paths:
-            remove(self._folder / part / each)
+        """Removes files and folders, except those that a link has led out of the part."""
+        root = self._folder / part
+        for path in (root / each for each in paths):
+            if is_inside(path.parent, root):
+                remove(path)
 
     def store(self, part: str, folders: list[str], paths: list[str]) -> list[Stamp | None]:
         """Creates the folders and the files that follow the request, and returns the files' stamps."""
         root = self._folder / part
         for folder in (root / each for each in ["", *folders]):
-            if not folder.is_dir():
+            # A link that leads out is replaced, because its target is not ours to write to.
+            if not (folder.is_dir() and is_inside(folder, root)):
                 remove(folder)
                 folder.mkdir(parents=True)
         for path in (root / each for each in paths):
