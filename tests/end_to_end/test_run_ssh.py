@@ -147,6 +147,10 @@ def test_the_hosts_save_and_stop_without_their_terminal(terminal):
     os.kill(terminal.start_held(lease_seconds=10).pid, signal.SIGKILL)
     terminal.await_idle_hosts()
     assert all(any(terminal.copy_on(each).glob(".pushreduce/*/num_saves")) for each in "ab")
+    (terminal.copy_on("a") / "checkpoint").write_bytes(bytes(100_000))
+    terminal.hold.unlink()
+    hosts, *script = terminal.held()
+    assert "working with 2 after 1 saves" in terminal.run(hosts, "--max-copy-gb", "0.00005", *script)
 
 
 @pytest.mark.slow

@@ -103,6 +103,11 @@ class Download:
         pair = self._host.record.equal_files.get(name)
         return not os.path.lexists(name) or (pair is not None and pair.here == stamp_of(Path(name)))
 
+    def differing(self, names: Sequence[str]) -> list[str]:
+        """Returns those of the files that are missing here, or have another content."""
+        here = {name: stamp for name in names if (stamp := stamp_of(Path(name)))}
+        return _differing(self._host, names, here, self.stamps)
+
     def fetch(self, names: Sequence[str], display: Display) -> dict[str, Path]:
         """Copies some of the files into the working directory.
 
@@ -111,8 +116,7 @@ class Download:
         """
         host = self._host
         equal_files = host.record.equal_files
-        here = {name: stamp for name in names if (stamp := stamp_of(Path(name)))}
-        wanted = _differing(host, names, here, self.stamps)
+        wanted = self.differing(names)
         count_bytes = display.progress(host.label, "fetching", sum(self.stamps[each].size for each in wanted))
         set_aside = {}
 

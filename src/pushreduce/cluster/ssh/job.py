@@ -80,8 +80,7 @@ class _Job:
         self._command = command
         self._command_id = digest(ascii([command.words, command.seed]).encode())
         self._variables = variables
-        # A job's own checkpoints must not keep it from resuming.
-        self._max_copy_bytes = math.inf if ledger.stopped_command_id == self._command_id else max_copy_bytes
+        self._max_copy_bytes = max_copy_bytes
         self._selection = Selection()
         self._display = Display([each.label for each in hosts])
         self._results = Results(
@@ -94,6 +93,8 @@ class _Job:
         with self._display.showing_hosts():
             on_all(self._hosts, self._stop_earlier_agent)
             self._results.fetch_of_earlier_starts()
+            if self._ledger.stopped_command_id == self._command_id:
+                self._max_copy_bytes = math.inf  # A job's own checkpoints must not keep it from resuming.
             listing = self._selection.listing() if self._remote else Listing()
             self._warn_of_absolute_paths()
             self._prepare(self._remote, listing)
@@ -205,7 +206,7 @@ class _Job:
 
     def _end_after_signal(self, number: int) -> int:
         """Says whether a job that a signal has stopped resumes, and returns the exit code."""
-        if any(each.report.can_resume and each.report.num_rounds for each in self._hosts):
+        if outcome.can_resume([each.report for each in self._hosts]):
             self._ledger.stopped_command_id = self._command_id
             self._ledger.save()
             self._display.say("stopped. The same command resumes")

@@ -64,7 +64,7 @@ class Ledger(msgspec.Struct):
     """The jobs that have not finished, by the IDs of their commands."""
     last_start: Start | None = None
     stopped_command_id: str = ""
-    """The command of the last start, if the user has been told that it resumes."""
+    """The command of the last start, if it has stopped and can resume."""
 
     def folder_on(self, target: Target) -> str:
         if target.is_local:

@@ -19,14 +19,24 @@ def has_failed(reports: Sequence[Report]) -> bool:
     return any(each.phase == "failed" or (each.error and not has_begun) for each in reports)
 
 
+def can_resume(reports: Sequence[Report]) -> bool:
+    """Returns whether the same command would continue a job that has stopped."""
+    return any(each.can_resume and each.num_rounds for each in reports)
+
+
+def latest_first(hosts: Sequence[Host]) -> list[Host]:
+    """Returns the hosts sorted by the last round in which they took part, from the latest to the earliest."""
+    return sorted(hosts, key=lambda each: -each.report.num_rounds)
+
+
 def host_with_results(hosts: Sequence[Host]) -> Host:
     """Returns the host whose files are the job's results.
 
     That is the one with rank 0, since some scripts save there alone. Several may have had that rank in turn, or at the
     same time during a partition.
     """
-    latest_first = sorted(hosts, key=lambda each: -each.report.num_rounds)
-    with_rank_0 = [each for each in latest_first if each.report.is_first and each.report.num_rounds]
+    hosts = latest_first(hosts)
+    with_rank_0 = [each for each in hosts if each.report.is_first and each.report.num_rounds]
     if finished := [each for each in with_rank_0 if has_finished(each.report)]:
         return min(finished, key=lambda each: each.report.is_apart)
-    return (with_rank_0 or latest_first)[0]
+    return (with_rank_0 or hosts)[0]

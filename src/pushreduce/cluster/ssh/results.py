@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from pushreduce.cluster.ssh import outcome
 from pushreduce.cluster.ssh.connection import HostError, UnreachableError
@@ -48,9 +48,14 @@ class Results:
         was_finished = False
         for start in dict.fromkeys(each.record.unfetched for each in self._hosts if each.record.unfetched):
             hosts = [each for each in self._hosts if each.report.start_id == start.start_id]
-            if hosts:
-                self._fetch_from(hosts, start)
-                was_finished |= outcome.has_finished(outcome.host_with_results(hosts).report)
+            if not any(each.record.unfetched == start for each in hosts):
+                continue
+            self._fetch_from(hosts, start)
+            if outcome.has_finished(outcome.host_with_results(hosts).report):
+                was_finished = True
+            elif outcome.can_resume([each.report for each in hosts]):
+                self._ledger.stopped_command_id = start.command_id
+                self._ledger.save()
         listed_folders = [self._ledger.folder_on(each.target) for each in self._hosts]
         for folder, record in self._ledger.records.items():
             if (
@@ -63,7 +68,7 @@ class Results:
                 )
         if was_finished:
             raise UsageError(
-                "nothing was started, because the last job had finished unseen, and its results are here now: to "
+                "nothing was started, because the last job had finished, and its remaining results are here now: to "
                 "train again, repeat the command"
             )
 
@@ -96,23 +101,23 @@ class Results:
             self._fetch_from(self._hosts, start)
 
     def _fetch_from(self, hosts: Sequence[Host], start: Start) -> None:
+        """Fetches the results that a start has left on these hosts, and notes which hosts are done with."""
         source = outcome.host_with_results(hosts)
         if not source.is_connected:
             raise HostError(f"{source.label} does not answer")
         remote = [each for each in hosts if not each.target.is_local]
         downloads = {each: Download(each) for each in remote if each.is_connected}
         is_finished = outcome.has_finished(source.report)
-        if of_source := downloads.get(source):
+        if source in downloads and source.record.unfetched == start:
+            of_source = downloads[source]
             self._copy(source, of_source, list(of_source.stamps))
             if is_finished and not of_source.stamps:
                 self._display.say(
                     f"warning: the script has written no file in its working directory on {source.label}, so nothing "
                     "was fetched. Files at other paths stay there"
                 )
-        for host, download in downloads.items():
-            if self._has_files_by_rank and host is not source:
-                # A file that only this rank has rewritten is still here in the form in which it was copied.
-                self._copy(host, download, [each for each in download.stamps if download.may_replace(each)])
+        if self._has_files_by_rank:
+            self._copy_of_other_ranks(source, downloads, start)
         self._mirror_results(remote, list(downloads.values()))
         if is_finished:
             self._ledger.job_ids.pop(start.command_id, None)
@@ -121,7 +126,44 @@ class Results:
         for record in records:
             if record.unfetched == start:
                 record.unfetched = None
+        for host in remote:
+            if self._has_files_by_rank and host not in downloads:
+                host.record.unfetched = start
+                self._display.say(
+                    f"warning: {host.label} does not answer, so the files of its ranks are missing or old here. The "
+                    "same command fetches them"
+                )
         self._ledger.save()
+
+    def _copy_of_other_ranks(self, source: Host, downloads: Mapping[Host, Download], start: Start) -> None:
+        """Fetches the files that rank 0's host has not written.
+
+        If several hosts have written a file, it comes from the one that was in the job last.
+        """
+        taken = set(downloads[source].stamps) if source in downloads else set()
+        for host in outcome.latest_first([each for each in downloads if each is not source]):
+            download = downloads[host]
+            names = [each for each in download.stamps if each not in taken]
+            taken.update(names)
+            if host.record.unfetched != start:
+                continue
+            if source.target.is_local:
+                names = self._without_files_of_localhost(host, download, names)
+            self._copy(host, download, names)
+
+    def _without_files_of_localhost(self, host: Host, download: Download, names: Sequence[str]) -> list[str]:
+        """Returns `names` without the files that rank 0 may have written here, and warns about those that differ.
+
+        Rank 0's writes cannot be told from the user's edits, and a second copy of each checkpoint would be a waste.
+        """
+        kept = {each for each in download.differing(names) if not download.may_replace(each)}
+        if kept:
+            sizes = {each: download.stamps[each].size for each in kept}
+            self._display.say(
+                f"warning: {host.label} has written other versions of {largest_entries(sizes)} than those here. They "
+                f"stay in {host.facts.folder}/{WORK} until the next start"
+            )
+        return [each for each in names if each not in kept]
 
     def _copy(self, host: Host, download: Download, names: Sequence[str]) -> None:
         if not names:

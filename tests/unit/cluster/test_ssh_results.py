@@ -1,0 +1,109 @@
+"""Which host's files `run --ssh --ddp` fetches, with real helpers on this machine."""
+
+from pathlib import Path
+
+import pytest
+
+from pushreduce.cluster.ssh import ledger
+from pushreduce.cluster.ssh.copying import Upload
+from pushreduce.cluster.ssh.display import Display
+from pushreduce.cluster.ssh.host import Host
+from pushreduce.cluster.ssh.messages import Report
+from pushreduce.cluster.ssh.results import Results
+from pushreduce.cluster.ssh.selection import IGNORE_FILE, Selection
+from pushreduce.cluster.ssh.targets import parse_targets
+from pushreduce.communication.interface.errors import UsageError
+
+SSH = """#!/bin/sh
+[ "$1" != -G ] || exec echo hostname 127.0.0.1
+while [ $# -gt 2 ]; do shift; done
+HOME="$(dirname "$0")" SSH_CONNECTION="127.0.0.1 1 127.0.0.1 22" exec sh -c "exec $2"
+"""
+
+
+class FinishedJob:
+    """A job whose first host has had rank 0. A test writes its files."""
+
+    def __init__(self, hosts, opened):
+        self.hosts = hosts
+        display = Display([each.label for each in hosts])
+        for host in hosts:
+            host.connect()
+            if not host.target.is_local:
+                Upload(host, Selection(), Selection().listing()).send(display)
+        self.start = opened.begin("command", [each.record for each in hosts])
+        for host in hosts:
+            host.report = Report(self.start.start_id, "finished", is_first=host is hosts[0], num_rounds=2)
+        self.results = Results(hosts, opened, Selection(), display, has_files_by_rank=True)
+
+    def write(self, index, texts):
+        host = self.hosts[index]
+        for name, text in texts.items():
+            Path("" if host.target.is_local else f"{host.facts.folder}/work", name).write_text(text)
+
+
+@pytest.fixture
+def job_on(tmp_path, monkeypatch):
+    (tmp_path / "ssh").write_text(SSH)
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    (tmp_path / "here").mkdir()
+    monkeypatch.chdir(tmp_path / "here")
+    hosts = []
+
+    def job_on(entries):
+        hosts.extend(Host(each, opened, tmp_path / each.label) for each in parse_targets(entries))
+        return FinishedJob(hosts, opened)
+
+    with ledger.opened() as opened:
+        yield job_on
+        for host in hosts:
+            host.connection.close()
+
+
+def texts_here():
+    return {each.name: each.read_text() for each in Path().glob("*.pt*")}
+
+
+def test_a_file_comes_from_rank_0_or_else_from_the_host_that_was_in_the_job_last(job_on):
+    job = job_on("a,lost,c")
+    job.hosts[1].report = Report(job.start.start_id, num_rounds=1)
+    job.write(0, {"all.pt": "a"})
+    job.write(1, {"all.pt": "lost", "rank1.pt": "lost"})
+    job.write(2, {"all.pt": "c", "rank1.pt": "c"})
+    assert job.results.fetch(job.start)
+    assert texts_here() == {"all.pt": "a", "rank1.pt": "c"}
+
+
+def test_another_ranks_file_is_put_beside_one_that_its_host_has_never_had(job_on, capfd):
+    Path(IGNORE_FILE).write_text("*.pt")
+    Path("rank1.pt").write_text("old")
+    job = job_on("a,b")
+    job.write(1, {"rank1.pt": "new"})
+    job.results.fetch(job.start)
+    assert texts_here() == {"rank1.pt": "old", "rank1.pt.from-b": "new"}
+    assert "the job's result is rank1.pt.from-b" in capfd.readouterr().err
+
+
+def test_a_file_that_differs_from_that_of_localhost_is_named(job_on, capfd):
+    job = job_on("localhost,b")
+    job.write(0, {"equal.pt": "1", "other.pt": "0"})
+    job.write(1, {"equal.pt": "1", "other.pt": "1", "rank1.pt": "1"})
+    job.results.fetch(job.start)
+    assert texts_here() == {"equal.pt": "1", "other.pt": "0", "rank1.pt": "1"}
+    assert "b has written other versions of other.pt (1 byte) than" in capfd.readouterr().err
+
+
+def test_the_files_of_a_host_that_did_not_answer_come_with_the_next_start(job_on, capfd):
+    job = job_on("a,b")
+    job.write(0, {"rank0.pt": "a", "all.pt": "a"})
+    job.write(1, {"rank1.pt": "b", "all.pt": "b"})
+    job.hosts[1].is_connected = False
+    job.results.fetch(job.start)
+    assert "warning: b does not answer" in capfd.readouterr().err
+    Path("rank0.pt").write_text("edited")
+    job.hosts[1].is_connected = True
+    with pytest.raises(UsageError, match="remaining results are here now"):
+        job.results.fetch_of_earlier_starts()
+    assert texts_here() == {"rank0.pt": "edited", "all.pt": "a", "rank1.pt": "b"}
+    assert not any(each.record.unfetched for each in job.hosts)
