@@ -391,6 +391,15 @@ def test_a_stream_is_read_with_the_attributes_that_are_set_after_prepare():
     assert_like_one_process(loop, lambda: DataLoader(ShiftableStream(), 16, num_workers=1))
 
 
+def test_a_stream_whose_ranks_set_different_num_workers_after_prepare_is_refused():
+    def loop(script):
+        script.loader.num_workers = 1 + script.rank
+        script.train()
+
+    with pytest.raises(UsageError, match="the same num_workers"):
+        run(loop, lambda: DataLoader(ShiftableStream(), 16, num_workers=1))
+
+
 @pytest.mark.parametrize("num_steps", [12, 14])
 def test_a_rank_whose_own_count_of_steps_lags_ends_with_the_same_weights(num_steps):
     def loop(script):

@@ -107,7 +107,8 @@ class CollatingLoader(DividedLoader):
         checksum = ""
         is_pinned = self.original.pin_memory and torch.cuda.is_available()
         for index, samples in enumerate(batches):
-            checksum = checksum or describe_sample(samples[0])
+            # The number of processes decides the later batches, and the script may have set it since `prepare`.
+            checksum = checksum or f"{describe_sample(samples[0])} {self.original.num_workers}"
             part, own = self.loop.cut(iteration, index, samples, checksum)
             batch = self.original.collate_fn(own)
             yield part, torch_private.pin_batch(batch) if is_pinned else batch

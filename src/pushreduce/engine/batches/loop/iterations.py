@@ -292,7 +292,8 @@ class Iterations:
         if are_level and len({each.checksum for each in told}) > 1:
             raise UsageError(
                 "the ranks' loaders draw different batches: give every rank the loader of one machine, with all the "
-                "data and without sharding, and seed any generator of its own alike on all ranks"
+                "data and without sharding, and seed any generator of its own alike on all ranks. A stream also needs "
+                "the same num_workers on all ranks"
             )
         if not self._has_loader:
             epoch.counts_batches = are_level and len(told) == self._ranks.size
