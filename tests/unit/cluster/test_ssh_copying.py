@@ -120,6 +120,26 @@ def test_nothing_is_written_or_deleted_through_a_link_that_leads_out_of_the_host
     assert [(shared / each).read_text() for each in ("edited", "deleted")] == ["theirs", "theirs"]
 
 
+def test_a_whole_part_can_be_removed(host):
+    write({"module_of_an_earlier_version.py": ""}, THERE)
+    host.connection.ask("remove", "work", ["."])
+    assert not THERE.exists()
+
+
+def test_new_inode_numbers_make_no_file_a_result_or_an_edit(host):
+    write({"model": "old", "script": "old"})
+    copy(host)
+    record = host.record
+    record.before_start = {name: stamp._replace(inode=1) for name, stamp in record.before_start.items()}
+    pair = record.equal_files["model"]
+    record.equal_files["model"] = pair._replace(here=pair.here._replace(inode=1))
+    write({"model": "result"}, THERE)
+    download = Download(host)
+    assert list(download.stamps) == ["model"]
+    download.fetch(["model"], DISPLAY)
+    assert Path("model").read_text() == "result"
+
+
 def test_a_large_copy_is_refused_with_its_largest_entries(host):
     write({"data/a": "1" * 2000, "data/b": "1" * 2000, "small": "1"})
     with pytest.raises(UsageError, match=r"above all data/ \(4.0 kB\) and small"):

@@ -95,13 +95,16 @@ class Download:
         self.stamps = {
             name: stamp
             for name, stamp in _stamps_on(host).items()
-            if stamp != before.get(name) and may_be_result(name)
+            if not stamp.is_unchanged_since(before.get(name)) and may_be_result(name)
         }
 
     def may_replace(self, name: str) -> bool:
         """Returns whether a result's place here is free, or has a file that the host has had in its present form."""
+        if not os.path.lexists(name):
+            return True
         pair = self._host.record.equal_files.get(name)
-        return not os.path.lexists(name) or (pair is not None and pair.here == stamp_of(Path(name)))
+        stamp = stamp_of(Path(name))
+        return pair is not None and stamp is not None and stamp.is_unchanged_since(pair.here)
 
     def differing(self, names: Sequence[str]) -> list[str]:
         """Returns those of the files that are missing here, or have another content."""

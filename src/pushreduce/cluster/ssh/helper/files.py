@@ -31,6 +31,10 @@ class Stamp(NamedTuple):
     inode: int = 0
     """The inode's number. Files that were written together can have equal times, and a link may lead to either."""
 
+    def is_unchanged_since(self, earlier: Stamp | None) -> bool:
+        """Returns whether the size and the time are as they were. Some file systems renumber their inodes."""
+        return earlier is not None and (self.size, self.changed_ns) == (earlier.size, earlier.changed_ns)
+
 
 def stamp_of(path: Path) -> Stamp | None:
     """Returns the stamp of a regular file or a link to one, and None for anything else."""

@@ -72,7 +72,7 @@ class Helper:
         """Removes files and folders, except those that a link has led out of the part."""
         root = self._folder / part
         for path in (root / each for each in paths):
-            if is_inside(path.parent, root):
+            if path == root or is_inside(path.parent, root):
                 remove(path)
 
     def store(self, part: str, folders: list[str], paths: list[str]) -> list[Stamp | None]:
