@@ -26,15 +26,16 @@ class FinishedJob:
 
     def __init__(self, hosts, opened):
         self.hosts = hosts
+        self.ledger = opened
         display = Display([each.label for each in hosts])
         for host in hosts:
             host.connect()
             if not host.target.is_local:
                 Upload(host, Selection(), Selection().listing()).send(display)
-        self.start = opened.begin("command", [each.record for each in hosts])
+        self.start = opened.begin("command", [each.record for each in hosts], has_files_by_rank=True)
         for host in hosts:
             host.report = Report(self.start.start_id, "finished", is_first=host is hosts[0], num_rounds=2)
-        self.results = Results(hosts, opened, Selection(), display, has_files_by_rank=True)
+        self.results = Results(hosts, opened, Selection(), display)
 
     def write(self, index, texts):
         host = self.hosts[index]
@@ -65,7 +66,7 @@ def texts_here():
     return {each.name: each.read_text() for each in Path().glob("*.pt*")}
 
 
-def test_a_file_comes_from_rank_0_or_else_from_the_host_that_was_in_the_job_last(job_on):
+def test_a_file_comes_from_rank_0_or_else_from_the_host_that_was_in_the_job_last(job_on, capfd):
     job = job_on("a,lost,c")
     job.hosts[1].report = Report(job.start.start_id, num_rounds=1)
     job.write(0, {"all.pt": "a"})
@@ -73,6 +74,7 @@ def test_a_file_comes_from_rank_0_or_else_from_the_host_that_was_in_the_job_last
     job.write(2, {"all.pt": "c", "rank1.pt": "c"})
     assert job.results.fetch(job.start)
     assert texts_here() == {"all.pt": "a", "rank1.pt": "c"}
+    assert "c has other versions of all.pt (1 byte) in" in capfd.readouterr().err
 
 
 def test_another_ranks_file_is_put_beside_one_that_its_host_has_never_had(job_on, capfd):
@@ -91,7 +93,7 @@ def test_a_file_that_differs_from_that_of_localhost_is_named(job_on, capfd):
     job.write(1, {"equal.pt": "1", "other.pt": "1", "rank1.pt": "1"})
     job.results.fetch(job.start)
     assert texts_here() == {"equal.pt": "1", "other.pt": "0", "rank1.pt": "1"}
-    assert "b has written other versions of other.pt (1 byte) than" in capfd.readouterr().err
+    assert "b has other versions of other.pt (1 byte) in" in capfd.readouterr().err
 
 
 def test_the_files_of_a_host_that_did_not_answer_come_with_the_next_start(job_on, capfd):
@@ -106,4 +108,18 @@ def test_the_files_of_a_host_that_did_not_answer_come_with_the_next_start(job_on
     with pytest.raises(UsageError, match="remaining results are here now"):
         job.results.fetch_of_earlier_starts()
     assert texts_here() == {"rank0.pt": "edited", "all.pt": "a", "rank1.pt": "b"}
-    assert not any(each.record.unfetched for each in job.hosts)
+    job.results.fetch_of_earlier_starts()
+
+
+def test_the_files_of_an_absent_host_are_given_up_after_a_warning_and_a_start_without_it(job_on, capfd):
+    job = job_on("a,b")
+    first, absent = job.hosts
+    job.write(1, {"rank1.pt": "b"})
+    absent.is_connected = False
+    job.results.fetch(job.start)
+    Results([first], job.ledger, Selection(), Display(["a"])).fetch_of_earlier_starts()
+    assert "on a host that is not listed" in capfd.readouterr().err
+    job.ledger.begin("command", [first.record], has_files_by_rank=True)
+    absent.is_connected = True
+    job.results.fetch_of_earlier_starts()
+    assert texts_here() == {}

@@ -83,9 +83,7 @@ class _Job:
         self._max_copy_bytes = max_copy_bytes
         self._selection = Selection()
         self._display = Display([each.label for each in hosts])
-        self._results = Results(
-            hosts, ledger, self._selection, self._display, has_files_by_rank=command.is_ddp
-        )
+        self._results = Results(hosts, ledger, self._selection, self._display)
 
     def run(self) -> int:
         if not self._connect():
@@ -166,7 +164,8 @@ class _Job:
     # -- training and the end --------------------------------------------------------------------------------------
 
     def _train(self, routes: Routes, listing: Listing) -> int:
-        start = self._ledger.begin(self._command_id, [each.record for each in self._hosts])
+        records = [each.record for each in self._hosts]
+        start = self._ledger.begin(self._command_id, records, has_files_by_rank=self._command.is_ddp)
 
         def prepare_again(host: Host) -> None:
             # With a file that has been edited since, the host would train something else than the others.

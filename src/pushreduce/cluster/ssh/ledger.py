@@ -37,6 +37,8 @@ class Start(msgspec.Struct, frozen=True):
 
     start_id: str
     command_id: str
+    has_files_by_rank: bool = False
+    """Whether the script knows its rank, so that other hosts may have files that the first lacks."""
 
 
 class Record(msgspec.Struct):
@@ -49,6 +51,8 @@ class Record(msgspec.Struct):
     """The host's files before the last start. Those that have changed since are results."""
     unfetched: Start | None = None
     """The start whose results may still be on this host alone."""
+    fetched_without_it: set[str] | None = None
+    """The last start's results on the other hosts, if this one was absent. Its own are still to be fetched."""
 
 
 class Ledger(msgspec.Struct):
@@ -75,11 +79,13 @@ class Ledger(msgspec.Struct):
     def record_of(self, target: Target) -> Record:
         return self.records.setdefault(self.folder_on(target), Record())
 
-    def begin(self, command_id: str, records: Iterable[Record]) -> Start:
+    def begin(self, command_id: str, records: Iterable[Record], *, has_files_by_rank: bool) -> Start:
         """Notes that the agents of some hosts are about to start."""
-        self.last_start = Start(secrets.token_hex(8), command_id)
+        self.last_start = Start(secrets.token_hex(8), command_id, has_files_by_rank)
         self.stopped_command_id = ""
         self.job_ids.setdefault(command_id, secrets.token_hex(8))
+        for each in self.records.values():
+            each.fetched_without_it = None  # Its files would be older than this start's.
         for each in records:
             each.unfetched = self.last_start
         self.save()

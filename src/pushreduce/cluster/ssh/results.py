@@ -18,26 +18,13 @@ from pushreduce.communication.interface.errors import UsageError
 
 
 class Results:
-    """The results on the listed hosts, whose agents have ended.
+    """The results on the listed hosts, whose agents have ended."""
 
-    Args:
-        has_files_by_rank: Whether the script knows its rank, so that other hosts may have files that the first lacks.
-    """
-
-    def __init__(
-        self,
-        hosts: Sequence[Host],
-        ledger: Ledger,
-        selection: Selection,
-        display: Display,
-        *,
-        has_files_by_rank: bool,
-    ) -> None:
+    def __init__(self, hosts: Sequence[Host], ledger: Ledger, selection: Selection, display: Display) -> None:
         self._hosts = hosts
         self._ledger = ledger
         self._selection = selection
         self._display = display
-        self._has_files_by_rank = has_files_by_rank
 
     def fetch_of_earlier_starts(self) -> None:
         """Fetches what has been left on the hosts, before a new copy could replace it.
@@ -45,24 +32,25 @@ class Results:
         Raises:
             UsageError: if that is a finished job. Only the user knows whether they have come for it or for a new one.
         """
-        was_finished = False
+        last_start = self._ledger.last_start
+        if last_start is None:
+            return
+        has_fetched_rest = self._fetch_from_absentees(last_start)
+        was_finished = has_fetched_rest and last_start.command_id not in self._ledger.job_ids
         for start in dict.fromkeys(each.record.unfetched for each in self._hosts if each.record.unfetched):
             hosts = [each for each in self._hosts if each.report.start_id == start.start_id]
-            if not any(each.record.unfetched == start for each in hosts):
+            if not hosts:
                 continue
             self._fetch_from(hosts, start)
             if outcome.has_finished(outcome.host_with_results(hosts).report):
                 was_finished = True
-            elif outcome.can_resume([each.report for each in hosts]):
+            elif start == last_start and outcome.can_resume([each.report for each in hosts]):
                 self._ledger.stopped_command_id = start.command_id
                 self._ledger.save()
         listed_folders = [self._ledger.folder_on(each.target) for each in self._hosts]
         for folder, record in self._ledger.records.items():
-            if (
-                record.unfetched
-                and record.unfetched == self._ledger.last_start
-                and folder not in listed_folders
-            ):
+            may_have_results = record.unfetched == last_start or record.fetched_without_it is not None
+            if may_have_results and folder not in listed_folders:
                 self._display.say(
                     f"warning: the last start may have results in {folder}, on a host that is not listed"
                 )
@@ -71,6 +59,22 @@ class Results:
                 "nothing was started, because the last job had finished, and its remaining results are here now: to "
                 "train again, repeat the command"
             )
+
+    def _fetch_from_absentees(self, start: Start) -> bool:
+        """Fetches the files of the hosts that were absent from the last fetch, and returns whether they had any."""
+        has_fetched = False
+        for host in self._hosts:
+            taken = host.record.fetched_without_it
+            if taken is None or host.target.is_local or host.report.start_id != start.start_id:
+                continue
+            download = Download(host)
+            names = [each for each in download.stamps if each not in taken]
+            self._copy(host, download, names)
+            self._mirror_results([host], [download])
+            host.record.fetched_without_it = None
+            self._ledger.save()
+            has_fetched |= bool(names)
+        return has_fetched
 
     def fetch(self, start: Start) -> bool:
         """Fetches the results of the present start, and returns whether they are those of the finished job.
@@ -108,16 +112,16 @@ class Results:
         remote = [each for each in hosts if not each.target.is_local]
         downloads = {each: Download(each) for each in remote if each.is_connected}
         is_finished = outcome.has_finished(source.report)
-        if source in downloads and source.record.unfetched == start:
-            of_source = downloads[source]
+        if of_source := downloads.get(source):
             self._copy(source, of_source, list(of_source.stamps))
             if is_finished and not of_source.stamps:
                 self._display.say(
                     f"warning: the script has written no file in its working directory on {source.label}, so nothing "
                     "was fetched. Files at other paths stay there"
                 )
-        if self._has_files_by_rank:
-            self._copy_of_other_ranks(source, downloads, start)
+        if start.has_files_by_rank:
+            self._copy_of_other_ranks(source, downloads)
+            self._note_absentees(start, downloads)
         self._mirror_results(remote, list(downloads.values()))
         if is_finished:
             self._ledger.job_ids.pop(start.command_id, None)
@@ -126,44 +130,44 @@ class Results:
         for record in records:
             if record.unfetched == start:
                 record.unfetched = None
-        for host in remote:
-            if self._has_files_by_rank and host not in downloads:
-                host.record.unfetched = start
-                self._display.say(
-                    f"warning: {host.label} does not answer, so the files of its ranks are missing or old here. The "
-                    "same command fetches them"
-                )
         self._ledger.save()
 
-    def _copy_of_other_ranks(self, source: Host, downloads: Mapping[Host, Download], start: Start) -> None:
-        """Fetches the files that rank 0's host has not written.
+    def _copy_of_other_ranks(self, source: Host, downloads: Mapping[Host, Download]) -> None:
+        """Fetches the files that rank 0's host has not written, and warns about further versions of a file.
 
-        If several hosts have written a file, it comes from the one that was in the job last.
+        Of several other hosts that have written a file, the one that was in the job last provides it.
         """
         taken = set(downloads[source].stamps) if source in downloads else set()
         for host in outcome.latest_first([each for each in downloads if each is not source]):
             download = downloads[host]
-            names = [each for each in download.stamps if each not in taken]
-            taken.update(names)
-            if host.record.unfetched != start:
-                continue
+            differing = download.differing(list(download.stamps))
             if source.target.is_local:
-                names = self._without_files_of_localhost(host, download, names)
-            self._copy(host, download, names)
+                # Rank 0's writes cannot be told from the user's edits, so both stay without a second copy beside them.
+                taken.update(each for each in differing if not download.may_replace(each))
+            self._copy(host, download, [each for each in download.stamps if each not in taken])
+            if left := {each: download.stamps[each].size for each in differing if each in taken}:
+                self._display.say(
+                    f"warning: {host.label} has other versions of {largest_entries(left)} in "
+                    f"{host.facts.folder}/{WORK}. They are not fetched, and the next copy may replace them"
+                )
+            taken.update(download.stamps)
 
-    def _without_files_of_localhost(self, host: Host, download: Download, names: Sequence[str]) -> list[str]:
-        """Returns `names` without the files that rank 0 may have written here, and warns about those that differ.
-
-        Rank 0's writes cannot be told from the user's edits, and a second copy of each checkpoint would be a waste.
-        """
-        kept = {each for each in download.differing(names) if not download.may_replace(each)}
-        if kept:
-            sizes = {each: download.stamps[each].size for each in kept}
-            self._display.say(
-                f"warning: {host.label} has written other versions of {largest_entries(sizes)} than those here. They "
-                f"stay in {host.facts.folder}/{WORK} until the next start"
-            )
-        return [each for each in names if each not in kept]
+    def _note_absentees(self, start: Start, downloads: Mapping[Host, Download]) -> None:
+        """Notes the last start's hosts whose files could not be fetched, and names those that do not answer."""
+        if start != self._ledger.last_start:
+            return
+        taken = {name for each in downloads.values() for name in each.stamps}
+        done = [each for each in self._hosts if each.target.is_local or each in downloads]
+        done_folders = [self._ledger.folder_on(each.target) for each in done]
+        for folder, record in self._ledger.records.items():
+            if record.unfetched == start and folder not in done_folders:
+                record.fetched_without_it = taken
+        for host in self._hosts:
+            if host not in done and not host.is_connected:
+                self._display.say(
+                    f"warning: {host.label} does not answer, so the files of its ranks are missing or old here. The "
+                    "next start fetches them"
+                )
 
     def _copy(self, host: Host, download: Download, names: Sequence[str]) -> None:
         if not names:
