@@ -108,6 +108,7 @@ def test_the_files_of_a_host_that_did_not_answer_come_with_the_next_start(job_on
     with pytest.raises(UsageError, match="remaining results are here now"):
         job.results.fetch_of_earlier_starts()
     assert texts_here() == {"rank0.pt": "edited", "all.pt": "a", "rank1.pt": "b"}
+    assert "b has other versions of all.pt (1 byte) in" in capfd.readouterr().err
     job.results.fetch_of_earlier_starts()
 
 

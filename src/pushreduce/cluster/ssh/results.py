@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 
 from pushreduce.cluster.ssh import outcome
 from pushreduce.cluster.ssh.connection import HostError, UnreachableError
@@ -68,12 +68,11 @@ class Results:
             if taken is None or host.target.is_local or host.report.start_id != start.start_id:
                 continue
             download = Download(host)
-            names = [each for each in download.stamps if each not in taken]
-            self._copy(host, download, names)
+            self._copy_untaken(host, download, taken, download.differing(list(download.stamps)))
             self._mirror_results([host], [download])
             host.record.fetched_without_it = None
             self._ledger.save()
-            has_fetched |= bool(names)
+            has_fetched |= any(each not in taken for each in download.stamps)
         return has_fetched
 
     def fetch(self, start: Start) -> bool:
@@ -144,13 +143,19 @@ class Results:
             if source.target.is_local:
                 # Rank 0's writes cannot be told from the user's edits, so both stay without a second copy beside them.
                 taken.update(each for each in differing if not download.may_replace(each))
-            self._copy(host, download, [each for each in download.stamps if each not in taken])
-            if left := {each: download.stamps[each].size for each in differing if each in taken}:
-                self._display.say(
-                    f"warning: {host.label} has other versions of {largest_entries(left)} in "
-                    f"{host.facts.folder}/{WORK}. They are not fetched, and the next copy may replace them"
-                )
+            self._copy_untaken(host, download, taken, differing)
             taken.update(download.stamps)
+
+    def _copy_untaken(
+        self, host: Host, download: Download, taken: Set[str], differing: Iterable[str]
+    ) -> None:
+        """Fetches the files that no other host has provided, and warns about other versions of the rest."""
+        self._copy(host, download, [each for each in download.stamps if each not in taken])
+        if left := {each: download.stamps[each].size for each in differing if each in taken}:
+            self._display.say(
+                f"warning: {host.label} has other versions of {largest_entries(left)} in "
+                f"{host.facts.folder}/{WORK}. They are not fetched, and the next copy may replace them"
+            )
 
     def _note_absentees(self, start: Start, downloads: Mapping[Host, Download]) -> None:
         """Notes the last start's hosts whose files could not be fetched, and names those that do not answer."""
