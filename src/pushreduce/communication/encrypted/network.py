@@ -33,18 +33,13 @@ from pushreduce.communication.encrypted.messages import (
 )
 from pushreduce.communication.encrypted.neighbours import MAX_WAITING_BYTES, Link, Neighbours
 from pushreduce.communication.encrypted.reliable import Channel
-from pushreduce.communication.interface.clock import WallClock
+from pushreduce.communication.interface.clock import WallClock, seconds_since_boot
 from pushreduce.communication.interface.host_network import HostNetwork, Mesh, Signal, Transfer
 from pushreduce.communication.interface.peer_messages import BadMessageError, decode, encode
 
 _BEAT_SECONDS, _HOSTS_PER_BEAT = 0.25, 8
 """The interval between heartbeats, and the number of neighbours beyond which it grows in proportion."""
 _SECONDS_TO_LOOK_AROUND, _STALE_SECONDS, _SUSPENDED_SECONDS = 3.0, 10.0, 1.0
-_CLOCK_WITH_SLEEP = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The clock that reveals that the machine was suspended.
-
-It runs on during that time, which the monotonic clock does only on macOS.
-"""
 _NUM_CANCELLATIONS = 20
 _SHORT_BYTES = 1 << 16
 """The size up to which a closed mesh still sends its messages. The other hosts may need them to finish their round."""
@@ -168,9 +163,9 @@ class EncryptedNetwork(HostNetwork):
         neighbours, began_at = self._neighbours, time.monotonic()
         while True:
             seconds = _BEAT_SECONDS * max(len(self._own.neighbours) / _HOSTS_PER_BEAT, 1)
-            before = time.clock_gettime(_CLOCK_WITH_SLEEP)
+            before = seconds_since_boot()
             await asyncio.sleep(seconds)
-            has_stood_still = time.clock_gettime(_CLOCK_WITH_SLEEP) - before > seconds + _SUSPENDED_SECONDS
+            has_stood_still = seconds_since_boot() - before > seconds + _SUSPENDED_SECONDS
             self.num_suspensions += has_stood_still
             neighbours.patience_seconds, self.entry = self.patience_seconds, neighbours.entry
             neighbours.beat(has_stood_still=has_stood_still)

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from typing import Protocol
 
 FORWARD_SHARE = 1 / 3
 """The fraction of an emulated or simulated step that passes before the first gradient is ready."""
+# Some builds of Python, such as those of conda-forge, lack the name time.CLOCK_BOOTTIME.
+_LINUX_CLOCK_BOOTTIME = 7
+
+
+def seconds_since_boot() -> float:
+    """Returns the machine's uptime. Unlike time.monotonic(), it includes the time spent suspended."""
+    # On macOS, the monotonic clock runs on during a suspension.
+    return time.clock_gettime(_LINUX_CLOCK_BOOTTIME if sys.platform == "linux" else time.CLOCK_MONOTONIC)
 
 
 class Clock(Protocol):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import psutil
 
+from pushreduce.communication.interface.clock import seconds_since_boot
 from pushreduce.communication.runtime.sockets import bytes_delivered
 
 if TYPE_CHECKING:  # This import needs torch, and reading a summary should not have to load torch.
@@ -144,4 +145,4 @@ def _age_of_process() -> float:
     # On Linux, psutil's value is wrong by up to a second.
     with open("/proc/self/stat", "rb") as file:
         started_ticks = int(file.read().rpartition(b")")[2].split()[19])
-    return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - started_ticks / os.sysconf("SC_CLK_TCK"))
+    return max(0.0, seconds_since_boot() - started_ticks / os.sysconf("SC_CLK_TCK"))
