@@ -98,18 +98,60 @@ def test_a_file_that_differs_from_that_of_localhost_is_named(job_on, capfd):
 
 def test_the_files_of_a_host_that_did_not_answer_come_with_the_next_start(job_on, capfd):
     job = job_on("a,b")
-    job.write(0, {"rank0.pt": "a", "all.pt": "a"})
-    job.write(1, {"rank1.pt": "b", "all.pt": "b"})
+    job.write(0, {"rank0.pt": "a", "all.pt": "a", "equal.pt": "1", "deleted.pt": "a"})
+    job.write(1, {"rank1.pt": "b", "all.pt": "b", "equal.pt": "1", "deleted.pt": "b"})
     job.hosts[1].is_connected = False
     job.results.fetch(job.start)
     assert "warning: b does not answer" in capfd.readouterr().err
     Path("rank0.pt").write_text("edited")
+    Path("deleted.pt").unlink()
     job.hosts[1].is_connected = True
     with pytest.raises(UsageError, match="remaining results are here now"):
         job.results.fetch_of_earlier_starts()
-    assert texts_here() == {"rank0.pt": "edited", "all.pt": "a", "rank1.pt": "b"}
-    assert "b has other versions of all.pt (1 byte) in" in capfd.readouterr().err
+    of_b = {"rank1.pt": "b", "all.pt.from-b": "b"}
+    assert texts_here() == {"rank0.pt": "edited", "all.pt": "a", "equal.pt": "1", **of_b}
+    assert "all.pt.from-b" in capfd.readouterr().err
     job.results.fetch_of_earlier_starts()
+
+
+def test_of_two_absent_hosts_the_one_that_was_in_the_job_last_provides_a_file(job_on):
+    job = job_on("a,lost,c")
+    _, lost, latest = job.hosts
+    lost.report = Report(job.start.start_id, num_rounds=1)
+    job.write(1, {"rank1.pt": "lost"})
+    job.write(2, {"rank1.pt": "c"})
+    lost.is_connected = latest.is_connected = False
+    job.results.fetch(job.start)
+    lost.is_connected = latest.is_connected = True
+    with pytest.raises(UsageError, match="remaining results are here now"):
+        job.results.fetch_of_earlier_starts()
+    assert texts_here() == {"rank1.pt": "c", "rank1.pt.from-lost": "lost"}
+
+
+def test_a_new_job_can_start_after_rank_0_has_lost_its_disk_with_unfetched_results(job_on):
+    job = job_on("wiped,b")
+    job.write(1, {"all.pt": "b"})
+    job.hosts[0].report = Report()
+    with pytest.raises(UsageError, match="remaining results are here now"):
+        job.results.fetch_of_earlier_starts()
+    assert texts_here() == {"all.pt": "b"}
+    Path("all.pt").unlink()
+    job.results.fetch_of_earlier_starts()
+    assert texts_here() == {}
+
+
+def test_the_files_of_rank_0_come_once_if_its_host_was_left_out_before(job_on):
+    job = job_on("a,b")
+    job.write(0, {"rank0.pt": "a"})
+    job.write(1, {"rank1.pt": "b"})
+    with pytest.raises(UsageError, match="remaining results are here now"):
+        Results(job.hosts[1:], job.ledger, Selection(), Display(["b"])).fetch_of_earlier_starts()
+    with pytest.raises(UsageError, match="remaining results are here now"):
+        job.results.fetch_of_earlier_starts()
+    assert texts_here() == {"rank0.pt": "a", "rank1.pt": "b"}
+    Path("rank0.pt").unlink()
+    job.results.fetch_of_earlier_starts()
+    assert texts_here() == {"rank1.pt": "b"}
 
 
 def test_the_files_of_an_absent_host_are_given_up_after_a_warning_and_a_start_without_it(job_on, capfd):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 
 from pushreduce.cluster.ssh import outcome
 from pushreduce.cluster.ssh.connection import HostError, UnreachableError
@@ -39,8 +39,8 @@ class Results:
         was_finished = has_fetched_rest and last_start.command_id not in self._ledger.job_ids
         for start in dict.fromkeys(each.record.unfetched for each in self._hosts if each.record.unfetched):
             hosts = [each for each in self._hosts if each.report.start_id == start.start_id]
-            if not hosts:
-                continue
+            if not any(each.record.unfetched == start for each in hosts):
+                continue  # The hosts that may have had its results have lost them.
             self._fetch_from(hosts, start)
             if outcome.has_finished(outcome.host_with_results(hosts).report):
                 was_finished = True
@@ -61,18 +61,26 @@ class Results:
             )
 
     def _fetch_from_absentees(self, start: Start) -> bool:
-        """Fetches the files of the hosts that were absent from the last fetch, and returns whether they had any."""
+        """Fetches the files of the hosts that were absent from the last fetch, and returns whether they had any.
+
+        Their versions of files that are here already are put beside those. They may be the newer ones, and the copy
+        that follows would replace them on the host.
+        """
         has_fetched = False
-        for host in self._hosts:
+        for host in outcome.latest_first(self._hosts):
             taken = host.record.fetched_without_it
             if taken is None or host.target.is_local or host.report.start_id != start.start_id:
                 continue
-            download = Download(host)
-            self._copy_untaken(host, download, taken, download.differing(list(download.stamps)))
-            self._mirror_results([host], [download])
+            # A host that may have had rank 0 is left to the fetch of the whole start.
+            if host.record.unfetched != start:
+                download = Download(host)
+                deleted = {each for each in taken if not os.path.lexists(each)}
+                names = download.differing([each for each in download.stamps if each not in deleted])
+                self._copy(host, download, names)
+                self._mirror_results([host], [download])
+                has_fetched |= bool(names)
             host.record.fetched_without_it = None
             self._ledger.save()
-            has_fetched |= any(each not in taken for each in download.stamps)
         return has_fetched
 
     def fetch(self, start: Start) -> bool:
@@ -143,19 +151,13 @@ class Results:
             if source.target.is_local:
                 # Rank 0's writes cannot be told from the user's edits, so both stay without a second copy beside them.
                 taken.update(each for each in differing if not download.may_replace(each))
-            self._copy_untaken(host, download, taken, differing)
+            self._copy(host, download, [each for each in download.stamps if each not in taken])
+            if left := {each: download.stamps[each].size for each in differing if each in taken}:
+                self._display.say(
+                    f"warning: {host.label} has other versions of {largest_entries(left)} in "
+                    f"{host.facts.folder}/{WORK}. They are not fetched, and the next copy may replace them"
+                )
             taken.update(download.stamps)
-
-    def _copy_untaken(
-        self, host: Host, download: Download, taken: Set[str], differing: Iterable[str]
-    ) -> None:
-        """Fetches the files that no other host has provided, and warns about other versions of the rest."""
-        self._copy(host, download, [each for each in download.stamps if each not in taken])
-        if left := {each: download.stamps[each].size for each in differing if each in taken}:
-            self._display.say(
-                f"warning: {host.label} has other versions of {largest_entries(left)} in "
-                f"{host.facts.folder}/{WORK}. They are not fetched, and the next copy may replace them"
-            )
 
     def _note_absentees(self, start: Start, downloads: Mapping[Host, Download]) -> None:
         """Notes the last start's hosts whose files could not be fetched, and names those that do not answer."""
