@@ -108,13 +108,13 @@ def test_the_files_of_a_host_that_did_not_answer_come_with_the_next_start(job_on
     job.hosts[1].is_connected = True
     with pytest.raises(UsageError, match="remaining results are here now"):
         job.results.fetch_of_earlier_starts()
-    of_b = {"rank1.pt": "b", "all.pt.from-b": "b"}
+    of_b = {"rank1.pt": "b", "all.pt.from-b": "b", "deleted.pt.from-b": "b"}
     assert texts_here() == {"rank0.pt": "edited", "all.pt": "a", "equal.pt": "1", **of_b}
-    assert "all.pt.from-b" in capfd.readouterr().err
+    assert "b's version of all.pt may be older or newer, and is in all.pt.from-b" in capfd.readouterr().err
     job.results.fetch_of_earlier_starts()
 
 
-def test_of_two_absent_hosts_the_one_that_was_in_the_job_last_provides_a_file(job_on):
+def test_of_two_absent_hosts_the_one_that_was_in_the_job_last_provides_a_file(job_on, capfd):
     job = job_on("a,lost,c")
     _, lost, latest = job.hosts
     lost.report = Report(job.start.start_id, num_rounds=1)
@@ -126,6 +126,7 @@ def test_of_two_absent_hosts_the_one_that_was_in_the_job_last_provides_a_file(jo
     with pytest.raises(UsageError, match="remaining results are here now"):
         job.results.fetch_of_earlier_starts()
     assert texts_here() == {"rank1.pt": "c", "rank1.pt.from-lost": "lost"}
+    assert "the job's result is" not in capfd.readouterr().err
 
 
 def test_a_new_job_can_start_after_rank_0_has_lost_its_disk_with_unfetched_results(job_on):
@@ -142,16 +143,17 @@ def test_a_new_job_can_start_after_rank_0_has_lost_its_disk_with_unfetched_resul
 
 def test_the_files_of_rank_0_come_once_if_its_host_was_left_out_before(job_on):
     job = job_on("a,b")
-    job.write(0, {"rank0.pt": "a"})
-    job.write(1, {"rank1.pt": "b"})
+    job.write(0, {"rank0.pt": "a", "all.pt": "a"})
+    job.write(1, {"rank1.pt": "b", "all.pt": "b"})
     with pytest.raises(UsageError, match="remaining results are here now"):
         Results(job.hosts[1:], job.ledger, Selection(), Display(["b"])).fetch_of_earlier_starts()
     with pytest.raises(UsageError, match="remaining results are here now"):
         job.results.fetch_of_earlier_starts()
-    assert texts_here() == {"rank0.pt": "a", "rank1.pt": "b"}
+    kept = {"rank1.pt": "b", "all.pt": "b", "all.pt.from-a": "a"}
+    assert texts_here() == {"rank0.pt": "a", **kept}
     Path("rank0.pt").unlink()
     job.results.fetch_of_earlier_starts()
-    assert texts_here() == {"rank1.pt": "b"}
+    assert texts_here() == kept
 
 
 def test_the_files_of_an_absent_host_are_given_up_after_a_warning_and_a_start_without_it(job_on, capfd):

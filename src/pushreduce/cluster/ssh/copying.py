@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import os
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -111,11 +111,12 @@ class Download:
         here = {name: stamp for name in names if (stamp := stamp_of(Path(name)))}
         return _differing(self._host, names, here, self.stamps)
 
-    def fetch(self, names: Sequence[str], display: Display) -> dict[str, Path]:
+    def fetch(self, names: Sequence[str], display: Display, *, taken: Container[str] = ()) -> dict[str, Path]:
         """Copies some of the files into the working directory.
 
         Returns:
-            The places of the results that have been put beside a file of the user's, by its name.
+            The places of the results that have got another name, by their own. That happens to a result whose name is
+            in `taken`, or whose place has a file of the user's.
         """
         host = self._host
         equal_files = host.record.equal_files
@@ -129,7 +130,7 @@ class Download:
                 # The user may save the file while it travels, so it gets its place only afterwards.
                 arrived = path.with_name(f"{files.PARTIAL_PREFIX}arrived")
                 files.receive(wire, arrived, count_bytes)
-                if not self.may_replace(name):
+                if name in taken or not self.may_replace(name):
                     set_aside[name] = arrived.rename(_free_name_beside(path, host.label))
                     continue
                 arrived.replace(path)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 
 from pushreduce.cluster.ssh import outcome
 from pushreduce.cluster.ssh.connection import HostError, UnreachableError
@@ -63,10 +63,10 @@ class Results:
     def _fetch_from_absentees(self, start: Start) -> bool:
         """Fetches the files of the hosts that were absent from the last fetch, and returns whether they had any.
 
-        Their versions of files that are here already are put beside those. They may be the newer ones, and the copy
-        that follows would replace them on the host.
+        Their versions of the other hosts' files get other names. They may be the newer ones, and the copy that follows
+        would replace them on the host.
         """
-        has_fetched = False
+        fetched: set[str] = set()
         for host in outcome.latest_first(self._hosts):
             taken = host.record.fetched_without_it
             if taken is None or host.target.is_local or host.report.start_id != start.start_id:
@@ -74,14 +74,13 @@ class Results:
             # A host that may have had rank 0 is left to the fetch of the whole start.
             if host.record.unfetched != start:
                 download = Download(host)
-                deleted = {each for each in taken if not os.path.lexists(each)}
-                names = download.differing([each for each in download.stamps if each not in deleted])
-                self._copy(host, download, names)
+                names = download.differing(list(download.stamps))
+                self._copy(host, download, names, taken=taken | fetched)
                 self._mirror_results([host], [download])
-                has_fetched |= bool(names)
+                fetched.update(names)
             host.record.fetched_without_it = None
             self._ledger.save()
-        return has_fetched
+        return bool(fetched)
 
     def fetch(self, start: Start) -> bool:
         """Fetches the results of the present start, and returns whether they are those of the finished job.
@@ -176,17 +175,25 @@ class Results:
                     "next start fetches them"
                 )
 
-    def _copy(self, host: Host, download: Download, names: Sequence[str]) -> None:
+    def _copy(
+        self, host: Host, download: Download, names: Sequence[str], *, taken: Container[str] = ()
+    ) -> None:
+        """Fetches some files of a host. Those in `taken` have come from another host, and get other names."""
         if not names:
             return
         try:
-            set_aside = download.fetch(names, self._display)
+            set_aside = download.fetch(names, self._display, taken=taken)
         finally:
             self._ledger.save()  # Otherwise the files that have arrived would pass for the user's own.
         sizes = {each: download.stamps[each].size for each in names}
         self._display.say(f"fetched {largest_entries(sizes)} from {host.label}")
         for name, place in set_aside.items():
-            self._display.say(f"warning: {name} is kept as it is here, and the job's result is {place}")
+            if name in taken:
+                self._display.say(
+                    f"warning: {host.label}'s version of {name} may be older or newer, and is in {place}"
+                )
+            else:
+                self._display.say(f"warning: {name} is kept as it is here, and the job's result is {place}")
 
     def _mirror_results(self, hosts: Sequence[Host], downloads: Sequence[Download]) -> None:
         """Notes the results, so that the hosts do not resume from their own copies once the user has deleted them."""
