@@ -115,8 +115,8 @@ class Download:
         """Copies some of the files into the working directory.
 
         Returns:
-            The places of the results that have got another name, by their own. That happens to a result whose name is
-            in `taken`, or whose place has a file of the user's.
+            A mapping from the name of each result that was set aside to the path that it got instead. A result is set
+            aside if its name is in `taken`, or if its place has a file of the user's.
         """
         host = self._host
         equal_files = host.record.equal_files

@@ -8,7 +8,7 @@ from typing import Protocol
 
 FORWARD_SHARE = 1 / 3
 """The fraction of an emulated or simulated step that passes before the first gradient is ready."""
-# Some builds of Python, such as those of conda-forge, lack the name time.CLOCK_BOOTTIME.
+# Some builds of Python, such as conda-forge's 3.11.7, lack the name time.CLOCK_BOOTTIME.
 _LINUX_CLOCK_BOOTTIME = 7
 
 
