@@ -58,7 +58,7 @@ def test_only_documented_names_are_recorded() -> None:
         "pushreduce:Sum",
     } <= names
     assert any(name.endswith(":WeightAveraging") for name in names)
-    assert "pushreduce:DistributedOptimizer.part_keeper" not in names
+    assert "pushreduce:DistributedOptimizer.state_keeper" not in names
     assert not [name for name in names if name.startswith("pushreduce.engine")]
 
 

@@ -133,7 +133,7 @@ def test_rank_local_tensors_under_a_common_key_are_reported(monkeypatch):
         return model, wrap(communicator, model, algorithm="lasgd")
 
     model, optimizer = SimulatedCluster(2).run(body)[1]
-    monkeypatch.setattr(plain_optimizer, "keepers", {optimizer.part_keeper})
+    monkeypatch.setattr(plain_optimizer, "keepers", {optimizer.state_keeper})
 
     def save():
         for key, is_alone in (("model", False), ("rank1", False), ("model", True)):

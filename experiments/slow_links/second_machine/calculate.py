@@ -15,7 +15,7 @@ from experiments.harness.table_files import markdown_table, write_table
 from pushreduce.algorithms.auto.candidates import FORMATS, SCALED, WHITENED
 from pushreduce.algorithms.auto.facts import Facts, Job
 from pushreduce.algorithms.auto.measurement import Link
-from pushreduce.algorithms.auto.options import Kind, best_option
+from pushreduce.algorithms.auto.options import OptionKind, best_option
 
 FOLDER = Path(__file__).parent
 _MEGABITS_PER_SECOND = (30, 100, 1000)
@@ -24,7 +24,11 @@ _LATENCY_SECONDS = 0.075
 _ARITHMETIC_SECONDS_PER_WEIGHT = 0.6e-9
 _BITS_OF_SCALES = 32 / 256
 _JOB = Job(batch_size=32, num_steps=2000)
-_NAMES = {Kind.WAITING: "gradients", Kind.FORECAST: "forecast", Kind.LOCAL_STEPS: "local steps"}
+_NAMES = {
+    OptionKind.WAITING: "gradients",
+    OptionKind.FORECAST: "forecast",
+    OptionKind.LOCAL_STEPS: "local steps",
+}
 
 
 class Case(NamedTuple):
@@ -60,10 +64,10 @@ def cell(case: Case, megabits_per_second: float) -> str:
         obstacle_to_forecast="" if case.has_spare_memory else "no memory",
     )
     option = best_option(facts)
-    if option.kind is Kind.ONE_HOST:
+    if option.kind is OptionKind.ONE_HOST:
         return "No gain"
     name = _NAMES[option.kind]
-    if option.kind is Kind.LOCAL_STEPS:
+    if option.kind is OptionKind.LOCAL_STEPS:
         name = f"{option.candidate.period} {name}"
     return f"{facts.batch.alone / option.seconds:.1f} ({name})"
 

@@ -66,7 +66,7 @@ def orthonormalise(matrices: Sequence[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def orthonormalise_stacks(stacks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Does the same as `orthonormalise` for tensors [matrices, rows, r]."""
+    """Returns the bases of `orthonormalise` for matrices that are stacked as [matrices, rows, r]."""
     if not stacks:
         return []
     if stacks[0].device.type != "cpu":
@@ -86,7 +86,7 @@ def orthonormalise_stacks(stacks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def _orthonormalise_without_branches(stacks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Does the same without asking an accelerator which matrices have dependent columns, which would wait for it.
+    """Orthonormalises matrices without asking which have dependent columns, which would wait for an accelerator.
 
     If A = Q R, then Gram-Schmidt on A gives Q times the result of Gram-Schmidt on R. The small R of all stacks are
     processed together, so the number of kernels depends on r and hardly on the number of matrices.

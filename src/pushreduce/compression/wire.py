@@ -196,7 +196,7 @@ class StagedMailbox:
     # -- receiving -------------------------------------------------------------------------------------------------
 
     def decode(self, message: Message, where: str) -> torch.Tensor:
-        """Does the same as `Wire.decode`. The result is ready for the kernels that are queued from now on."""
+        """Returns a message's checked payload on the GPU. It is ready for the kernels that are queued from now on."""
         payload = self._wire.view(message.payload)
         self._wire.check_canary(float(payload[-1]), message.weight, where)
         # The slot is free again on return. Torch reuses the pinned memory once the copy to the GPU has ended.

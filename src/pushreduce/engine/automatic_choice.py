@@ -60,7 +60,7 @@ class _Times(NamedTuple):
     """The seconds that a rank reports for a choice."""
 
     of_batch: float
-    """What it would take for a whole divided batch. It is 0 until the rank has computed a part of one."""
+    """The time that the rank would need for a whole divided batch. It is 0 until it has computed a part of one."""
     of_step: float
 
 

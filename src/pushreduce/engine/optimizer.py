@@ -43,7 +43,7 @@ from pushreduce.engine.keywords import (
 )
 from pushreduce.engine.membership.report import HostState
 from pushreduce.engine.resuming import plain_optimizer
-from pushreduce.engine.resuming.part import STATE_KEY, PartKeeper, is_own, keeping_own, outline_of, split
+from pushreduce.engine.resuming.part import STATE_KEY, StateKeeper, is_own, keeping_own, outline_of, split
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.uncompiled import uncompiled, uncompiled_context
 from pushreduce.engine.worker import build_algorithm
@@ -145,8 +145,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             joining.close_earlier_in_notebook(coordinator)
         is_automatic = algorithm == algorithms.AUTO
 
-        def choose() -> tuple[Any, ...]:
-            """Checks the arguments. Returns facts about the model, the settings, and then the other arguments."""
+        def check_arguments() -> tuple[bytes, bool, Any, tuple[Any, ...]]:
+            """Checks the arguments, and returns what the ranks compare."""
             if any(isinstance(each, DistributedOptimizer) for each in parts_of(wrapped)):
                 raise ValueError(
                     "the optimizer is a DistributedOptimizer already: pass a plain torch optimizer"
@@ -164,28 +164,19 @@ class DistributedOptimizer(torch.optim.Optimizer):
             pace = "equal" if divide_batches and join is None else settings.get("pace", "equal")
             layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
             is_on_gpu = any(each.device.type != "cpu" for each in parameters_of(wrapped))
-            return (
-                (layout, is_on_gpu),
-                {**settings, "pace": pace} if is_automatic else settings_of(algorithm, settings),
-                algorithm,
-                worker,
-                seed,
-                max_grad_norm,
-                skip_non_finite,
-                join,
-                divide_batches,
-            )
+            own_settings = {**settings, "pace": pace} if is_automatic else settings_of(algorithm, settings)
+            others = (algorithm, worker, seed, max_grad_norm, skip_non_finite, join, divide_batches)
+            return layout, is_on_gpu, own_settings, others
 
         loaded = plain_optimizer.take_waiting(wrapped)
-        facts = agree(ranks, lambda: (choose(), outline_of(loaded), is_own(loaded, ranks)))
-        chosen, outlines, are_own = zip(*facts, strict=True)
-        layouts, are_on_gpu = zip(*(model_facts for model_facts, *_ in chosen), strict=True)
-        arguments_by_rank = [arguments for _, *arguments in chosen]
+        facts = agree(ranks, lambda: (*check_arguments(), outline_of(loaded), is_own(loaded, ranks)))
+        layouts, are_on_gpu, settings_by_rank, others_by_rank, outlines, are_own = zip(*facts, strict=True)
+        arguments_by_rank = list(zip(settings_by_rank, others_by_rank, strict=True))
         if any(each != arguments_by_rank[0] for each in arguments_by_rank):
             raise UsageError(
                 "DistributedOptimizer's arguments differ between ranks: pass the same on all ranks"
             )
-        agreed_settings, *_ = arguments_by_rank[0]
+        agreed_settings = settings_by_rank[0]
         are_mixed = any(are_on_gpu) and not all(are_on_gpu)
         if are_mixed and not ranks.can_mix_devices:
             raise UsageError(
@@ -230,7 +221,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if join is not None:
                 joining.refuse_second(coordinator, is_rebuilt="_worker" in vars(self))
             if automatic is not None:
-                self.name, keywords, _ = automatic.for_parameters(parameters)
+                chosen = automatic.for_parameters(parameters)
+                self.name = chosen.algorithm
+                keywords = chosen.settings
                 unit = keywords.get("worker", "process")
                 own = settings_of(self.name, {key: each for key, each in keywords.items() if key != "worker"})
             with keyword_spelling(self.name):
@@ -251,13 +244,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         with keeping_own(model, wrapped, all(are_own)):
             self._worker = GuardedWorker(coordinator, model, wrapped, build)
-            self.part_keeper = PartKeeper(self._worker, self.name, automatic)
+            self.state_keeper = StateKeeper(self._worker, self.name, automatic)
             has_own_pace = join is not None or (settings.get("pace") == "own" and not divide_batches)
             self.batches = ScriptBatches(
-                self, self.part_keeper, automatic, is_announced=divide_batches, has_own_pace=has_own_pace
+                self, self.state_keeper, automatic, is_announced=divide_batches, has_own_pace=has_own_pace
             )
             if outlines[0]:
-                self.part_keeper.load(loaded if all(are_own) or ranks.rank == 0 else outlines[0])
+                self.state_keeper.load(loaded if all(are_own) or ranks.rank == 0 else outlines[0])
         self._register(has_loaded_part=bool(outlines[0]))
 
     def _first_job(self, ranks: Communicator) -> Job | None:
@@ -267,11 +260,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _register(self, *, has_loaded_part: bool) -> None:
         """Makes this optimizer known to the code that saves its state, and to the trainers' checks."""
         if not has_loaded_part and plain_optimizer.has_trained(self.wrapped):
-            self.part_keeper.warn_of_missing(
+            self.state_keeper.warn_of_missing(
                 "the optimizer was wrapped with a state that lacks the algorithm's part",
                 "load its state after pushreduce.init()",
             )
-        plain_optimizer.keepers.add(self.part_keeper)
+        plain_optimizer.keepers.add(self.state_keeper)
         trainers.register(self)
 
     @property
@@ -517,7 +510,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @uncompiled
     def _state_dict(self, *, with_own: bool) -> dict[str, Any]:
-        part = self.part_keeper.save(with_own=with_own)
+        part = self.state_keeper.save(with_own=with_own)
         with plain_optimizer.without_parts():
             return {**self.wrapped.state_dict(), STATE_KEY: part}
 
@@ -535,7 +528,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             ValueError: If the state includes a rank's own state for a different algorithm, or is from a later release.
         """
         plain, part = split(state_dict)
-        self.part_keeper.load(part, is_strict=True)
+        self.state_keeper.load(part, is_strict=True)
         with plain_optimizer.without_parts():
             self.wrapped.load_state_dict(plain)
 

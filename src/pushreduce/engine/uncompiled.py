@@ -25,7 +25,7 @@ def uncompiled(function: Callable[P, T]) -> Callable[P, T]:
 
 @contextmanager
 def uncompiled_context(make: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
-    """Does the same for entering and leaving a context. The block inside it may still be compiled."""
+    """Enters and leaves the context of `make` without compilation. The block inside it may still be compiled."""
     with _Stack() as stack:
         stack.enter(make)
         yield

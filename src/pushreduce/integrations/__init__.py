@@ -4,6 +4,6 @@
 - `attached` and `ddp` are what `pushreduce run` does inside a script for one GPU, and inside one for torchrun.
 - `transformers_trainer` holds the changes to a Transformers `Trainer` that `transformers` and `attached` share.
 - `cutting` cuts a micro-batch into pieces, so that several ranks can compute it.
-- `rendezvous` lets the trainers of all ranks evaluate, save and stop together.
+- `meetings` lets the trainers of all ranks evaluate, save and stop together.
 - `horovod_style` offers collective calls under Horovod's names.
 """

@@ -106,7 +106,7 @@ def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: A
     """Replaces `prepare` and `prepare_optimizer`, to check and adapt the accelerator for a `DistributedOptimizer`."""
     for each in (*arguments, *keywords.values()):
         if (optimizer := distributed_optimizer_in(each)) is not None:
-            refuse_in_trainer(optimizer.part_keeper.worker)
+            refuse_in_trainer(optimizer.state_keeper.worker)
             check_accelerator(self, optimizer.communicator.size)
     result = original(self, *arguments, **keywords)
     for wrapper in self._optimizers:
@@ -200,7 +200,7 @@ def _check_in_backward(original: Callable[..., Any], self: Any, *arguments: Any,
     This covers an optimizer that the script wraps after `prepare()`, which the accelerator therefore never sees.
     """
     for optimizer in _open_optimizers():
-        refuse_in_trainer(optimizer.part_keeper.worker)
+        refuse_in_trainer(optimizer.state_keeper.worker)
         if not self._models or _trains_a_model_of(optimizer, self):
             check_accelerator(self, optimizer.communicator.size)
             _follow_divided_batches(self, optimizer)

@@ -272,15 +272,15 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
 
     def _gather(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any]:
         """Returns every rank's value. If another rank has finished, stops training and returns only `value`."""
-        values = self._rendezvous.meet(purpose, value, needs_all=needs_all)
+        values = self._meetings.meet(purpose, value, needs_all=needs_all)
         if values is None:
             self.lightning_module.trainer.should_stop = True
         return [value] if values is None else values
 
     def end_epoch(self) -> None:
         """Waits for the ranks that have more batches, and gives the hooks that follow the consensus model."""
-        self._rendezvous.end_epoch(wants_consensus=_may_read_model_at_end_of_epoch(self.lightning_module))
-        if self._rendezvous.others_ended:
+        self._meetings.end_epoch(wants_consensus=_may_read_model_at_end_of_epoch(self.lightning_module))
+        if self._meetings.others_ended:
             self.lightning_module.trainer.should_stop = True
 
     def barrier(self, name: str | None = None) -> None:
@@ -288,7 +288,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         values = self._gather("broadcast", obj if self.global_rank == src else None)
-        return obj if self._rendezvous.others_ended else values[src]
+        return obj if self._meetings.others_ended else values[src]
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduces a tensor in place, as DDP's strategy does, so that it also keeps its place in the autograd graph."""
@@ -336,7 +336,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         # Once another rank has finished, the checkpoint would hold this rank's model instead of the consensus model.
-        if not self._rendezvous.others_ended:
+        if not self._meetings.others_ended:
             super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
 
     def teardown(self) -> None:

@@ -16,7 +16,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine import process
 from pushreduce.engine.guards.unfreezing import move_to_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.integrations.rendezvous import VALIDATION, Rendezvous
+from pushreduce.integrations.meetings import VALIDATION, Meetings
 from pushreduce.integrations.unsupported import refuse_in_trainer
 
 _Strategy: Any = object
@@ -46,9 +46,9 @@ class ConsensusStrategy(_Strategy):
         """The optimizers as `follow_optimizers` has left them. `optimizers` differs if a hook has replaced one."""
 
     @cached_property
-    def _rendezvous(self) -> Rendezvous:
+    def _meetings(self) -> Meetings:
         """The place where the ranks meet. During a fit, it is replaced by one that knows the optimizers."""
-        return Rendezvous(process.own_communicator())
+        return Meetings(process.own_communicator())
 
     # -- the optimizers ------------------------------------------------------------------------------------------------
 
@@ -69,9 +69,9 @@ class ConsensusStrategy(_Strategy):
                 each.close()
         self._running = [each if each in self._running else self._wrap(each) for each in self.optimizers]
         for each in self._running:
-            refuse_in_trainer(each.part_keeper.worker)
+            refuse_in_trainer(each.state_keeper.worker)
         self.optimizers = list(self._running)
-        self._rendezvous = Rendezvous(process.own_communicator(), self._running, trainer.callbacks)
+        self._meetings = Meetings(process.own_communicator(), self._running, trainer.callbacks)
         self._let_lightning_unscale()
 
     def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
@@ -115,43 +115,43 @@ class ConsensusStrategy(_Strategy):
 
     def on_validation_start(self) -> None:
         """Loads the consensus model for a validation during a fit, unless another rank has finished training."""
-        if not self._is_fitting or self._rendezvous.is_in_consensus:
+        if not self._is_fitting or self._meetings.is_in_consensus:
             return
-        if self._rendezvous.meet(VALIDATION) is not None:
-            self._rendezvous.enter_consensus()
+        if self._meetings.meet(VALIDATION) is not None:
+            self._meetings.enter_consensus()
 
     def leave_consensus(self) -> None:
-        self._rendezvous.leave_consensus()
+        self._meetings.leave_consensus()
 
     def on_validation_end(self) -> None:
         """Restores this rank's own weights. Lightning calls it after the callbacks, which may save a checkpoint."""
-        self._rendezvous.leave_consensus()
+        self._meetings.leave_consensus()
 
     def end_training(self) -> None:
         """Waits until all ranks have stopped, and enters the consensus model."""
-        self._rendezvous.end()
-        self._rendezvous.enter_consensus()
+        self._meetings.end()
+        self._meetings.enter_consensus()
 
     def on_train_end(self) -> None:
         """Ends training, and leaves the same final model on all ranks."""
         self.end_training()  # This also releases a rank whose callbacks have made a collective call alone.
-        self._rendezvous.keep(self.lightning_module)
+        self._meetings.keep(self.lightning_module)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Returns the state dictionary of the consensus model. During training, all ranks must call it."""
         model: nn.Module = self.lightning_module
-        if not self._is_fitting or self._rendezvous.is_in_consensus:
+        if not self._is_fitting or self._meetings.is_in_consensus:
             return model.state_dict()
-        if self._rendezvous.meet("checkpoint") is None:  # Another rank has finished training.
+        if self._meetings.meet("checkpoint") is None:  # Another rank has finished training.
             return model.state_dict()
-        self._rendezvous.enter_consensus()
+        self._meetings.enter_consensus()
         try:
             return {
                 name: each.clone() if isinstance(each, torch.Tensor) else copy.deepcopy(each)
                 for name, each in model.state_dict().items()
             }
         finally:
-            self._rendezvous.leave_consensus()
+            self._meetings.leave_consensus()
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
         """Returns the optimizer's state for a checkpoint of the consensus model."""
@@ -170,5 +170,5 @@ class ConsensusStrategy(_Strategy):
             for optimizer in self._running:
                 optimizer.close()
         self._is_fitting = False
-        self._rendezvous = Rendezvous(process.own_communicator())  # No messages are in flight at this point.
+        self._meetings = Meetings(process.own_communicator())  # No messages are in flight at this point.
         super().teardown()

@@ -11,7 +11,7 @@ from lightning.pytorch.tuner.lr_finder import _LRCallback
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.loss_terms import mark_loss
 from pushreduce.integrations.lightning_metrics import DividedMetrics, weighted_mean
-from pushreduce.integrations.rendezvous import END_OF_STEP
+from pushreduce.integrations.meetings import END_OF_STEP
 
 SKIPPED = object()
 """The stand-in for a None from `training_step`, which Lightning refuses on several ranks."""

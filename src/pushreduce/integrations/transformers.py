@@ -38,8 +38,8 @@ from pushreduce.integrations.accelerate import (
     hide_other_ranks,
     with_own_data,
 )
+from pushreduce.integrations.meetings import Meetings
 from pushreduce.integrations.overrides import overriding
-from pushreduce.integrations.rendezvous import Rendezvous
 from pushreduce.integrations.transformers_trainer.divided_trainer import DividedTrainer
 from pushreduce.integrations.transformers_trainer.own_data_metrics import OwnDataMetrics, warn_of_own_share
 from pushreduce.integrations.transformers_trainer.stages import Handler, stages_of
@@ -250,14 +250,14 @@ class PushReduceCallback(transformers.TrainerCallback):
             )
         self._run = _Run(self._trainer, optimizer)
         if self._metrics is not None:
-            self._metrics.begin_training(self._run.rendezvous)
+            self._metrics.begin_training(self._run.meetings)
         if self._run.has_own_data and args.eval_on_start:
             self._run.meet_for_consensus(control)
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Restores this rank's own weights, if an evaluation or a checkpoint has left the consensus model in place."""
         if self._run is not None:
-            self._run.rendezvous.leave_consensus()
+            self._run.meetings.leave_consensus()
 
     on_epoch_begin = on_step_begin
 
@@ -285,7 +285,7 @@ class PushReduceCallback(transformers.TrainerCallback):
         run = self._run
         self._run = None
         assert run is not None
-        run.at_end(lambda: run.rendezvous.keep(kwargs["model"]))
+        run.at_end(lambda: run.meetings.keep(kwargs["model"]))
         if self._metrics is not None:
             self._metrics.end_training()
         if self.closes_optimizer:
@@ -308,7 +308,7 @@ class _Run:
         self.optimizer = optimizer
         self._holders_of_averages = [trainer, *trainer.callback_handler.callbacks]
         """The objects that may keep averages of the weights, which `consensus()` must know of."""
-        self.rendezvous = Rendezvous(optimizer.communicator, [optimizer], self._holders_of_averages)
+        self.meetings = Meetings(optimizer.communicator, [optimizer], self._holders_of_averages)
         self.has_own_data = isinstance(trainer.args, TrainingArguments)
         self._has_ended = False
 
@@ -329,10 +329,10 @@ class _Run:
         """
         if not self._has_ended:
             self._has_ended = True
-            self.rendezvous.leave_consensus()
+            self.meetings.leave_consensus()
             self._wait_for_steps_of_others()
-            self.rendezvous.end()
-            self.rendezvous.enter_consensus()
+            self.meetings.end()
+            self.meetings.enter_consensus()
         return call()
 
     # -- when the trainer sees all ranks ---------------------------------------------------------------------------
@@ -358,28 +358,28 @@ class _Run:
 
     def meet_for_consensus(self, control: Any) -> None:
         """Enters the consensus model to evaluate or save it. If another rank has finished, stops training instead."""
-        self.rendezvous.leave_consensus()
+        self.meetings.leave_consensus()
         self._wait_for_steps_of_others()
-        if self.rendezvous.meet("an evaluation or a checkpoint") is None:
+        if self.meetings.meet("an evaluation or a checkpoint") is None:
             control.should_evaluate = False
             control.should_save = False
             control.should_training_stop = True
         else:
-            self.rendezvous.enter_consensus()
+            self.meetings.enter_consensus()
 
     def with_mean_token_count(self, call: Callable[[], Any]) -> tuple[Any, Any]:
         """Replaces the token count with its mean over ranks, so that the mean gradient weights all tokens equally."""
         batches, count = call()
-        if count is None or not self._counts_tokens or self.rendezvous.others_ended:
+        if count is None or not self._counts_tokens or self.meetings.others_ended:
             return batches, count
-        self.rendezvous.leave_consensus()
+        self.meetings.leave_consensus()
         count = torch.as_tensor(count).float()
         counts = self._exchange_counts(count.mean().item())
         return batches, torch.full_like(count, sum(counts) / len(counts))
 
     def _wait_for_steps_of_others(self) -> None:
         """Answers the ranks that have more data, which still exchange their token counts in every step."""
-        while self._counts_tokens and not self.rendezvous.others_ended:
+        while self._counts_tokens and not self.meetings.others_ended:
             counts_of_training_ranks = self._exchange_counts(None)
             if not counts_of_training_ranks:
                 return

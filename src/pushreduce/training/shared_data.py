@@ -63,7 +63,7 @@ class SharedOrder:
         return has_drawn or self._worker.await_batch(before=end)
 
     def may_get_batch_before(self, samples: int) -> bool:
-        """Does the same without waiting for an assignment, and returns True if that could bring such a batch."""
+        """Returns at once whether this rank has a batch that begins before `samples`, or may be assigned one."""
         end, queue = self.number_at(samples), self._worker.batch_queue
         return min([*self._drawn, queue.next_number]) < end or queue.awaits_assignment(end)
 

@@ -79,7 +79,7 @@ class Workload(ABC):
     a list of modules must use its own only in its `forward`.
     """
     is_full_fine_tuning: bool = False
-    """Whether it trains all weights of a pretrained model."""
+    """Whether the workload trains all weights of a pretrained model."""
     is_pretrained: bool = False
     """Whether a new run shows `preview` and the validation loss before it trains."""
     validation_shares: Sequence[int] = ()

@@ -8,7 +8,7 @@ from pushreduce.algorithms.auto.candidates import FORMATS
 from pushreduce.algorithms.auto.explanation import reason_for, warning_about
 from pushreduce.algorithms.auto.facts import Facts, Job
 from pushreduce.algorithms.auto.measurement import Link
-from pushreduce.algorithms.auto.options import Kind, best_option
+from pushreduce.algorithms.auto.options import OptionKind, best_option
 
 
 def facts(link_bits, latency=0.0, **others):
@@ -20,30 +20,30 @@ def facts(link_bits, latency=0.0, **others):
 @pytest.mark.parametrize(
     ("link_bits", "kind", "bits", "model"),
     [
-        (2000, Kind.WAITING, 32, "the same model"),
-        (50, Kind.WAITING, 4, "nearly the same model"),
-        (20, Kind.FORECAST, 16, "nearly the same model"),
-        (9, Kind.FORECAST, 8, "nearly the same model"),
-        (4.3, Kind.FORECAST, 4, "nearly the same model"),
-        (4.0, Kind.FORECAST, 3, "nearly the same model"),
-        (2.4, Kind.FORECAST, 3, "nearly the same model"),
-        (1.5, Kind.LOCAL_STEPS, 4, "a different model"),
-        (0.01, Kind.ONE_HOST, 4, "nearly the same model"),
+        (2000, OptionKind.WAITING, 32, "the same model"),
+        (50, OptionKind.WAITING, 4, "nearly the same model"),
+        (20, OptionKind.FORECAST, 16, "nearly the same model"),
+        (9, OptionKind.FORECAST, 8, "nearly the same model"),
+        (4.3, OptionKind.FORECAST, 4, "nearly the same model"),
+        (4.0, OptionKind.FORECAST, 3, "nearly the same model"),
+        (2.4, OptionKind.FORECAST, 3, "nearly the same model"),
+        (1.5, OptionKind.LOCAL_STEPS, 4, "a different model"),
+        (0.01, OptionKind.ONE_HOST, 4, "nearly the same model"),
     ],
 )
 def test_it_prefers_the_options_that_are_closer_to_one_machine(link_bits, kind, bits, model):
     option = best_option(given := facts(link_bits))
     assert (option.kind, option.candidate.bits) == (kind, bits)
     assert reason_for(option, given).startswith(f"you get {model}")
-    assert bool(warning_about(option, given)) == (kind is Kind.ONE_HOST)
+    assert bool(warning_about(option, given)) == (kind is OptionKind.ONE_HOST)
 
 
 @pytest.mark.parametrize(
     ("link_bits", "kind", "model"),
     [
-        (2000, Kind.WAITING, "the same model as DDP's"),
-        (2.2, Kind.FORECAST, "nearly the same model as DDP's"),
-        (0.01, Kind.LOCAL_STEPS, "a different model from DDP's"),
+        (2000, OptionKind.WAITING, "the same model as DDP's"),
+        (2.2, OptionKind.FORECAST, "nearly the same model as DDP's"),
+        (0.01, OptionKind.LOCAL_STEPS, "a different model from DDP's"),
     ],
 )
 def test_a_ddp_script_has_the_same_options_for_its_whole_batches(link_bits, kind, model):
@@ -51,7 +51,7 @@ def test_a_ddp_script_has_the_same_options_for_its_whole_batches(link_bits, kind
     line = reason_for(option, given)
     assert option.kind is kind
     assert line.startswith(f"you get {model}")
-    assert ("Unlike under DDP" in line) == (kind is not Kind.WAITING)
+    assert ("Unlike under DDP" in line) == (kind is not OptionKind.WAITING)
     assert "sets the pace" not in line
 
 
@@ -63,7 +63,7 @@ def test_a_ddp_script_that_began_with_rounded_gradients_is_not_promised_the_same
 @pytest.mark.parametrize("link_bits", [2.2, 0.01])
 def test_ranks_that_compare_their_features_keep_the_same_weights(link_bits):
     option = best_option(given := facts(link_bits, job=Job.of_ddp(2)._replace(compares_ranks=True)))
-    assert option.kind is Kind.WAITING
+    assert option.kind is OptionKind.WAITING
     assert "the script gathers features from all ranks" in reason_for(option, given)
 
 
@@ -78,17 +78,18 @@ def test_the_slowest_rank_of_a_ddp_script_sets_the_pace():
 @pytest.mark.parametrize(("link_bits", "bits"), [(2000, 32), (1000, 4)])
 def test_a_host_that_computes_alone_rounds_its_weights_only_if_that_saves_time(link_bits, bits):
     option = best_option(facts(link_bits, latency=100.0))
-    assert (option.kind, option.candidate.bits) == (Kind.ONE_HOST, bits)
+    assert (option.kind, option.candidate.bits) == (OptionKind.ONE_HOST, bits)
 
 
 @pytest.mark.parametrize(
-    ("latency", "kind"), [(0.5, Kind.FORECAST), (1.25, Kind.FORECAST), (1.5, Kind.LOCAL_STEPS)]
+    ("latency", "kind"),
+    [(0.5, OptionKind.FORECAST), (1.25, OptionKind.FORECAST), (1.5, OptionKind.LOCAL_STEPS)],
 )
 def test_a_forecast_hides_a_round_trip_of_about_one_step(latency, kind):
     assert best_option(facts(2000, latency)).kind is kind
 
 
-@pytest.mark.parametrize(("link_bits", "kind"), [(14, Kind.WAITING), (13, Kind.LOCAL_STEPS)])
+@pytest.mark.parametrize(("link_bits", "kind"), [(14, OptionKind.WAITING), (13, OptionKind.LOCAL_STEPS)])
 def test_without_a_forecast_local_steps_must_still_be_clearly_faster(link_bits, kind):
     option = best_option(given := facts(link_bits, obstacle_to_forecast="of this"))
     assert option.kind is kind
@@ -97,7 +98,7 @@ def test_without_a_forecast_local_steps_must_still_be_clearly_faster(link_bits, 
 
 @pytest.mark.parametrize("others", [{"is_timed": False}, {"unknown_optimizer": "Mine"}])
 def test_it_waits_if_it_cannot_know_better(others):
-    assert best_option(facts(0.5, **others)).kind is Kind.WAITING
+    assert best_option(facts(0.5, **others)).kind is OptionKind.WAITING
 
 
 def test_only_a_named_outer_step_moves_farther():
@@ -151,7 +152,7 @@ def test_the_first_line_has_at_most_30_words_and_the_second_the_options(job, lin
     first, second = reason_for(option, given).splitlines()
     assert len(f"pushreduce: {first}".split()) <= 30
     assert second.startswith(f"auto chose `{option.candidate.options}`, because")
-    assert ("no warm-up" in second) == (option.kind is Kind.FORECAST)
+    assert ("no warm-up" in second) == (option.kind is OptionKind.FORECAST)
 
 
 def test_the_promise_includes_uneven_parts_and_trials():

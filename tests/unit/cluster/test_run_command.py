@@ -10,7 +10,7 @@ from pushreduce.cli import run
 from pushreduce.cluster.run.options import visible_gpus
 from pushreduce.cluster.run.under_launcher import position_in
 from pushreduce.communication.runtime.launch import read_launch
-from pushreduce.integrations.ddp.request import Position
+from pushreduce.integrations.ddp.request import RankPosition
 
 WITH_RELAY = """
 import subprocess, sys
@@ -82,7 +82,7 @@ def test_a_rank_of_mpi_gets_torchruns_variables_but_keeps_its_backend(variables)
     environment = dict(each.split("=") for each in variables.split())
     job = read_launch(environment, on_terminal=False)
     position = position_in(job, environment)
-    assert position == Position.among(["a"] * 4 + ["b"] * 4, 6) == (6, 8, 2, 4, 1, 2)
+    assert position == RankPosition.among(["a"] * 4 + ["b"] * 4, 6) == (6, 8, 2, 4, 1, 2)
     assert read_launch(environment | position.variables(), on_terminal=False) == job
 
 

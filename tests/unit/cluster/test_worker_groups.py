@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from pushreduce.cluster.run import rendezvous
 from pushreduce.cluster.run.options import Options
-from pushreduce.cluster.run.rendezvous import Member, Status
+from pushreduce.cluster.run.rendezvous import GroupMember, HostStatus
 
 
 def host(name, phase="ready", **entries):
-    return Status(Member(name, name, "vm", 1), name, phase, **{"resumption": "on demand"} | entries)
+    return HostStatus(GroupMember(name, name, "vm", 1), name, phase, **{"resumption": "on demand"} | entries)
 
 
 def names(group):

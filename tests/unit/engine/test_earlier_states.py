@@ -4,7 +4,7 @@ import hashlib
 
 import pytest
 
-from pushreduce.communication.interface.agent_messages import Assignment
+from pushreduce.communication.interface.agent_messages import RankEnvironment
 from pushreduce.integrations.attached import state_file
 from pushreduce.integrations.attached.earlier_states import EarlierStates
 
@@ -17,7 +17,7 @@ def choose(tmp_path):
     def choose(changes=None, *, folder="first", command_id="command", file="1", call=0):
         path = str(tmp_path / folder)
         states = EarlierStates(
-            Assignment("", 0, True, 0, None, {}, path, "", command_id, {"the file a.yaml": file})
+            RankEnvironment("", 0, True, 0, None, {}, path, "", command_id, {"the file a.yaml": file})
         )
         of_job = OF_TRAINER | OF_JOB | (changes or {})
         of_trainer = {name: of_job[name] for name in OF_TRAINER}

@@ -32,7 +32,7 @@ from pushreduce.algorithms.auto.measurement import (
     obstacle_within_hosts,
     spare_bytes,
 )
-from pushreduce.algorithms.auto.options import Kind, Option, best_option
+from pushreduce.algorithms.auto.options import Option, OptionKind, best_option
 from pushreduce.algorithms.auto.speeds import EQUAL
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.shares import Speed, StepTime
@@ -376,7 +376,7 @@ def _choice_of(option: Option, facts: Facts, chooser: Chooser) -> Choice:
             speeds=facts.batch.speeds,
             chooser=chooser,
         )
-    if option.kind is Kind.WAITING or facts.speeds == EQUAL:
+    if option.kind is OptionKind.WAITING or facts.speeds == EQUAL:
         return choice
     seconds = facts.seconds_of_workers
     num_fast = sum(each <= _MAX_FAST_RATIO * min(seconds) for each in seconds)

@@ -9,8 +9,8 @@ from pushreduce.algorithms.auto.candidates import ALL_REDUCE, MAX_BLOCKED_SHARE,
 from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS, Facts, Job
 from pushreduce.algorithms.auto.options import (
     TOLERANCE,
-    Kind,
     Option,
+    OptionKind,
     best_option,
     best_together,
     gradient_seconds,
@@ -26,12 +26,12 @@ COMPARED_FEATURES = (
     "the script gathers features from all ranks, which are comparable only if their weights are equal"
 )
 _METHODS = {
-    Kind.WAITING: "it waits for the gradients",
-    Kind.FORECAST: "it hides that time behind a forecast",
-    Kind.LOCAL_STEPS: "it takes local steps",
-    Kind.WHOLE_BATCHES: "each rank takes whole batches, because parts would not keep it busy. The weights then get "
-    "fewer updates than on one machine",
-    Kind.ONE_HOST: "the host of rank {rank} computes every batch alone",
+    OptionKind.WAITING: "it waits for the gradients",
+    OptionKind.FORECAST: "it hides that time behind a forecast",
+    OptionKind.LOCAL_STEPS: "it takes local steps",
+    OptionKind.WHOLE_BATCHES: "each rank takes whole batches, because parts would not keep it busy. The weights "
+    "then get fewer updates than on one machine",
+    OptionKind.ONE_HOST: "the host of rank {rank} computes every batch alone",
 }
 
 
@@ -41,15 +41,15 @@ def reason_for(option: Option, facts: Facts) -> str:
         because = _reason_with_own_batches(option, facts)
     else:
         because = _reason_with_divided_batches(option, facts)
-    if option.kind is Kind.LOCAL_STEPS and facts.num_workers > _MAX_TRIED_WORKERS:
+    if option.kind is OptionKind.LOCAL_STEPS and facts.num_workers > _MAX_TRIED_WORKERS:
         because += (
             f". Local steps have been tried on at most {_MAX_TRIED_WORKERS} workers, so check your loss"
         )
-    if option.kind is Kind.LOCAL_STEPS and facts.obstacle_to_hosts:
+    if option.kind is OptionKind.LOCAL_STEPS and facts.obstacle_to_hosts:
         because += (
             f". There is one worker per rank instead of one per host, because {facts.obstacle_to_hosts}"
         )
-    if option.kind is Kind.FORECAST:
+    if option.kind is OptionKind.FORECAST:
         because += ". That can raise the loss if a high learning rate has no warm-up"
     if facts.outer == WHITENED and option.candidate.settings.get("outer") != WHITENED:
         because += ". The whitened outer step is not used, because it belongs to local steps"
@@ -63,7 +63,7 @@ def reason_for(option: Option, facts: Facts) -> str:
 def _model_of(option: Option, facts: Facts) -> str:
     """Describes the result. It is called the same model only if nothing is known that may make it differ."""
     reference = "DDP's" if facts.job is None or facts.job.follows_ddp else "one machine's"
-    if option.kind in (Kind.LOCAL_STEPS, Kind.WHOLE_BATCHES):
+    if option.kind in (OptionKind.LOCAL_STEPS, OptionKind.WHOLE_BATCHES):
         return different_model(option.candidate, reference)
     nearly = "" if _is_exact(option, facts.job) else "nearly "
     if facts.job is not None and facts.job.differences:
@@ -127,7 +127,10 @@ def _promise(option: Option, facts: Facts) -> str:
 def _seconds_of_job(option: Option, facts: Facts, job: Job) -> float:
     """Returns the predicted time of all steps, with the measurements and the trials."""
     step_seconds = option.seconds
-    if option.kind in (Kind.WAITING, Kind.FORECAST):  # Each of their steps needs the busiest rank's gradient.
+    if option.kind in (
+        OptionKind.WAITING,
+        OptionKind.FORECAST,
+    ):  # Each of their steps needs the busiest rank's gradient.
         step_seconds += (job.imbalance - 1) * facts.batch.divided
     trial_seconds = job.trial_batches * max(facts.batch.by_rank)
     return facts.start_up_seconds + trial_seconds + job.num_steps * step_seconds
@@ -158,7 +161,7 @@ def _speed_up(option: Option, facts: Facts) -> float:
 
 def _reason_with_divided_batches(option: Option, facts: Facts) -> str:
     """Returns the words after "because" if the ranks divide a job's batches: the times, and what follows from them."""
-    if option.kind in (Kind.WAITING, Kind.FORECAST):
+    if option.kind in (OptionKind.WAITING, OptionKind.FORECAST):
         bits = option.candidate.bits
     else:  # The option sends no gradients, so the text gives the fewest bits that waiting could have used.
         bits = 32 if facts.offloads else 4
@@ -171,7 +174,7 @@ def _reason_with_divided_batches(option: Option, facts: Facts) -> str:
         return f"{text}. It cannot hide that time, because {COMPARED_FEATURES}"
     # An obstacle is worth mentioning only if the rule would have chosen a forecast without it.
     unhindered = replace(facts, obstacle_to_forecast="", unknown_optimizer="")
-    if facts.obstacle_to_forecast and best_option(unhindered).kind is Kind.FORECAST:
+    if facts.obstacle_to_forecast and best_option(unhindered).kind is OptionKind.FORECAST:
         text += f". It cannot use a forecast, because {facts.obstacle_to_forecast}"
     return text
 
@@ -194,7 +197,7 @@ def _reason_with_own_batches(option: Option, facts: Facts) -> str:
             f"{facts.unknown_optimizer} may need averaged gradients, although {times}: if it does not communicate, "
             f"try `{unhindered.candidate.options}` and compare the loss"
         )
-    waits = option.kind is Kind.WAITING
+    waits = option.kind is OptionKind.WAITING
     if option.blocked_share <= MAX_BLOCKED_SHARE:
         verdict = "so the link is fast enough" if waits else "and this setting hides the communication"
     elif waits and all_reduce_seconds < NEGLIGIBLE_SECONDS:

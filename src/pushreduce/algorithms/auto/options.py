@@ -67,7 +67,7 @@ _MAX_ARITHMETIC_SHARE = 0.01
 """The largest share of its time that a host which computes alone may spend on compression and outer steps."""
 
 
-class Kind(Enum):
+class OptionKind(Enum):
     """The ways in which the hosts can share the work."""
 
     WAITING = auto()
@@ -85,7 +85,7 @@ class Kind(Enum):
 class Option(NamedTuple):
     """A candidate, with what is predicted for it in this job."""
 
-    kind: Kind
+    kind: OptionKind
     candidate: Candidate
     seconds: float
     """The time for one batch of the `Job`, or without one for the slowest rank's step, including all overhead."""
@@ -102,10 +102,10 @@ def best_option(facts: Facts) -> Option:
     best = best_together(facts, facts.job)
     # The more an option changes the model, the more it must gain over the fastest host alone.
     needed_speed_up = {
-        Kind.WAITING: 1 / TOLERANCE,
-        Kind.FORECAST: TOLERANCE,
-        Kind.LOCAL_STEPS: _GAIN_OVER_ONE_HOST,
-        Kind.WHOLE_BATCHES: best.price,
+        OptionKind.WAITING: 1 / TOLERANCE,
+        OptionKind.FORECAST: TOLERANCE,
+        OptionKind.LOCAL_STEPS: _GAIN_OVER_ONE_HOST,
+        OptionKind.WHOLE_BATCHES: best.price,
     }[best.kind]
     alone = _one_host(facts, facts.job)
     return alone if alone and alone.seconds < needed_speed_up * best.seconds else best
@@ -156,7 +156,7 @@ def _waiting(facts: Facts, job: Job) -> Option:
             seconds[bits] += link.restart_seconds(facts.num_elements * bits / 8)
     bits = _most_bits(seconds, divided)
     candidate = ALL_REDUCE if bits == 32 else ALL_REDUCE.with_settings(compression=FORMATS[bits])
-    return Option(Kind.WAITING, candidate, seconds[bits])
+    return Option(OptionKind.WAITING, candidate, seconds[bits])
 
 
 def _forecast(facts: Facts, job: Job) -> Option:
@@ -170,7 +170,7 @@ def _forecast(facts: Facts, job: Job) -> Option:
 
     headroom = _HEADROOM_OF_UNEVEN_STEPS if job.has_uneven_steps else _HEADROOM
     bits = _most_bits({each: seconds_with(each, headroom) for each in _BITS_OF_FORECAST}, facts.batch.divided)
-    return Option(Kind.FORECAST, FORECAST.with_settings(compression=FORMATS[bits]), seconds_with(bits))
+    return Option(OptionKind.FORECAST, FORECAST.with_settings(compression=FORMATS[bits]), seconds_with(bits))
 
 
 def _most_bits(seconds: dict[int, float], divided: float) -> int:
@@ -222,7 +222,7 @@ def _whole_batches(facts: Facts, job: Job) -> Option | None:
         return None
     option = _with_own_batches(replace(facts, seconds_by_rank=seconds, pace="own"), may_all_reduce=False)
     return option._replace(
-        kind=Kind.WHOLE_BATCHES,
+        kind=OptionKind.WHOLE_BATCHES,
         # The overhead is taken to slow all ranks down by the same factor as the slowest.
         seconds=min(seconds) * option.seconds / max(seconds) / total_speed,
         # A batch that is k times as large is assumed to save the square root of k in steps.
@@ -247,7 +247,7 @@ def _one_host(facts: Facts, job: Job) -> Option | None:
     if _transfer_seconds(facts, 32) < NEGLIGIBLE_SECONDS:
         candidate = candidate.with_settings(compression=FORMATS[32])
     lost = facts.arithmetic_seconds / candidate.period + _drain_seconds(facts, candidate) / job.num_steps
-    return Option(Kind.ONE_HOST, candidate, facts.batch.alone + lost + facts.host_seconds)
+    return Option(OptionKind.ONE_HOST, candidate, facts.batch.alone + lost + facts.host_seconds)
 
 
 def _drain_seconds(facts: Facts, candidate: Candidate) -> float:
@@ -274,10 +274,10 @@ def _with_own_batches(facts: Facts, *, may_all_reduce: bool) -> Option:
     )
     seconds = step_seconds + decision.lost_seconds
     if decision.candidate is ALL_REDUCE:
-        return Option(Kind.WAITING, ALL_REDUCE, seconds, decision.blocked_share)
+        return Option(OptionKind.WAITING, ALL_REDUCE, seconds, decision.blocked_share)
     price = relative_steps(decision.candidate, facts.num_workers)
     return Option(
-        Kind.LOCAL_STEPS, _adapted(facts, decision.candidate), seconds, decision.blocked_share, price
+        OptionKind.LOCAL_STEPS, _adapted(facts, decision.candidate), seconds, decision.blocked_share, price
     )
 
 

@@ -222,7 +222,7 @@ class Algorithm(ABC):
 
     @contextmanager
     def consensus_after_finish(self) -> Iterator[None]:
-        """Does the same as `consensus()` for a caller that has just called `finish()`. It is collective."""
+        """Loads the consensus model, as `consensus()` does, directly after a `finish()`. It is collective."""
         # Buffers are remembered by identity, because an evaluation may replace one, such as a table of positions.
         local = rank_local_tensors(self.model)
         own_buffers = [(buffer, buffer.clone()) for buffer in self.model.buffers() if buffer not in local]

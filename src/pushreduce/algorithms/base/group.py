@@ -27,7 +27,7 @@ class Member(Protocol):
 
     number: int
     trains_alone: bool
-    """Whether it could wait for ranks that in turn wait for this rank in a step of another algorithm."""
+    """Whether the algorithm could wait for ranks that in turn wait for this rank in a step of another algorithm."""
 
     def _refuse_unready(self) -> None: ...
 

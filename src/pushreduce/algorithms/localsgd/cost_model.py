@@ -15,7 +15,7 @@ from pushreduce.compression.cost_model import compressible, in_bfloat16, with_ow
 _BLOCKING_PASSES = COPY + 2 * READ + COPY
 """The snapshot, its distance from the mean, and the copy of the mean."""
 _DELAYED_PASSES = COPY + 2 * READ + 2 * ADD
-"""The same with x += z - s in place of the copy, which compression needs too."""
+"""The snapshot, its distance from the mean, and x += z - s, which compression needs too."""
 _COMPRESSED_PASSES = _DELAYED_PASSES + 3 * ADD + COPY
 _OUTER_PASSES = {"none": 0, "sparseloco": 3 * ADD + 2 * COPY}
 _MOMENTUM_PASSES = 4 * ADD + 2 * COPY

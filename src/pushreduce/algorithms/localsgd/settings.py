@@ -101,7 +101,7 @@ class LocalSGDSettings(WireSettings):
 
     @property
     def is_lean(self) -> bool:
-        """Whether it saves memory as `low_memory` describes."""
+        """Whether the algorithm saves memory as `low_memory` describes."""
         return self.low_memory or self.outer in ("whitened", "scaled")
 
     @property

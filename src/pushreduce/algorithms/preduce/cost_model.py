@@ -51,7 +51,7 @@ class _Membership:
     num_to_read: int = 0
     """The number of snapshots that the leader still has to read."""
     needs_no_fetch: bool = False
-    """Whether it has no mean to fetch. A leader already has it, and a worker that stays out needs none."""
+    """Whether the worker has no mean to fetch. A leader already has it, and a worker that stays out needs none."""
     is_awaited: bool = False
     num_steps: int = 0
 

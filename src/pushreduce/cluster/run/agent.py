@@ -20,11 +20,11 @@ from pushreduce.algorithms import AUTO
 from pushreduce.cluster.run import quorum, rendezvous
 from pushreduce.cluster.run.job_folder import JobFolder
 from pushreduce.cluster.run.options import Options
-from pushreduce.cluster.run.rendezvous import MAX_FAILURES, Member, Status, WorkerGroup
+from pushreduce.cluster.run.rendezvous import MAX_FAILURES, GroupMember, HostStatus, WorkerGroup
 from pushreduce.cluster.run.script import Script
 from pushreduce.cluster.run.terminal import Terminal
 from pushreduce.communication.encrypted.network import EncryptedNetwork
-from pushreduce.communication.encrypted.switchboard import Worker
+from pushreduce.communication.encrypted.switchboard import RankAddress
 from pushreduce.communication.interface.agent_messages import Failed, Interruption, Ready, RendezvousInfo
 from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.health import outage
@@ -60,7 +60,7 @@ _CANNOT_RESUME = (
     "the script cannot resume: start all hosts again, with --script-resumes if it loads its own checkpoints"
 )
 
-Statuses = Mapping[str, Status]
+Statuses = Mapping[str, HostStatus]
 """The statuses of the other hosts that can be reached, by the names of their agents."""
 
 
@@ -134,8 +134,8 @@ class Agent:
         identity = host_facts.digest(ascii(host_description).encode())
         folder = JobFolder(options.folder)
         self._folder = folder
-        self._own = Status(
-            Member(network.name, attempt_id="0", label=network.label, num_ranks=options.num_ranks),
+        self._own = HostStatus(
+            GroupMember(network.name, attempt_id="0", label=network.label, num_ranks=options.num_ranks),
             identity,
             options=options.of_script,
             state_folder=os.path.relpath(folder.path) if folder.has_states else "",
@@ -144,7 +144,7 @@ class Agent:
         """The status of this host, which only `_publish` changes."""
         self._signals: list[int] = []
         """The signals received so far. The first lets the script save, and a second ends it at once."""
-        self._seen: dict[str, Status] = {}
+        self._seen: dict[str, HostStatus] = {}
         """The last status of every other host that has ever been reached, by the name of its agent."""
         self._seen_at: dict[str, float] = {}
         """The time at which each of those hosts was last present."""
@@ -163,7 +163,7 @@ class Agent:
             if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, lambda number, _: self._signals.append(number))
         self._network.patience_seconds = outage.given_seconds() or _OUTAGE_SECONDS_IF_RESUMABLE
-        self._network.start({}, Status, lambda: None)
+        self._network.start({}, HostStatus, lambda: None)
         with closing(self._network), tempfile.TemporaryDirectory(prefix="pushreduce-") as private:
             try:
                 self._await_hosts()
@@ -362,7 +362,7 @@ class Agent:
     def _is_first_in(self, group: WorkerGroup) -> bool:
         return group[0] == self._own.member
 
-    def _refuse(self, other: Status, reason: str) -> None:
+    def _refuse(self, other: HostStatus, reason: str) -> None:
         """Tells the user and another host why that host is left out."""
         self._say(f"{other.member.label} is left out, because {reason}")
         self._publish(refusals={**self._own.refusals, other.member.attempt_id: reason})
@@ -440,7 +440,9 @@ class Agent:
             self._network.patience_seconds = outage.given_seconds() or outage.DEFAULT_SECONDS
         labels = dict(zip((each.name for each in group), rendezvous.labels_of(group), strict=True))
         workers = [
-            Worker(each.name, each.attempt_id, index) for each in group for index in range(each.num_ranks)
+            RankAddress(each.name, each.attempt_id, index)
+            for each in group
+            for index in range(each.num_ranks)
         ]
         script.switchboard.workers = workers
         run_id = " ".join(each.attempt_id for each in group)
@@ -518,7 +520,7 @@ class Agent:
         members = (self._seen[each.name] for each in self._own.group if each.name in self._seen)
         return next((_failure_of(each) for each in members if each.phase == "failed"), None)
 
-    def _is_gone(self, member: Member) -> bool:
+    def _is_gone(self, member: GroupMember) -> bool:
         """Returns whether a member is out of reach for good. A closed connection gets time to be made again."""
         if member == self._own.member or member.name in self._network.statuses():
             return False
@@ -572,7 +574,7 @@ class Agent:
                 return f"{each.member.label} is ready to join"
         return ""
 
-    def _admits(self, newcomer: Status, script: Script) -> bool:
+    def _admits(self, newcomer: HostStatus, script: Script) -> bool:
         """Returns whether the group should restart to take in a newcomer. If not, it tells the newcomer why, once."""
         if newcomer.member.attempt_id in self._own.refusals:
             return False
@@ -688,7 +690,7 @@ class Agent:
                 return
 
 
-def _failure_of(other: Status) -> _ExitError:
+def _failure_of(other: HostStatus) -> _ExitError:
     """Returns the error that ends this host because another has failed. It names the host that reported it first."""
     is_named = " (reported by " in other.error
     text = other.error if is_named else f"{other.error} (reported by {other.member.label})"

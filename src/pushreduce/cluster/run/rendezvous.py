@@ -44,7 +44,7 @@ if the rendezvous changes whether it reports. A host that leaves by itself, as a
 """
 
 
-class Member(Struct, frozen=True, array_like=True):
+class GroupMember(Struct, frozen=True, array_like=True):
     """One start of the script on one host, as a worker group lists it."""
 
     name: Name
@@ -56,14 +56,14 @@ class Member(Struct, frozen=True, array_like=True):
     num_ranks: Annotated[int, Meta(ge=1, le=MAX_RANKS)]
 
 
-WorkerGroup = tuple[Member, ...]
+WorkerGroup = tuple[GroupMember, ...]
 """The hosts that train together, in the order of their ranks."""
 
 
-class Status(Struct, frozen=True):
+class HostStatus(Struct, frozen=True):
     """The state of one host, which its agent publishes to all others."""
 
-    member: Member
+    member: GroupMember
     identity: Name
     """A name for the host that, unlike the member's, stays the same if its command is started again."""
     phase: Phase = "waiting"
@@ -110,17 +110,17 @@ class Status(Struct, frozen=True):
         return is_newcomer, not self.reports, -self.num_rounds, self.position, self.member.name
 
 
-def active(statuses: Collection[Status]) -> list[Status]:
+def active(statuses: Collection[HostStatus]) -> list[HostStatus]:
     """Returns the hosts that can take part in the next round."""
     return [each for each in statuses if each.phase not in ("finished", "failed") and not each.is_leaving]
 
 
-def has_begun(statuses: Collection[Status]) -> bool:
+def has_begun(statuses: Collection[HostStatus]) -> bool:
     """Returns whether the job has begun, which means that one of these hosts has completed a rendezvous."""
     return any(each.num_rounds for each in statuses)
 
 
-def proposal(own: Status, others: Collection[Status], min_hosts: int) -> WorkerGroup:
+def proposal(own: HostStatus, others: Collection[HostStatus], min_hosts: int) -> WorkerGroup:
     """Returns the worker group that a ready host proposes, or () while it has to wait.
 
     The first round needs all active hosts, and at least `min_hosts`. A later round needs those that have trained, and
@@ -140,7 +140,7 @@ def proposal(own: Status, others: Collection[Status], min_hosts: int) -> WorkerG
     return tuple(each.member for each in sorted(members, key=lambda each: each.precedence))
 
 
-def agreed_group(own: Status, others: Mapping[str, Status]) -> WorkerGroup:
+def agreed_group(own: HostStatus, others: Mapping[str, HostStatus]) -> WorkerGroup:
     """Returns the group with which a ready host now trains, or () if there is no agreement yet.
 
     That is a group which includes this host and in which another already trains, or else this host's proposal once all
@@ -154,13 +154,13 @@ def agreed_group(own: Status, others: Mapping[str, Status]) -> WorkerGroup:
     return own.group if all_agree else ()
 
 
-def statuses_of(group: WorkerGroup, known: Collection[Status]) -> list[Status]:
+def statuses_of(group: WorkerGroup, known: Collection[HostStatus]) -> list[HostStatus]:
     """Returns the members' statuses in the group's order, as far as they are known."""
     by_name = {each.member.name: each for each in known}
     return [by_name[each.name] for each in group if each.name in by_name]
 
 
-def election(group: WorkerGroup, known: Collection[Status]) -> tuple[Electorate, list[Voter]]:
+def election(group: WorkerGroup, known: Collection[HostStatus]) -> tuple[Electorate, list[Voter]]:
     """Decides by the rule in `quorum` whether a new group may upload.
 
     If it may, the result is the group as the new electorate, and an empty list. Otherwise, it is the previous
@@ -182,12 +182,12 @@ def election(group: WorkerGroup, known: Collection[Status]) -> tuple[Electorate,
     return Electorate(before.number + 1, voters), []
 
 
-def difference(first: Status, second: Status) -> str:
+def difference(first: HostStatus, second: HostStatus) -> str:
     """Returns why two hosts whose scripts are ready cannot train together, or ""."""
     return job_facts.difference(first.facts, second.facts, labels_of([first.member, second.member]))
 
 
-def differing_options(members: Sequence[Status]) -> str:
+def differing_options(members: Sequence[HostStatus]) -> str:
     """Returns a warning that names the script's options in which the hosts differ, or "". It shows no value."""
     names = dict.fromkeys(name for each in members for name in each.options)
     differing = [name for name in names if len({each.options.get(name) for each in members}) > 1]
@@ -199,7 +199,7 @@ def differing_options(members: Sequence[Status]) -> str:
     )
 
 
-def finished_before(statuses: Collection[Status]) -> str:
+def finished_before(statuses: Collection[HostStatus]) -> str:
     """Returns why hosts must not start, if one would resume a job that another has finished, or ""."""
     finished = next((each for each in statuses if each.finished_note), None)
     late = next((each for each in statuses if each.state_folder and not each.finished_note), None)
@@ -221,7 +221,7 @@ def unreliability(num_failures: int) -> str:
 
 
 def obstacle(
-    own: Status, newcomer: Status, num_failures: int, seconds_left: float, start_up_seconds: float
+    own: HostStatus, newcomer: HostStatus, num_failures: int, seconds_left: float, start_up_seconds: float
 ) -> str:
     """Returns why a group that is training should not restart for a newcomer, or "" if it should.
 
@@ -253,7 +253,7 @@ def obstacle(
     return ""
 
 
-def wants_to_join(other: Status, group: WorkerGroup) -> bool:
+def wants_to_join(other: HostStatus, group: WorkerGroup) -> bool:
     """Returns whether a host waits to join `group`, or leads another that has trained apart during an outage."""
     if other.phase in ("training", "stopping"):
         are_apart = {each.name for each in group}.isdisjoint(each.name for each in other.group)
@@ -262,7 +262,7 @@ def wants_to_join(other: Status, group: WorkerGroup) -> bool:
     return other.phase == "ready" and other.member not in group
 
 
-def has_to_leave(own: Status, other: Status) -> bool:
+def has_to_leave(own: HostStatus, other: HostStatus) -> bool:
     """Returns whether this host's group must give way to that of `other`, after each has refused to merge.
 
     The group that may upload goes on. If that does not decide it, the larger one does, and then `precedence` decides.
@@ -272,6 +272,6 @@ def has_to_leave(own: Status, other: Status) -> bool:
     return is_mutual and first is other
 
 
-def labels_of(members: Sequence[Member]) -> list[str]:
+def labels_of(members: Sequence[GroupMember]) -> list[str]:
     """Returns the members' names for messages. Equal ones are numbered, as in "vm" and "vm (2)"."""
     return numbered([each.label for each in members])

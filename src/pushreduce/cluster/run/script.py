@@ -21,21 +21,21 @@ from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 from pushreduce.communication.encrypted.switchboard import Switchboard
 from pushreduce.communication.interface.agent_messages import (
-    Assignment,
     Ending,
     Failed,
     FromRank,
     Interruption,
-    Progress,
+    RankEnvironment,
     Ready,
     RendezvousInfo,
     Stopped,
+    TimeLeft,
     Utilisation,
 )
 from pushreduce.communication.runtime.agent import UploadBan
 from pushreduce.communication.runtime.launch import AGENT_VARIABLE
 from pushreduce.integrations.attached import UNATTACHED, with_startup_folder
-from pushreduce.integrations.ddp.request import Position, Request
+from pushreduce.integrations.ddp.request import RankPosition, RankRequest
 from pushreduce.settings.section import BAD_INPUT
 
 _LAUNCHER_VARIABLES = (
@@ -138,7 +138,7 @@ class Script:
         """Gives a process its rank. Call it for the local ranks in their order."""
         self.switchboard.tell(local_rank, info)
         if self._options.is_ddp:
-            self._start(_for_ddp(self._options, self._socket, Position.among(info.hosts, info.rank)))
+            self._start(_for_ddp(self._options, self._socket, RankPosition.among(info.hosts, info.rank)))
 
     def _start(self, variables: dict[str, str]) -> None:
         """Starts the next local rank. Only the first gets the standard input and, except under DDP, the output."""
@@ -171,7 +171,7 @@ class Script:
             case Ready():
                 rank.ready = message
                 self.start_up_seconds = time.monotonic() - self._started_at
-            case Progress():
+            case TimeLeft():
                 self.seconds_left = message.seconds_left
             case Utilisation():
                 rank.utilisation = message
@@ -281,9 +281,9 @@ def _for_one_gpu(options: Options, socket: str, local_rank: int, *, reports: boo
     return variables
 
 
-def _for_ddp(options: Options, socket: str, position: Position) -> dict[str, str]:
+def _for_ddp(options: Options, socket: str, position: RankPosition) -> dict[str, str]:
     """Returns the variables of a process that sees all of its host's GPUs, and decides itself whether it reports."""
-    request = Request(options.algorithm or AUTO, options.settings, position.rank, position.size)
+    request = RankRequest(options.algorithm or AUTO, options.settings, position.rank, position.size)
     common = _common_variables(options, socket, position.local_rank, gpu="", reports=True)
     return common | position.variables() | request.variables()
 
@@ -293,10 +293,10 @@ def _common_variables(
 ) -> dict[str, str]:
     """Returns the environment that both kinds of script need.
 
-    It is the agent's own, without the job's secret and any launcher's variables. It adds the process's `Assignment`,
-    and the start-up folder through which Python loads pushreduce into the script.
+    It is the agent's own, without the job's secret and any launcher's variables. It adds the process's
+    `RankEnvironment`, and the start-up folder through which Python loads pushreduce into the script.
     """
-    assignment = Assignment(
+    assignment = RankEnvironment(
         socket,
         local_rank,
         reports,

@@ -6,7 +6,7 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from pushreduce.cluster.run.rendezvous import Status
+from pushreduce.cluster.run.rendezvous import HostStatus
 from pushreduce.communication.interface.agent_messages import Failed, Utilisation
 
 if TYPE_CHECKING:  # gRPC is slow to import.
@@ -37,7 +37,7 @@ class Terminal:
         if not failed.is_printed:
             _print(failed.message)
 
-    def show_status(self, status: Status) -> None:
+    def show_status(self, status: HostStatus) -> None:
         """Receives the host's status whenever it has changed. Only a subclass shows it."""
 
     def update(self, network: EncryptedNetwork, utilisation: Utilisation | None) -> None:

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 from pushreduce.communication.runtime import launch
 from pushreduce.integrations.attached import with_startup_folder
-from pushreduce.integrations.ddp.request import Position, Request
+from pushreduce.integrations.ddp.request import RankPosition, RankRequest
 
 _ADDRESS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 _LOCAL_RANK_VARIABLES = (
@@ -30,7 +30,7 @@ def become_script(words: Sequence[str], algorithm: str, settings: dict[str, Any]
     variables = with_startup_folder(os.environ)
     given = {name: variables[name] for name in _ADDRESS_VARIABLES if name in variables}
     placeholders = tuple(name for name in _ADDRESS_VARIABLES if name not in given)
-    variables.update(Request(algorithm, settings, job.rank, job.num_ranks, placeholders).variables())
+    variables.update(RankRequest(algorithm, settings, job.rank, job.num_ranks, placeholders).variables())
     if job.variable != launch.SIZE_OF_TORCHRUN:
         variables.update(position_in(job, os.environ).variables() | given)
     if job.num_local_ranks > 1:
@@ -38,7 +38,7 @@ def become_script(words: Sequence[str], algorithm: str, settings: dict[str, Any]
     os.execvpe(words[0], list(words), variables)
 
 
-def position_in(job: launch.Launch, environment: Mapping[str, str]) -> Position:
+def position_in(job: launch.Launch, environment: Mapping[str, str]) -> RankPosition:
     """Returns this rank's position in the job, in torchrun's terms.
 
     MPI does not number the hosts, so all are taken to have as many ranks as this one. For example, with 4 ranks on this
@@ -48,7 +48,7 @@ def position_in(job: launch.Launch, environment: Mapping[str, str]) -> Position:
     local_size = job.num_local_ranks
     if not job.has_local_size:
         local_size = math.ceil(job.num_ranks / int(environment.get("SLURM_STEP_NUM_NODES", 1)))
-    return Position(
+    return RankPosition(
         rank=job.rank,
         size=job.num_ranks,
         local_rank=int(next(given, job.rank % local_size)),

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from pushreduce.cluster.run.agent import Agent
 from pushreduce.cluster.run.options import Options, command_of, visible_gpus
-from pushreduce.cluster.run.rendezvous import Status
+from pushreduce.cluster.run.rendezvous import HostStatus
 from pushreduce.cluster.run.terminal import Terminal, printable
 from pushreduce.cluster.ssh.helper.agent_process import EVENTS, LEASE, REPORT
 from pushreduce.cluster.ssh.helper.files import replacing
@@ -66,7 +66,7 @@ class _DistantTerminal(Terminal):
         if is_own:
             self.change_report(error=replace(failed, message=printable(failed.message[-_MAX_ERROR_LENGTH:])))
 
-    def show_status(self, status: Status) -> None:
+    def show_status(self, status: HostStatus) -> None:
         self.change_report(
             phase=status.phase,
             is_first=status.reports,

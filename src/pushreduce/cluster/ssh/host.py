@@ -19,7 +19,7 @@ from pushreduce.communication.encrypted.addresses import Address
 T = TypeVar("T")
 
 
-class Facts(msgspec.Struct, frozen=True):
+class HostFacts(msgspec.Struct, frozen=True):
     """What a helper says about its host."""
 
     folder: str
@@ -37,7 +37,7 @@ class Facts(msgspec.Struct, frozen=True):
 class Host:
     """One entry of the list during one start. See `Connection` for `private`."""
 
-    facts: Facts
+    facts: HostFacts
 
     def __init__(self, target: Target, ledger: Ledger, private: Path) -> None:
         self.target = target
@@ -50,7 +50,7 @@ class Host:
 
     def connect(self, *, may_ask: bool = False) -> None:
         self.connection.open(may_ask=may_ask)
-        self.facts = msgspec.convert(self.connection.ask("describe"), Facts)
+        self.facts = msgspec.convert(self.connection.ask("describe"), HostFacts)
         self.is_connected = True
 
     def poll(self, calls: list[Address] | None, num_signals: int, offsets: Mapping[str, int]) -> Poll:

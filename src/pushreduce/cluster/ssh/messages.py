@@ -53,7 +53,7 @@ class Lease(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True):
-    """The state of an agent. See `Status` for the entries of the same names."""
+    """The state of an agent. See `HostStatus` for the entries of the same names."""
 
     start_id: str = ""
     phase: Phase = "waiting"

@@ -39,7 +39,7 @@ class Target:
 
     @property
     def is_local(self) -> bool:
-        """Whether it is the terminal's own machine, which needs no ssh. With a user or a port, it is not."""
+        """Whether this entry is the terminal's own machine, which needs no ssh. With a user or a port, it is not."""
         return self.entry == LOCALHOST
 
     @property

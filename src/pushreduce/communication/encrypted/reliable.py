@@ -47,7 +47,10 @@ class Channel:
         self._transmit(letter)
 
     def accepts(self, letter: Letter) -> bool:
-        """Returns whether it is the next one. Any other has arrived before, or will be sent again."""
+        """Returns whether a letter is the next one, and counts it as received if so.
+
+        Any other letter has arrived before, or will be sent again.
+        """
         if letter.number != self._num_received:
             return False
         self._num_received += 1

@@ -21,7 +21,7 @@ _LANES: dict[int, Lane] = {Line.SHORT: "rounds", Line.LONG: "model"}
 _BUFFER_BYTES = 4 << 20
 
 
-class Worker(NamedTuple):
+class RankAddress(NamedTuple):
     """The address of one rank: its host, the start of the script to which it belongs, and its index there."""
 
     host: str
@@ -38,7 +38,7 @@ class Switchboard:
     def __init__(self, network: EncryptedNetwork, path: str) -> None:
         self.attempt_id = secrets.token_hex(6)
         """A random ID of this start of the script, so that its ranks get no messages for an earlier one."""
-        self.workers: Sequence[Worker] = ()
+        self.workers: Sequence[RankAddress] = ()
         """The workers of the whole worker group, in the order of their ranks."""
         self.inbox: deque[tuple[int, FromRank]] = deque()
         """The ranks' messages to the agent, with their local ranks."""
@@ -66,7 +66,7 @@ class Switchboard:
         streams.run(end())
 
     def _own_address(self, local_rank: int, line: int) -> str:
-        return Worker(self._network.name, self.attempt_id, local_rank).address(int(line))
+        return RankAddress(self._network.name, self.attempt_id, local_rank).address(int(line))
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._tasks.append(self._network.spawn(self._serve(reader, writer)))

@@ -27,13 +27,13 @@ class Line(IntEnum):
     LONG = 2
 
 
-class Assignment(Struct, frozen=True):
+class RankEnvironment(Struct, frozen=True):
     """What a rank's processes find in their environment."""
 
     socket: str
     local_rank: int
     reports: bool
-    """Whether it is the one rank that reports to W&B, and that uploads unless its agent forbids that."""
+    """Whether this rank is the one that reports to W&B, and that uploads unless its agent forbids that."""
     seed: int
     algorithm: str | None
     """The name of the algorithm, or None if the user has named none."""
@@ -60,7 +60,9 @@ class Ready(Struct, frozen=True, tag=True):
     resumption: Resumption
 
 
-class Progress(Struct, frozen=True, tag=True):
+class TimeLeft(Struct, frozen=True, tag=True):
+    """The script's estimate of the remaining training time."""
+
     seconds_left: float
 
 
@@ -103,5 +105,5 @@ class Interruption(Struct, frozen=True, tag=True):
     """Whether this host leaves the job, so that even a script that needs no other rank must stop."""
 
 
-FromRank = Ready | Progress | Utilisation | Ending | Stopped | Failed
+FromRank = Ready | TimeLeft | Utilisation | Ending | Stopped | Failed
 ToRank = RendezvousInfo | Interruption

@@ -49,7 +49,7 @@ class MPIByteChannel(ByteChannel):
         return [(sender, bytes(message)) for sender, message in self.receive_buffers()]
 
     def receive_buffers(self) -> list[tuple[int, bytearray]]:
-        """Does the same as `receive`, without copying the messages."""
+        """Returns the messages that have arrived, each with its sender. Unlike `receive`, it does not copy them."""
         with self._lock:
             return [] if self._is_closed else self._advance()
 

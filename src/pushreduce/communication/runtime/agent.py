@@ -18,10 +18,10 @@ import msgspec
 from pushreduce.communication.interface.agent_messages import (
     HEADER,
     OPENING,
-    Assignment,
     FromRank,
     Interruption,
     Line,
+    RankEnvironment,
     Ready,
     RendezvousInfo,
     Resumption,
@@ -37,7 +37,7 @@ _SECONDS_TO_BE_KILLED = 600.0
 class Connection:
     """One line to the agent. Its methods raise ConnectionError if the agent has ended."""
 
-    def __init__(self, assignment: Assignment, line: Line) -> None:
+    def __init__(self, assignment: RankEnvironment, line: Line) -> None:
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(None)  # The script may have set a default.
         self._socket.connect(assignment.socket)
@@ -93,7 +93,7 @@ class AgentClient:
     """
 
     def __init__(self) -> None:
-        self.assignment = msgspec.json.decode(os.environ[AGENT_VARIABLE], type=Assignment)
+        self.assignment = msgspec.json.decode(os.environ[AGENT_VARIABLE], type=RankEnvironment)
         self.facts: dict[str, str] = {}
         self.resumption: Resumption = "none"
         self.is_attached = False

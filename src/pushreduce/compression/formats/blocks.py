@@ -27,7 +27,7 @@ class BlockFormat(WireFormat):
     def _decode_blocks(
         self, codes: torch.Tensor, scales: torch.Tensor, out: torch.Tensor, alpha: float | None
     ) -> None:
-        """Does the reverse. `alpha` is as in `decode`."""
+        """Decodes `codes` and `scales` into `out` [blocks, block_elements]. `alpha` is as in `decode`."""
 
     def num_bytes(self, num_elements: int) -> int:
         return -(-num_elements // self.block_elements) * (self.code_bytes + _SCALE.itemsize)

@@ -72,7 +72,7 @@ def mark_loss(loss: torch.Tensor, divisor: float | torch.Tensor | Literal["sum"]
     return marked
 
 
-class Kind(Enum):
+class DivisorKind(Enum):
     """What the graph shows about the divisor of a term."""
 
     COUNTED = auto()
@@ -91,7 +91,7 @@ class Kind(Enum):
 class Term:
     """A term of a loss: `multiplier` times a sum of `size` numbers, over the product of the `divisors`."""
 
-    kind: Kind = Kind.REDUCED
+    kind: DivisorKind = DivisorKind.REDUCED
     size: int = 1
     divisors: tuple[float, ...] = ()
     multiplier: float = 1.0
@@ -124,19 +124,19 @@ class Term:
 
     def over(self, divisor: float | torch.Tensor) -> Term:
         """Returns this term with a further divisor. A divisor that the script has as a tensor makes it `DIVIDED`."""
-        kind = self.kind if _is_python_number(divisor) else Kind.DIVIDED
+        kind = self.kind if _is_python_number(divisor) else DivisorKind.DIVIDED
         return replace(self, kind=kind, divisors=(*self.divisors, float(divisor)))
 
 
 def read_loss(loss: torch.Tensor | None) -> tuple[list[Term], float]:
     """Returns the terms of a loss, and the factor by which a `GradScaler` has scaled it. It may wait for a GPU."""
     if loss is None or loss.grad_fn is None or loss.numel() != 1:
-        return [Term(Kind.UNKNOWN, operation="a backward pass that does not begin at one number")], 1.0
+        return [Term(DivisorKind.UNKNOWN, operation="a backward pass that does not begin at one number")], 1.0
     scale = _loss_scale(loss.grad_fn)
     terms = list(_terms_below(loss.grad_fn, Term(multiplier=1 / scale)))
     only = terms[0]
     # `count.clamp(min=1)` makes a part without labels look like one with a single label.
-    if len(terms) == 1 and only.kind is Kind.DIVIDED and only.divisors[-1] == 1 and loss == 0:
+    if len(terms) == 1 and only.kind is DivisorKind.DIVIDED and only.divisors[-1] == 1 and loss == 0:
         return [only.over(0)], scale
     return terms, scale
 
@@ -181,9 +181,9 @@ def _read_node(node: Any, above: Term) -> tuple[Term, bool]:
     operation = _operation_of(node)
     mark = node.metadata.get(_MARK)
     if isinstance(mark, str):
-        return replace(above, kind=Kind.SUM), True
+        return replace(above, kind=DivisorKind.SUM), True
     if mark is not None:
-        return replace(above.over(mark), kind=Kind.COUNTED), True
+        return replace(above.over(mark), kind=DivisorKind.COUNTED), True
     if operation in _LINEAR:
         return above, False
     if operation in _PENALTIES:
@@ -195,9 +195,11 @@ def _read_node(node: Any, above: Term) -> tuple[Term, bool]:
     if operation in _REDUCTIONS:
         return _read_reductions(node, above)
     if (reduction := torch_private.saved_by(node, "reduction")) not in (_MEAN, _SUM):
-        return replace(above, kind=Kind.UNKNOWN, operation=operation), True
+        return replace(above, kind=DivisorKind.UNKNOWN, operation=operation), True
     if reduction == _MEAN and operation.startswith("NllLoss"):
-        return replace(above.over(torch_private.saved_by(node, "total_weight")), kind=Kind.COUNTED), True
+        return replace(
+            above.over(torch_private.saved_by(node, "total_weight")), kind=DivisorKind.COUNTED
+        ), True
     return _reduced(above, reduction, math.prod(torch_private.shape_of_input(node))), True
 
 

@@ -31,7 +31,7 @@ from pushreduce.engine.batches.source import BatchSource
 from pushreduce.engine.batches.weighing import BatchPart, RunPass, send_passes_to, stop_sending_passes_to
 from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.membership.description import short_hash
-from pushreduce.engine.resuming.part import PartKeeper
+from pushreduce.engine.resuming.part import StateKeeper
 
 _SEED_SPACING = 100_003
 """The factor on the loader's seed, so that adding the epoch does not give the orders of a neighbouring seed."""
@@ -63,7 +63,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
     def __init__(
         self,
         loader: DataLoader[Any],
-        keeper: PartKeeper,
+        keeper: StateKeeper,
         global_samples: Callable[[], int],
         epochs: int | None,
     ) -> None:

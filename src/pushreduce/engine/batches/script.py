@@ -22,7 +22,7 @@ from pushreduce.engine.batches.source import BatchSource
 from pushreduce.engine.batches.unequal_speeds import EqualStepsNotice
 from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.guards.worker import GuardedWorker
-from pushreduce.engine.resuming.part import PartKeeper
+from pushreduce.engine.resuming.part import StateKeeper
 from pushreduce.engine.step_clock import StepClock
 
 
@@ -74,7 +74,7 @@ class ScriptBatches:
     def __init__(
         self,
         optimizer: Any,
-        keeper: PartKeeper,
+        keeper: StateKeeper,
         automatic: AutomaticChoice | None,
         *,
         is_announced: bool,

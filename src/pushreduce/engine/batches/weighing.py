@@ -22,7 +22,7 @@ from torch import nn
 from pushreduce import patches, torch_private
 from pushreduce.algorithms.base.local_update import without_gradients
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.loss_terms import Kind, Term
+from pushreduce.engine.batches.loss_terms import DivisorKind, Term
 from pushreduce.engine.uncompiled import uncompiled
 
 RunPass = Callable[[], None]
@@ -114,7 +114,9 @@ class ExactWeights:
         values = net_values if len(terms) == 1 else [each.divisor for each in terms]
         by_key = {(len(terms), index): each for index, each in enumerate(terms)}
         for key, term in by_key.items():
-            is_of_rows = term.kind is Kind.REDUCED and term.divisor > 0 and term.divisor % num_rows == 0
+            is_of_rows = (
+                term.kind is DivisorKind.REDUCED and term.divisor > 0 and term.divisor % num_rows == 0
+            )
             if term.multiplier and not is_of_rows:
                 self._not_of_rows.add(key)
         return Divisors(
@@ -122,7 +124,9 @@ class ExactWeights:
             values=values,
             net_values=net_values,
             sizes=[each.size for each in terms],
-            are_counts=[term.kind is Kind.COUNTED or key in self._counts for key, term in by_key.items()],
+            are_counts=[
+                term.kind is DivisorKind.COUNTED or key in self._counts for key, term in by_key.items()
+            ],
             are_rows=[key not in self._not_of_rows for key in by_key],
             terms_per_row=_terms_per_row(terms, num_rows),
         )
@@ -150,7 +154,7 @@ class ExactWeights:
             )
         weights: list[float | None] = []
         for index, term in enumerate(terms):
-            if term.kind is Kind.SUM:
+            if term.kind is DivisorKind.SUM:
                 weights.append(1 / part.num_copies)
             elif is_per_row or not have_same_terms:
                 weights.append(None if term.divisor else 0.0)
@@ -171,7 +175,7 @@ class ExactWeights:
         values = [each.values[index] for each in contributors]
         net_per_row = [each.net_values[index] / each.num_rows for each in contributors]
         has_other_sizes = len({each.sizes[index] for each in contributors}) > 1
-        if not _are_equal(values) or (term.kind is Kind.DIVIDED and has_other_sizes):
+        if not _are_equal(values) or (term.kind is DivisorKind.DIVIDED and has_other_sizes):
             self._counts.add((len(own.values), index))
         elif len(contributors) > 1 and not any(each.are_counts[index] for each in contributors):
             return None
@@ -205,7 +209,7 @@ def local_weights(terms: Sequence[Term], part: BatchPart) -> list[float]:
     """
     weights = []
     for term in terms:
-        if term.kind is Kind.SUM:
+        if term.kind is DivisorKind.SUM:
             weights.append(part.rows_of_batch / part.num_rows)
         else:
             weights.append(1.0 if term.divisor > 0 else 0.0)
@@ -259,7 +263,7 @@ def add_gradients(gradients: dict[nn.Parameter, torch.Tensor], weight: float) ->
 
 def _is_normalised(term: Term, earlier: Term) -> bool:
     """Returns whether two values of a term show that it is no plain sum. A scheduled multiplier does not show that."""
-    if term.kind in (Kind.SUM, Kind.UNKNOWN):
+    if term.kind in (DivisorKind.SUM, DivisorKind.UNKNOWN):
         return True
     if _are_equal([term.net_divisor, earlier.net_divisor]):
         return False
@@ -270,7 +274,11 @@ def _is_normalised(term: Term, earlier: Term) -> bool:
 def _looks_like_sum(term: Term, num_rows: int) -> bool:
     """Returns whether a term adds up some numbers for each row, but has no divisor that could be their count."""
     has_count = any(each and each % num_rows == 0 and term.size % each == 0 for each in term.divisors)
-    return term.kind is Kind.REDUCED and term.size % num_rows == 0 and not (has_count or term.is_of_weights)
+    return (
+        term.kind is DivisorKind.REDUCED
+        and term.size % num_rows == 0
+        and not (has_count or term.is_of_weights)
+    )
 
 
 class UnclearLoss:
@@ -326,7 +334,7 @@ class UnclearLoss:
                 index for index, each in enumerate(terms) if _looks_like_sum(each, rows)
             }
             self._warn_of_unknown(terms)
-        divides_by_tensor = any(each.kind is Kind.DIVIDED for each in self._first_terms)
+        divides_by_tensor = any(each.kind is DivisorKind.DIVIDED for each in self._first_terms)
         deciding_pass = self._deciding_pass + (_NUM_EQUAL_COUNTS if divides_by_tensor else 0)
         if self._num_passes > deciding_pass:
             return
@@ -350,7 +358,7 @@ class UnclearLoss:
             self._report_sum(is_certain=False)
 
     def _warn_of_unknown(self, terms: Sequence[Term]) -> None:
-        if operations := [each.operation for each in terms if each.kind is Kind.UNKNOWN]:
+        if operations := [each.operation for each in terms if each.kind is DivisorKind.UNKNOWN]:
             warnings.warn(
                 f"the loss comes from {operations[0]}, which does not show what it is a mean over, so each rank's "
                 f"part counts by its samples: to confirm or change that, add {_MARK_AS_MEAN}",

@@ -133,7 +133,7 @@ class ReplacedWeights:
 
 
 class ReplacedDeviceWeights(ReplacedWeights):
-    """Does the same on a GPU, where reading the distance at the start of a step would wait for the backward pass.
+    """A `ReplacedWeights` for a GPU, where reading the distance before a step would wait for the backward pass.
 
     A step reads it only if the CPU has seen a write, by `load_state_dict` or in a parameter's version counter. Other
     steps measure it on the GPU, and the next step reads the result. That is how a write through `.data` is found. If

@@ -34,7 +34,7 @@ from pushreduce.engine.join_facts import Data
 from pushreduce.engine.membership.channel import Channel, Contribution
 from pushreduce.engine.membership.description import Sharded, describe_worker, short_hash
 from pushreduce.engine.membership.group import Group
-from pushreduce.engine.membership.leader.assignment import Assignment
+from pushreduce.engine.membership.leader.assignment import HostBatches
 from pushreduce.engine.membership.leader.buffers import read_buffers, write_buffers
 from pushreduce.engine.membership.leader.monitor import POLL_SECONDS, Monitor
 from pushreduce.engine.membership.leader.rejections import Rejections
@@ -108,7 +108,7 @@ class ChangingRounds(Algorithm):
         def announce(line: str) -> None:
             self.announce(line)  # The caller may replace it later.
 
-        self.assignment = Assignment(self._channel, network.name, settings)
+        self.assignment = HostBatches(self._channel, network.name, settings)
         self.step_log = StepLog(self._rule)
         self.rejections = Rejections(announce)
         self._speed = SpeedMeter(self._channel, self._clock)

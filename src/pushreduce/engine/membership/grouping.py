@@ -23,7 +23,7 @@ from pushreduce.engine.membership.roster import Membership, Roster
 _LONG_SECONDS = 2.0
 """The time for which a link must hold up a round, so that a group is worth its memory."""
 _LONG_OFFERS = 8
-"""The same limit as a number of the host's offers. A round must exceed both."""
+"""The number of the host's offers for which a link must hold up a round, besides `_LONG_SECONDS`."""
 _SHARES_OF_ROUND = 1 / 12, 1 / 3
 """The shares of a round within which a host's message must arrive for it to become near, and to stay near."""
 

@@ -27,8 +27,8 @@ _CHOSEN = "chosen"
 _EPOCHS = "completed_epochs"
 
 
-class PartKeeper:
-    """Saves and loads the part for one `DistributedOptimizer`."""
+class StateKeeper:
+    """Saves and loads the algorithm's part of one `DistributedOptimizer`'s state."""
 
     def __init__(self, worker: GuardedWorker, name: str, automatic: AutomaticChoice | None) -> None:
         self.worker = worker

@@ -11,9 +11,9 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 from torch.optim import SGD, Optimizer
 
 from pushreduce import patches, torch_private
-from pushreduce.engine.resuming.part import STATE_KEY, AlgorithmState, PartKeeper, split
+from pushreduce.engine.resuming.part import STATE_KEY, AlgorithmState, StateKeeper, split
 
-keepers: WeakSet[PartKeeper] = WeakSet()
+keepers: WeakSet[StateKeeper] = WeakSet()
 """The keeper of each `DistributedOptimizer`."""
 _waiting: WeakKeyDictionary[Optimizer, AlgorithmState] = WeakKeyDictionary()
 """The parts that were loaded into optimizers which have not been wrapped yet."""
@@ -38,10 +38,10 @@ def without_parts() -> Iterator[None]:
         _is_handled.reset(token)
 
 
-def keeper_of(optimizer: Optimizer) -> PartKeeper | None:
+def keeper_of(optimizer: Optimizer) -> StateKeeper | None:
     """Finds the keeper from any wrapper, or from the wrapped optimizer. The first of a list stands for the list."""
     running = (each for each in list(keepers) if not each.worker.is_closed)
-    return vars(optimizer).get("part_keeper") or next(
+    return vars(optimizer).get("state_keeper") or next(
         (each for each in running if _are_one(each.optimizer, optimizer)), None
     )
 
@@ -62,7 +62,7 @@ def load_part(optimizer: Optimizer, part: AlgorithmState | None) -> None:
             _waiting[optimizer] = part
             if torch_private.has_step_hooks(optimizer):  # Training without the algorithm outdates the part.
                 optimizer.register_step_pre_hook(_forget)
-    elif part or "part_keeper" in vars(optimizer):
+    elif part or "state_keeper" in vars(optimizer):
         keeper.load(part)
     elif keeper.worker.algorithm.progress.samples == 0:
         keeper.warn_of_missing("the loaded state is that of a plain optimizer", "load that run's whole state")

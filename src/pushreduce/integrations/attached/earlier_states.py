@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from pushreduce.communication.interface.agent_messages import Assignment
+from pushreduce.communication.interface.agent_messages import RankEnvironment
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.communication.runtime.job import job_facts
@@ -28,14 +28,14 @@ _MAX_LISTED = 3
 class EarlierStates:
     """Finds the states of one process's calls of `train()` on this host's disk. It does not communicate."""
 
-    def __init__(self, assignment: Assignment) -> None:
+    def __init__(self, assignment: RankEnvironment) -> None:
         self._assignment = assignment
         self._folder = Path(assignment.folder)
         self._calls = itertools.count()
         self._of_first_trainer: Facts = {}
         """The trainer's facts at the first call. The file names of all calls depend on them."""
 
-    def choose(self, of_trainer: Facts, of_job: Facts) -> state_file.Choice:
+    def choose(self, of_trainer: Facts, of_job: Facts) -> state_file.StateChoice:
         """Returns the file of the next call, which may not exist yet.
 
         Args:
@@ -54,15 +54,15 @@ class EarlierStates:
         usable = [each for each in sorted(self._folder.glob(f"{stem}*")) if not _changes(each, origin)]
         if not usable:
             path = self._folder / f"{stem}-{digest(ascii(origin).encode())}"
-            return state_file.Choice(path, origin, if_unused=" ".join(self._reasons(origin)))
+            return state_file.StateChoice(path, origin, if_unused=" ".join(self._reasons(origin)))
         path = max(usable, key=state_file.step_of)
         if state_file.origin_of(path) is not None:
-            return state_file.Choice(path, origin)
+            return state_file.StateChoice(path, origin)
         caveat = (
             f"{path} is from an earlier version of pushreduce, which did not record the script's modules or the "
             "model's settings. If you have changed one since, stop the job and delete that file on all hosts"
         )
-        return state_file.Choice(path, origin, if_used=caveat)
+        return state_file.StateChoice(path, origin, if_used=caveat)
 
     def _reasons(self, origin: Origin) -> Iterator[str]:
         """Yields a sentence for each state that the same command has left for this call, on why it is not used."""

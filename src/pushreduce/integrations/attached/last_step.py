@@ -30,7 +30,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import DefaultFlowCallback, ExportableState, TrainerState
 from transformers.trainer_utils import TrainOutput
 
-from pushreduce.communication.interface.agent_messages import Interruption, Progress
+from pushreduce.communication.interface.agent_messages import Interruption, TimeLeft
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
@@ -76,7 +76,7 @@ class LastStep:
     """
 
     def __init__(
-        self, trainer: Any, ranks: Communicator, file: state_file.Choice, ignored_keys: list[str] | None
+        self, trainer: Any, ranks: Communicator, file: state_file.StateChoice, ignored_keys: list[str] | None
     ) -> None:
         self._ignored_keys = ignored_keys
         self._trainer = trainer
@@ -303,7 +303,7 @@ class LastStep:
         now = time.monotonic()
         if num_steps := state.global_step - self._first_step:
             seconds_left = (state.max_steps - state.global_step) * (now - self._began_at) / num_steps
-            client().tell(Progress(seconds_left))
+            client().tell(TimeLeft(seconds_left))
         if now > self._next_save_at:
             self._save()
             saving_seconds = time.monotonic() - now
@@ -312,7 +312,7 @@ class LastStep:
     def _before_best_model(self, _loss: torch.Tensor) -> None:
         """Keeps the final step's note, and saves that step if the trainer is about to load its best model."""
         trainer = self._trainer
-        client().tell(Progress(0.0))
+        client().tell(TimeLeft(0.0))
         with self._optimizer.consensus():
             if trainer.args.load_best_model_at_end:
                 self._save()
@@ -323,7 +323,7 @@ class LastStep:
     def finish(self, result: TrainOutput) -> TrainOutput:
         """Saves the loop's result, so that this call returns the same at once if the script is restarted later."""
         trainer = self._trainer
-        client().tell(Progress(0.0))
+        client().tell(TimeLeft(0.0))
         if self._was_finished:
             vars(trainer.state).update(vars(self._trainer_state()))
             return TrainOutput(*self._restored["result"])

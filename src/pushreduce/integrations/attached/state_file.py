@@ -37,7 +37,7 @@ class Origin(NamedTuple):
     """The facts of the command, which determine the state's folder. They may differ in a state from another host."""
 
 
-class Choice(NamedTuple):
+class StateChoice(NamedTuple):
     """The file that this host has chosen for a call of `train()`, and what the user has to know about it."""
 
     path: Path
@@ -105,7 +105,7 @@ def _read(file: BinaryIO) -> Any:
     return {key: _read(file) for key in value} if is_split else value
 
 
-def fetch_newest(choice: Choice, ranks: Communicator) -> int:
+def fetch_newest(choice: StateChoice, ranks: Communicator) -> int:
     """Gives every host the file with the most steps, and returns their number. It is collective."""
     path = choice.path
     # The files' names are exchanged too, because they depend on the hosts' libraries, which may differ.
@@ -130,7 +130,7 @@ def fetch_newest(choice: Choice, ranks: Communicator) -> int:
     return newest
 
 
-def _warn(choice: Choice, *, resumes: bool) -> None:
+def _warn(choice: StateChoice, *, resumes: bool) -> None:
     if resumes and choice.if_used:
         say(f"pushreduce: warning: {choice.if_used}")
     if not resumes and choice.if_unused:

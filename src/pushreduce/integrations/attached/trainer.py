@@ -62,7 +62,7 @@ def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **k
             return last_step.finish(result)
 
 
-def _connect(trainer: Any) -> tuple[Communicator, state_file.Choice]:
+def _connect(trainer: Any) -> tuple[Communicator, state_file.StateChoice]:
     """Connects to the other hosts unless that is done, and checks that all have the same job. It is collective.
 
     It returns the ranks, and this host's state file for this call of `train()`.
@@ -115,4 +115,4 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
     if (closed := distributed_optimizer_in(trainer.optimizer)) is not None:
         trainer.optimizer = closed.wrapped
         # A further `train()` would otherwise warn that the algorithm's state has been lost.
-        plain_optimizer.load_part(closed.wrapped, starting_afresh(closed.part_keeper.save(with_own=False)))
+        plain_optimizer.load_part(closed.wrapped, starting_afresh(closed.state_keeper.save(with_own=False)))

@@ -19,14 +19,14 @@ from pushreduce.engine import process
 from pushreduce.engine.collectives import process_group
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.integrations.attached import facts
-from pushreduce.integrations.ddp.request import Request
+from pushreduce.integrations.ddp.request import RankRequest
 
 _num_setup_calls: int | None = None
 """The number of collective calls that pushreduce has made to connect the ranks, or None until they are connected."""
 
 
 def start(
-    request: Request, original: Callable[..., None], arguments: Sequence[Any], keywords: Mapping[str, Any]
+    request: RankRequest, original: Callable[..., None], arguments: Sequence[Any], keywords: Mapping[str, Any]
 ) -> None:
     """Makes pushreduce's process group the default one. It is collective.
 
@@ -45,7 +45,7 @@ def start(
     original(process_group.BACKEND, store=dist.HashStore(), rank=ranks.rank, world_size=ranks.size)
 
 
-def _check_position(request: Request, given: Mapping[str, Any]) -> None:
+def _check_position(request: RankRequest, given: Mapping[str, Any]) -> None:
     """Raises UsageError if the arguments `given` to `init_process_group` mean another rank or size than `run`'s."""
     rank = _number_in(given, "rank", "RANK")
     size = _number_in(given, "world_size", "WORLD_SIZE")
@@ -70,7 +70,7 @@ def has_made_calls() -> bool:
     return coordinator_of(process.own_communicator()).num_calls > _num_setup_calls
 
 
-def _connect(request: Request) -> None:
+def _connect(request: RankRequest) -> None:
     """Connects the ranks, registers pushreduce's backend with torch, and compares the code that the ranks run."""
     global _num_setup_calls
     if has_agent():

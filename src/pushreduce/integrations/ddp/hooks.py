@@ -9,7 +9,7 @@ from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from pushreduce import patches
-from pushreduce.integrations.ddp.request import Request, this_request
+from pushreduce.integrations.ddp.request import RankRequest, this_request
 
 if TYPE_CHECKING:
     from pushreduce.integrations.ddp.training import Training
@@ -27,7 +27,7 @@ def install() -> None:
 class _Hooks:
     """The replacements for torch's functions. Each receives the replaced function as `original`."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: RankRequest) -> None:
         self._request = request
         self._training = cache(partial(_new_training, request))
         """A function that returns this rank's `Training`, which it imports and creates at its first call."""
@@ -97,7 +97,7 @@ class _Hooks:
         return original(f, *arguments, **keywords)
 
 
-def _new_training(request: Request) -> Training:
+def _new_training(request: RankRequest) -> Training:
     from pushreduce.integrations.ddp.training import Training
 
     return Training(request)

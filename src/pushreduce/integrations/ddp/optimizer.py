@@ -21,7 +21,7 @@ from pushreduce.engine.guards import final_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.ddp.overflows import SharedOverflows
 from pushreduce.integrations.ddp.own_calls import OwnCalls
-from pushreduce.integrations.ddp.request import Request
+from pushreduce.integrations.ddp.request import RankRequest
 from pushreduce.integrations.overrides import overriding
 
 _SAMPLED_WEIGHTS = 1 << 14
@@ -31,7 +31,7 @@ _SAMPLED_WEIGHTS = 1 << 14
 class AttachedOptimizer(DistributedOptimizer):
     """A `DistributedOptimizer` that the script never sees. The script's checkpoints therefore hold nothing of it."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, request: Request) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, request: RankRequest) -> None:
         coordinator = coordinator_of(process.own_communicator())
         self.compares_features = any(
             coordinator.meet("an optimizer's first step", coordinator.has_gathered_features)

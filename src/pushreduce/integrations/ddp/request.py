@@ -11,7 +11,7 @@ import msgspec
 from pushreduce.communication.runtime.launch import DDP_RUN_ID, DDP_VARIABLE
 
 
-class Position(NamedTuple):
+class RankPosition(NamedTuple):
     """A rank's position in its job. Torchrun calls the index of a host its group rank."""
 
     rank: int
@@ -22,7 +22,7 @@ class Position(NamedTuple):
     num_groups: int
 
     @classmethod
-    def among(cls, hosts: Sequence[str], rank: int) -> Position:
+    def among(cls, hosts: Sequence[str], rank: int) -> RankPosition:
         """Returns the position of a rank, given the name of each rank's host.
 
         With the hosts ["a", "b", "b"], rank 1 has the local rank 0 of 2, and the group rank 1 of 2.
@@ -59,7 +59,7 @@ class Position(NamedTuple):
         return {name: str(value) for name, value in values.items()}
 
 
-class Request(msgspec.Struct, frozen=True):
+class RankRequest(msgspec.Struct, frozen=True):
     """What `pushreduce run` tells a process that it starts: the user's algorithm and settings, and its rank."""
 
     algorithm: str
@@ -74,6 +74,6 @@ class Request(msgspec.Struct, frozen=True):
         return {DDP_VARIABLE: msgspec.json.encode(self).decode()}
 
 
-def this_request() -> Request:
+def this_request() -> RankRequest:
     """Returns the request of this process, which must run under `--ddp`."""
-    return msgspec.json.decode(os.environ[DDP_VARIABLE], type=Request)
+    return msgspec.json.decode(os.environ[DDP_VARIABLE], type=RankRequest)

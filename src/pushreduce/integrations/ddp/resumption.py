@@ -10,7 +10,7 @@ import torch
 from pushreduce.communication.interface.errors import UsageError
 
 
-class Origin(NamedTuple):
+class ResumePoint(NamedTuple):
     """The state from which a rank's optimizer starts."""
 
     num_loads: int = 0
@@ -20,14 +20,14 @@ class Origin(NamedTuple):
     file: str = ""
     """The last file that `torch.load` had read when the state was loaded."""
 
-    def after_loading(self, optimizer: torch.optim.Optimizer, file: str) -> Origin:
+    def after_loading(self, optimizer: torch.optim.Optimizer, file: str) -> ResumePoint:
         """Returns the origin after a further call of `load_state_dict`."""
         states = (each for each in optimizer.state.values() if isinstance(each, dict))
         num_steps = next((float(each["step"]) for each in states if "step" in each), 0.0)
-        return Origin(self.num_loads + 1, num_steps, file)
+        return ResumePoint(self.num_loads + 1, num_steps, file)
 
 
-def refuse_differing(origins: Sequence[Origin]) -> None:
+def refuse_differing(origins: Sequence[ResumePoint]) -> None:
     """Raises UsageError unless all ranks' optimizers start from the same step."""
     progress = [(each.num_steps, each.num_loads) for each in origins]
     ahead = progress.index(max(progress))

@@ -31,8 +31,8 @@ from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.ddp import connection, wrappers
 from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
-from pushreduce.integrations.ddp.request import Request
-from pushreduce.integrations.ddp.resumption import Origin, refuse_differing
+from pushreduce.integrations.ddp.request import RankRequest
+from pushreduce.integrations.ddp.resumption import ResumePoint, refuse_differing
 from pushreduce.integrations.overrides import overriding
 
 _STEP_OF_REVIEW = 3
@@ -77,12 +77,12 @@ class Training:
     in the same order.
     """
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: RankRequest) -> None:
         self._request = request
         self.wrappers = wrappers.Wrappers()
         self._attached: dict[Optimizer, AttachedOptimizer] = {}
         self._origins = WeakIdKeyDictionary()
-        """The `Origin` of each optimizer that has loaded a state."""
+        """The `ResumePoint` of each optimizer that has loaded a state."""
         self._have_compared_origins = False
         self._has_stepped_wrapper = False
         """Whether an optimizer has stepped the parameters of a DDP wrapper that the script calls."""
@@ -155,7 +155,9 @@ class Training:
         if optimizer in self._attached:
             self._attached[optimizer].reset()
         else:
-            self._origins[optimizer] = self._origins.get(optimizer, Origin()).after_loading(optimizer, file)
+            self._origins[optimizer] = self._origins.get(optimizer, ResumePoint()).after_loading(
+                optimizer, file
+            )
 
     # -- handing over to an algorithm ------------------------------------------------------------------------------
 
@@ -197,7 +199,7 @@ class Training:
         """Raises UsageError if the ranks have resumed from different steps. Only the first call compares them."""
         if not self._have_compared_origins:
             self._have_compared_origins = True
-            own = self._origins.get(optimizer, Origin())
+            own = self._origins.get(optimizer, ResumePoint())
             refuse_differing(coordinator_of(process.own_communicator()).meet("the first step", own))
 
     # -- scripts whose communication no algorithm can hide ---------------------------------------------------------

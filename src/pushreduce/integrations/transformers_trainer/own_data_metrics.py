@@ -12,7 +12,7 @@ import torch
 
 from pushreduce import torch_private
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.integrations.rendezvous import Rendezvous
+from pushreduce.integrations.meetings import Meetings
 from pushreduce.integrations.transformers_trainer.stages import stages_of
 
 
@@ -37,7 +37,7 @@ class OwnDataMetrics:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._rendezvous: Rendezvous | None = None
+        self._meetings: Meetings | None = None
         self._is_training = False
         self._is_split = False
         """Whether `end_training` has found that the ranks hold different evaluation data."""
@@ -51,17 +51,17 @@ class OwnDataMetrics:
         """The number of samples in this rank's latest evaluation."""
         stages_of(trainer).add("own data", evaluate=self._evaluate, evaluation_loop=self._evaluation_loop)
 
-    def begin_training(self, rendezvous: Rendezvous) -> None:
-        """Makes the ranks combine the metrics of every evaluation, for which they meet at `rendezvous`."""
-        self._rendezvous = rendezvous
+    def begin_training(self, meetings: Meetings) -> None:
+        """Makes the ranks combine the metrics of every evaluation, which they exchange through `meetings`."""
+        self._meetings = meetings
         self._is_training = True
 
     def end_training(self) -> None:
         """Finds out whether the ranks hold different evaluation data. It is collective."""
-        assert self._rendezvous is not None
+        assert self._meetings is not None
         self._compared_dataset = self._trainer.eval_dataset
         self._is_training = False
-        ranks = self._rendezvous.communicator
+        ranks = self._meetings.communicator
         # Examples may be augmented at random, so a checksum counts only if a second one agrees with it.
         first = _checksum_of(self._compared_dataset)
         second = _checksum_of(self._compared_dataset)
@@ -73,15 +73,15 @@ class OwnDataMetrics:
 
     def combine(self, metrics: dict[str, Any]) -> None:
         """Replaces each metric by its mean over the samples of all ranks, if they evaluate together."""
-        if self._rendezvous is None:
+        if self._meetings is None:
             return
         own = (self._num_samples, metrics)
         gathered = None
         if self._is_training:
-            gathered = self._rendezvous.meet("the metrics of an evaluation", own)
+            gathered = self._meetings.meet("the metrics of an evaluation", own)
         elif self._is_compared_dataset and self._is_split:
             call = "evaluate() on data that is split among the ranks"
-            gathered = coordinator_of(self._rendezvous.communicator).meet(call, own, detail=call)
+            gathered = coordinator_of(self._meetings.communicator).meet(call, own, detail=call)
         results = [_RankResult(count, of_rank) for count, of_rank in gathered or () if count > 0]
         if not results:
             return
@@ -115,8 +115,8 @@ class OwnDataMetrics:
         self._num_samples = output.num_samples
         if self._is_evaluating and (self._is_training or self._is_compared_dataset):
             self.combine(output.metrics)
-        elif self._rendezvous is not None:
-            warn_of_own_share(self._rendezvous.communicator.rank)
+        elif self._meetings is not None:
+            warn_of_own_share(self._meetings.communicator.rank)
         return output
 
 

@@ -55,7 +55,7 @@ class ClockTimes:
 
 
 class EventTimes:
-    """Does the same as `ClockTimes` for a rank that computes on a GPU."""
+    """Times the steps of a rank that computes on a GPU. It has the methods of `ClockTimes`."""
 
     def __init__(self, timer: DeviceTimer) -> None:
         self._timer = timer

@@ -69,7 +69,7 @@ class PendingLosses:
 
     @property
     def are_due(self) -> bool:
-        """Whether it is time to fetch."""
+        """Whether the queued losses should now be fetched from the device."""
         if not self._facts:
             return False
         waited = self._facts[-1]["wall_seconds"] - self._facts[0]["wall_seconds"]

@@ -35,7 +35,7 @@ _OF_DATA = (
 
 @dataclass(frozen=True)
 class Totals:
-    """What it takes a pass over all sequences to know."""
+    """The counts and checksums that only a pass over all sequences can find."""
 
     num_targets: int
     """The number of tokens that are learnt in an epoch."""

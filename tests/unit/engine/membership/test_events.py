@@ -61,7 +61,7 @@ def run(monkeypatch):
             model = nn.ParameterList([torch.zeros(width, width)])
             plain = torch.optim.SGD(model.parameters(), 0.03, momentum=0.5)
             optimizer = DistributedOptimizer(plain, model, "auto", join=listed, communicator=communicator)
-            start.leader = leader = optimizer.part_keeper.worker.live_leader
+            start.leader = leader = optimizer.state_keeper.worker.live_leader
             leader.announce = lambda line: start.lines.append((network.now(), line))
             for (batch,) in SharedBatchSampler(range(num_batches), 1, optimizer, epochs=1, shuffle=False):
                 model[0].grad = (model[0].detach() - targets[batch % 7]) * start.factor(

@@ -97,7 +97,7 @@ def test_hosts_resume_from_the_only_checkpoint_among_them(on_hosts, inside_conse
             model.load_state_dict(weights)
             optimizer.load_state_dict(state)
         sampler = SharedBatchSampler(DATA, 8, optimizer, first_epoch=int(has_saved), epochs=2)
-        assert optimizer.part_keeper.worker.await_batch()
+        assert optimizer.state_keeper.worker.await_batch()
         with optimizer.consensus():
             (momentum,) = optimizer.algorithm.common_state().values()
             assert torch.equal(model[1].weight, weights["1.weight"]) or not has_saved
@@ -160,7 +160,7 @@ def test_the_most_advanced_state_wins_although_hosts_with_empty_disks_have_start
     def script(communicator, network):
         network.sleep(late_seconds * (is_late := network.label == "c"))
         model, optimizer = wrap(communicator)
-        optimizer.part_keeper.worker.live_leader.announce = (lines := []).append
+        optimizer.state_keeper.worker.live_leader.announce = (lines := []).append
         nn.init.constant_(model[1].bias, 100.0 * is_late)
         sampler = SharedBatchSampler(DATA, 8, optimizer, first_epoch=18 * is_late, epochs=20)
         for _ in range(18 * is_late, 20):

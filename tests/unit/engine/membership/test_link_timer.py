@@ -50,7 +50,7 @@ def train(monkeypatch):
                 model(data[indices]).square().mean().backward()
                 network.sleep(STEP_SECONDS + warm_up_seconds * (number == 0 and network.label == "b"))
                 optimizer.step()
-            leader = optimizer.part_keeper.worker.live_leader
+            leader = optimizer.state_keeper.worker.live_leader
             with optimizer.consensus():
                 assert model(DATA).square().mean() < 0.15, "it was 0.33"
                 results = model.weight.clone(), leader._rule.format.name, optimizer.algorithm.stats.messages

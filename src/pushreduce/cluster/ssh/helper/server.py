@@ -46,7 +46,7 @@ class Helper:
         self._reservation: Reservation | None = None
 
     def describe(self) -> dict[str, Any]:
-        """Returns the host's `Facts`."""
+        """Returns the host's `HostFacts`."""
         terminal_ip, _, own_ip, _ = os.environ.get("SSH_CONNECTION", "   ").split(" ")
         return {
             "folder": str(self._folder),

@@ -225,7 +225,10 @@ class VectorWindows(LockedVectors):
     def _exchange(
         self, rank: int, index: int, value: int | None = None, *, only_if: int | None = None
     ) -> int:
-        """Atomically reads a counter on `rank`. It stores `value`, if given, unless the counter is not `only_if`."""
+        """Atomically reads a counter on `rank`, stores `value` if it is given, and returns the old value.
+
+        With `only_if`, it stores only if the counter has that value.
+        """
         new, found = np.array([value or 0], np.int64), np.empty(1, np.int64)
         if only_if is None:
             operation = MPI.NO_OP if value is None else MPI.REPLACE

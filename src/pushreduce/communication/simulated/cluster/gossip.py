@@ -85,7 +85,7 @@ class _Worker:
     is_receiving: bool = False
     is_sending_ahead: bool = False
     has_ended: bool = False
-    """Whether it has taken all its steps and is in finish(), where it keeps receiving."""
+    """Whether the worker has taken all its steps and is in finish(), where it keeps receiving."""
     num_reserved: int = 0
     """The number of this round's receivers whose slots are known to be free."""
     waits_for_buffer: bool = False

@@ -30,11 +30,11 @@ class Machine:
     half_precision_seconds_per_byte: float = 0.0
     """The time to encode a byte of float32 in 16 bits, with its residual, and to decode it again."""
     quantised_seconds_per_byte: float = 0.0
-    """The same for 1 to 8 bits."""
+    """The time to encode and decode a byte of float32 in 1 to 8 bits."""
     rotated_seconds_per_byte: float = 0.0
-    """The same for those formats with a Hadamard rotation."""
+    """The time to encode and decode a byte of float32 in 1 to 8 bits with a Hadamard rotation."""
     top_k_seconds_per_byte: float = 0.0
-    """The same for top-k."""
+    """The time to encode and decode a byte of float32 with top-k."""
     flop_seconds: float = 0.0
     """The time of one floating-point operation in a product of large float32 matrices."""
 

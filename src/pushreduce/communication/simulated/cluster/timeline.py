@@ -120,11 +120,11 @@ class Variant:
     work: Work = field(default_factory=Work)
     """The cost of the algorithm's own arithmetic, which `program` leaves out."""
     needs_locks: bool = False
-    """Whether it changes locked vectors, which only the MPI backend has."""
+    """Whether the algorithm changes locked vectors, which only the MPI backend has."""
     compression: str = "none"
     """The variant's value of the setting `compression`, in the standard spelling."""
     with_compression: Callable[[str], Variant | None] | None = None
-    """Returns it with another value of that setting, or None if the algorithm refuses that value."""
+    """A function that returns the variant with another `compression`, or None if the algorithm refuses that value."""
 
     def compressed(self, compression: str) -> Variant:
         """Returns the result of `with_compression`, or raises ValueError if there is none."""

@@ -10,7 +10,7 @@ from pushreduce.engine.membership.channel import Channel
 from pushreduce.engine.membership.ledger import MAX_BATCHES_OF_HOST, Ledger
 
 
-class Assignment:
+class HostBatches:
     """The batches of the host with this `name`, as of the last poll. `LiveHost` distributes them among its ranks."""
 
     def __init__(self, channel: Channel, name: str, settings: LocalSGDSettings) -> None:

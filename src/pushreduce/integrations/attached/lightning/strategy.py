@@ -117,7 +117,7 @@ class UnawareStrategy(ConsensusStrategy):
         """Gives the script's hooks at the end of an epoch the consensus model."""
         trainer = self.lightning_module.trainer
         may_read = self._package.has_own_hook(trainer, "on_train_epoch_end", ["callbacks.weight_averaging"])
-        self._rendezvous.end_epoch(wants_consensus=may_read)
+        self._meetings.end_epoch(wants_consensus=may_read)
 
     def teardown(self) -> None:
         self._fit = None
@@ -157,7 +157,7 @@ class UnawareStrategy(ConsensusStrategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Writes a checkpoint. During a fit, it is collective, and one of the ranks that share the file writes it."""
-        if self._rendezvous.others_ended:  # The file would hold this rank's model instead of the consensus.
+        if self._meetings.others_ended:  # The file would hold this rank's model instead of the consensus.
             return
         ranks = process.own_communicator() if self._is_fitting and not self._has_failed else None
         with files.writing_once(filepath, ranks) as self._has_saved:

@@ -12,14 +12,14 @@ from slow_cases import slow_except
 from variants import ONE_PER_FAMILY, keywords, trials
 
 from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.integrations.rendezvous import Rendezvous
+from pushreduce.integrations.meetings import Meetings
 
 
 def build(communicator, name, settings):
     model = least_squares.model()
     inner = torch.optim.SGD(model.parameters(), lr=0.02)
     optimizer = DistributedOptimizer(inner, model, name, communicator=communicator, **settings)
-    return model, optimizer, Rendezvous(communicator, [optimizer])
+    return model, optimizer, Meetings(communicator, [optimizer])
 
 
 @pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))

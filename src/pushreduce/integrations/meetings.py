@@ -32,14 +32,14 @@ _WAITING_PURPOSES = (_END_OF_EPOCH, VALIDATION, END_OF_STEP)
 
 
 class _MeetCall(NamedTuple):
-    """The arguments with which one rank has called `Rendezvous.meet`. They travel as a plain tuple."""
+    """The arguments with which one rank has called `Meetings.meet`. They travel as a plain tuple."""
 
     purpose: str
     needs_all: bool
     value: Any
 
 
-class Rendezvous:
+class Meetings:
     """One rank's side of the synchronisation points of a trainer.
 
     All ranks must make the same calls, except that a rank may call `end` earlier than the others. Each call of
