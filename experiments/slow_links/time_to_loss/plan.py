@@ -42,13 +42,13 @@ class Setting(NamedTuple):
 ALONE, WHITENED_ALONE, DDP, TORCHFT, OURS = "alone", "alone-whitened", "ddp", "torchft", "auto"
 ON_ONE_MACHINE = (ALONE, WHITENED_ALONE)
 WHITENED = {"local_steps": 4, "outer": "whitened", "outer_lr": 0.8, "outer_momentum": 0.5}
-"""`auto`'s outer step is also a better optimizer, so one machine gets it too, without delay or compression."""
+"""The whitened outer step is also a better optimizer, so one machine gets it too, without delay or compression."""
 TITLES = {
     ALONE: "One machine",
-    WHITENED_ALONE: "One machine with `auto`'s outer step",
+    WHITENED_ALONE: "One machine, whitened",
     DDP: "DDP",
     TORCHFT: "torchft",
-    OURS: "pushreduce, `auto`",
+    OURS: "pushreduce, whitened",
 }
 VARIANT_TITLES = {"powersgd": "PowerSGD hook", "fp16": "fp16 hook"} | {
     name: f"Streaming DiLoCo (period {each.period}, delay {each.delay})"

@@ -23,6 +23,8 @@ DOCUMENTS = [
     *sorted(ROOT.glob("docs/*.md")),
     *sorted(ROOT.glob("experiments/**/README.md")),
 ]
+TRL_SFT = "slow_links/trl_sft/results.md"
+TIME_TO_LOSS = "slow_links/time_to_loss/times.md"
 
 
 def prose(document: Path) -> str:
@@ -108,6 +110,32 @@ def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
     table = analyse.accuracies(analyse.read_results(analyse.FOLDER / "longer"))
     assert "| 32 |" in table
     assert table in (ROOT / "README.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("page", "sentence", "table", "row", "column"),
+    [
+        ("README.md", "**{:.2f} times as fast", TRL_SFT, "Two hosts, pushreduce run", "Speed-up"),
+        ("README.md", "PowerSGD reached {:.2f},", TRL_SFT, "Two hosts, DDP with PowerSGD", "Speed-up"),
+        (
+            "README.md",
+            "reached {:.1f} %",
+            "many_ranks/real_ranks.md",
+            "LASGD | `horovodrun` | 128 | 1",
+            "Top-1",
+        ),
+        ("docs/automatic_choice.md", "**{:.1f} times as fast", TIME_TO_LOSS, "pushreduce", "Speed-up"),
+        ("docs/automatic_choice.md", "PowerSGD reached {:.1f},", TIME_TO_LOSS, "DDP", "Speed-up"),
+        ("docs/automatic_choice.md", "torchft {:.1f} ", TIME_TO_LOSS, "torchft", "Speed-up"),
+    ],
+)
+def test_a_headline_figure_is_the_published_one(page, sentence, table, row, column) -> None:
+    headings, _, *lines = (ROOT / "experiments" / table).read_text().splitlines()
+    (line,) = (each for each in lines if each.startswith(f"| {row}"))
+    cells = dict(zip(headings.split("|"), line.split("|"), strict=True))
+    (cell,) = (cell for heading, cell in cells.items() if heading.strip().startswith(column))
+    figure = float(cell.split()[0])
+    assert sentence.format(figure) in (ROOT / page).read_text()
 
 
 def test_every_script_is_listed() -> None:
