@@ -1,4 +1,7 @@
-"""Says how the gradients and the logged values of pieces combine to those of their whole micro-batch."""
+"""Says how the gradients and the logged values of pieces combine to those of their whole micro-batch.
+
+A *piece* is a range of a micro-batch's rows (samples), and a *pass* is the forward and backward pass of one piece.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,17 @@ Operation = Literal["sum", "max", "min", "concatenate", "first"]
 class Reduction(NamedTuple):
     """The way in which a value of a micro-batch follows from the values of its pieces.
 
-    The operation combines the pieces' values, where "first" takes the value of the first piece. A mean is a "sum" with
-    a divisor.
+    There is no operation "mean". A mean is a "sum" with a divisor:
+
+    - `Reduction("sum")` adds up the pieces' values.
+    - `Reduction("sum", "rows")` is the mean over the rows.
+    - `Reduction("sum", count)` is the mean over what a `Count` counts, such as the labels.
     """
 
     operation: Operation = "sum"
+    """How the pieces' weighted values are combined. "first" takes the value of the first piece."""
     divisor: Count | Literal["rows"] | None = None
-    """What the value is a mean over, if it is a mean. Each piece's value is weighted by its share of that."""
+    """What the value is a mean over, or None if it is no mean. A piece's weight is its share of the divisor."""
 
 
 MEAN_OVER_ROWS = Reduction("sum", "rows")
@@ -75,7 +82,10 @@ class Piece(NamedTuple):
         return 1.0 if self.cut is None else self.weight_in(self.cut.gradient)
 
     def weight_in(self, reduction: Reduction) -> float:
-        """Returns the factor on a value of this piece. It is 0 for a mean over nothing."""
+        """Returns the factor on a value of this piece: its share of the divisor for a mean, and otherwise 1.
+
+        The share is 0 if the divisor is 0. If the inputs lack the counted tensor, the share of the rows is used.
+        """
         if self.cut is None or reduction.divisor is None:
             return 1.0
         layout = self.cut.layout
@@ -105,7 +115,7 @@ def weighing_gradients(model: nn.Module, weight: float) -> Iterator[None]:
 
     It divides the earlier gradients by the weight on entry, and multiplies the sum by it on exit. Setting them aside
     instead would take the memory of a second copy. Scaling in a hook would also change a gradient that the loss itself
-    takes with `autograd.grad`.
+    takes with `autograd.grad`. With a weight of 0, the new gradients are discarded instead.
     """
     parameters = [each for each in model.parameters() if each.requires_grad]
     if weight == 0:  # The gradient of a mean over nothing is not finite.

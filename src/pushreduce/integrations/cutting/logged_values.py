@@ -1,4 +1,8 @@
-"""Merges the values that the ranks' passes have logged into those that one machine would have logged."""
+"""Merges the values that the ranks' passes have logged into those that one machine would have logged.
+
+A *piece* is some or all rows of a micro-batch, and a *pass* is its forward and backward pass. The *cut* of a piece has
+a *reduction* for each known value, which says how the pieces' values combine, for example as a mean over the rows.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ class _Term(NamedTuple):
     operation: Operation | None
     """How the terms of a value combine, or None if the cut has no reduction for this value."""
     weight: float | None
-    """The piece's share in a mean, or None if the value is no mean. Without an operation, it is its share of rows."""
+    """The piece's share in a mean, or None if the value is no mean. An unknown reduction gets the share of rows."""
     value: Any
 
     def weighted(self) -> Any:
@@ -83,7 +87,10 @@ class LoggedValues:
             self._terms.append(term)
 
     def merge(self) -> dict[MicroBatchId, dict[str, Any]]:
-        """Returns each micro-batch's values by name, in the order of one machine. It is collective."""
+        """Returns each micro-batch's values by name, in the order of one machine. It is collective.
+
+        The collected values are then forgotten.
+        """
         values, _ = self.merge_and_gather("the values that the passes have logged", None)
         return values
 
@@ -91,7 +98,7 @@ class LoggedValues:
         """Returns the result of `merge` and each rank's `own`, which travels in the same message.
 
         Args:
-            call: The name of the meeting, for the message if a rank is elsewhere.
+            call: The name of this collective call, which appears in the error if a rank makes a different one.
         """
         by_rank = self._source.worker.coordinator.meet(call, (self._terms, own))
         terms_by_rank, gathered = zip(*by_rank, strict=True)
@@ -112,8 +119,9 @@ class LoggedValues:
         }
 
     def _merged(self, terms: Sequence[_Term]) -> Any:
-        """Returns a micro-batch's value from those of its pieces."""
-        # Hosts whose batches have just begun to differ may both have computed it. The source reports that.
+        """Returns a micro-batch's value from those of its pieces, and reports a value that may be inexact."""
+        # Two hosts may both have computed the micro-batch if their batches have just begun to differ. The source
+        # reports that difference.
         if whole := next((each for each in terms if each.is_whole), None):
             return whole.value
         first = terms[0]

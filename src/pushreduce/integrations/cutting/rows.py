@@ -1,6 +1,7 @@
 """Finds the rows of a micro-batch, takes some of them, and counts what a loss may be a mean over.
 
-A *column* is a part of the inputs with an entry for each row: a tensor such as `input_ids`, or a list of texts.
+A *row* is one sample of a micro-batch. A *column* is a part of the inputs with an entry for each row: a tensor such as
+`input_ids`, or a list of texts.
 """
 
 from __future__ import annotations
@@ -142,7 +143,7 @@ def _kinds_of(column: Any) -> list[Kind]:
     if column.is_floating_point():
         # Masks and weights have at most one entry for each token. Adding up images would only cost time.
         return ["total"] if column.dim() <= 2 else []
-    if not column.is_signed():
+    if not column.is_signed():  # It cannot hold the ignored label, which is negative.
         return ["nonzero", "total"]
     if column.dim() > 1:
         return ["labels", "next labels", "nonzero", "total"]

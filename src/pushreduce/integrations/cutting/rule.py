@@ -1,11 +1,12 @@
 """Decides whether a step's micro-batches are cut by rows, and gives each rank its pieces.
 
-A *piece* is a range of a micro-batch's rows. A *trial* computes one micro-batch both whole and in pieces, and passes if
-the gradients and the logged values agree. A known loss (see `attached/library_losses`) is cut without a trial. Any
+A *piece* is a range of a micro-batch's rows (samples). A *cut* has the *reductions* that combine the pieces' gradients
+and logged values, such as a mean over the rows. A *trial* computes one micro-batch both whole and in pieces, and passes
+if some reductions make the results agree. A known loss (see `attached/library_losses`) is cut without a trial. Any
 other is cut only while its trials pass. They run in steps 1, 2, 5, 10, 20 and so on, and in the last step.
 
 If all rows have equally many labels, a trial cannot tell a mean over the rows from a mean over the labels. A further
-trial therefore runs when the rows first differ in such a count.
+trial therefore runs when the rows first differ in a *count*, which is a number per row such as that of its labels.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class CutRule:
         self._last_trial = 0
         """The step of the last trial that has passed."""
         self._has_cut_untried = False
-        """Whether a step between two trials has been cut."""
+        """Whether micro-batches have been cut in a step that had no trial."""
         self._passed: Verdict | None = None
         """The reductions that have fitted in all trials."""
         self._tested_counts: set[Count] = set()
@@ -102,7 +103,7 @@ class CutRule:
         Args:
             run: Takes the number of a micro-batch and some of its rows, runs their forward and backward pass, and
                 returns what that would have logged.
-            begins_epoch: Whether the step is the first of an epoch, from which on the ranks' orders might differ.
+            begins_epoch: Whether the step is the first of an epoch, which the ranks might have shuffled differently.
             is_last: Whether the step is known to be the last of the training.
         """
         self._num_steps += 1
@@ -114,7 +115,7 @@ class CutRule:
             return
         # Ranks with different rows would not agree on when a trial is due.
         if not is_alike and self._known is None:
-            self._has_cut_untried = False
+            self._has_cut_untried = False  # No trial has failed, so `_keep_whole` must not report one.
             self._keep_whole("the hosts draw different ones")
             return
         num_rows = [self._layout.num_rows(each) for each in micro_batches]
@@ -156,8 +157,8 @@ class CutRule:
         """Tries to cut one micro-batch, and changes the rule's state by all ranks' verdicts. It is collective."""
         worker = self._source.worker
         with worker.no_sync():
-            own = try_cut(self._layout, inputs, run, worker.model, self._owners)
-        verdicts: list[Verdict] = worker.coordinator.meet("the trial of a cut", own)
+            local_verdict = try_cut(self._layout, inputs, run, worker.model, self._owners)
+        verdicts: list[Verdict] = worker.coordinator.meet("the trial of a cut", local_verdict)
         if failed := next((each for each in verdicts if each.obstacle), None):
             if failed.changes_weights:
                 self._source.note_difference(f"{failed.obstacle}, and a trial has added one such pass")
@@ -179,12 +180,13 @@ class CutRule:
         # A trial computes one micro-batch twice: whole, and in pieces.
         num_passes = 2 * _num_trials(self._source.num_expected_steps)
         self._source.rely_on_trials(num_passes / self._num_micro_batches)
-        # Where several reductions fit, the first is the most common one.
-        of_values = {name: fits[0] for name, fits in passed.values.items()}
-        self.cut = Cut(self._layout, passed.gradient[0], of_values)
+        # Where several reductions fit, the first is the one that losses use most often.
+        value_reductions = {name: fits[0] for name, fits in passed.values.items()}
+        self.cut = Cut(self._layout, passed.gradient[0], value_reductions)
         self._last_trial = self._num_steps
         if self._num_steps >= self._next_trial:
             self._next_trial = _trial_after(self._num_steps)
+        # A mean over a count differs from one over the rows only if the pieces differ in their count per row.
         pieces = rows_of_pieces(self._layout.num_rows(inputs))
         for count, by_row in self._uneven_counts(inputs).items():
             means_of_pieces = {fmean(by_row[each.start : each.stop]) for each in pieces}
@@ -194,10 +196,12 @@ class CutRule:
     def _mismatch_in(self, verdict: Verdict) -> str:
         """Returns a clause that names the gradient or the value which no reduction fits, or "" if there is none."""
         if not verdict.gradient:
-            is_rounded = any(each.element_size() < 4 for each in self._source.worker.model.parameters())
+            has_low_precision = any(
+                each.element_size() < 4 for each in self._source.worker.model.parameters()
+            )
             cause = (
                 "weights in 16 bits round too coarsely"
-                if is_rounded
+                if has_low_precision
                 else "a loss compares rows or draws noise"
             )
             return f"their pieces gave another gradient in a trial, as they do if {cause}"
@@ -208,6 +212,9 @@ class CutRule:
 
     def _keep_whole(self, obstacle: str, *, changes_buffers: bool = False) -> None:
         """Stops cutting for the rest of the training, and warns if that leaves ranks without work.
+
+        If ranks would be idle and the passes change the model, every rank computes all micro-batches from now on.
+        Earlier steps that were cut without a trial are reported as inexact.
 
         Args:
             obstacle: The clause that tells the user why micro-batches cannot be cut.

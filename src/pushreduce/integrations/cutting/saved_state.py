@@ -1,4 +1,8 @@
-"""Finds and undoes the changes that a pass makes to a model's buffers and to the attributes of a script's objects."""
+"""Finds and undoes the changes that a pass makes to a model's buffers and to the attributes of a script's objects.
+
+A *pass* is one forward and backward pass. The *script* is the user's own code, as opposed to libraries. An *owner* is
+an object whose attributes are saved.
+"""
 
 from __future__ import annotations
 
@@ -51,10 +55,10 @@ class SavedState:
         self, model: nn.Module, owners: Sequence[object] = (), *, has_filled_caches: bool = False
     ) -> None:
         self._model = model
-        given = [model, *owners]
-        self._owners = _reachable_from(given)
+        roots = [model, *owners]
+        self._owners = _reachable_from(roots)
         self._of_script = [
-            each for each in self._owners if _is_of_script(each) or any(each is own for own in given)
+            each for each in self._owners if _is_of_script(each) or any(each is root for root in roots)
         ]
         """The owners that the caller has given or that the script has defined."""
         self._has_filled_caches = has_filled_caches
@@ -86,16 +90,20 @@ class SavedState:
                     self._save(each, depth - 1)
 
     def _watched_buffers(self) -> dict[str, torch.Tensor]:
-        """Returns the model's buffers, except for those that are not saved with it and may be caches."""
+        """Returns the buffers whose changes are reported.
+
+        Non-persistent buffers may be caches, and are left out. With `has_filled_caches`, those of the script's own
+        modules and of the model's top module are included.
+        """
         unsaved = torch_private.unsaved_buffer_names(self._model)
         modules = [
             each for each in self._of_script if isinstance(each, nn.Module) and self._has_filled_caches
         ]
-        of_script = {id(buffer) for each in modules for buffer in each.buffers(recurse=False)}
+        script_buffer_ids = {id(buffer) for each in modules for buffer in each.buffers(recurse=False)}
         return {
             name: each
             for name, each in self._model.named_buffers()
-            if name not in unsaved or id(each) in of_script
+            if name not in unsaved or id(each) in script_buffer_ids
         }
 
     def _sample_of_weights(self) -> list[tuple[str, nn.Parameter, torch.Tensor]]:
@@ -187,7 +195,7 @@ def _neighbours_of(owner: object) -> list[object]:
         ]
     if isinstance(owner, ModuleType):
         return found
-    for kind in filter(_is_own_class, type(owner).__mro__):
+    for kind in filter(_is_script_class, type(owner).__mro__):
         found += vars(kind).values()
     return [*found, *owner.children()] if isinstance(owner, nn.Module) else found
 
@@ -215,25 +223,25 @@ def _is_of_script(value: object) -> bool:
     """
     kind = type(value)
     if kind is FunctionType:
-        return _is_own_module(value.__module__)
+        return _is_script_module(value.__module__)
     if kind is ModuleType:
-        return _is_own_module(vars(value).get("__name__"))
-    is_own = kind is SimpleNamespace or _is_own_class(kind)
-    return is_own and not isinstance(value, Dataset | type) and hasattr(value, "__dict__")
+        return _is_script_module(vars(value).get("__name__"))
+    has_script_type = kind is SimpleNamespace or _is_script_class(kind)
+    return has_script_type and not isinstance(value, Dataset | type) and hasattr(value, "__dict__")
 
 
 @cache
-def _is_own_module(name: str | None) -> bool:
+def _is_script_module(name: str | None) -> bool:
     return name is not None and is_own_module(name)
 
 
-def _is_own_class(kind: type) -> bool:
-    return _is_own_module(kind.__module__)
+def _is_script_class(kind: type) -> bool:
+    return _is_script_module(kind.__module__)
 
 
 def _some_elements_of(parameter: nn.Parameter) -> torch.Tensor:
     """Returns a copy of some evenly spaced elements of a parameter."""
-    # An odd stride does not keep to the same columns of a matrix whose width is a power of two.
+    # `| 1` makes the stride odd, so that it does not stay in a few columns of a matrix whose width is a power of two.
     stride = (parameter.numel() // _NUM_SAMPLED_WEIGHTS) | 1
     return parameter.data.flatten()[::stride].clone()
 

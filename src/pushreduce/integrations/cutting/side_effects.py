@@ -1,4 +1,7 @@
-"""Finds out what a trainer's passes do besides adding up gradients, and names what then differs from one machine."""
+"""Finds out what a trainer's passes do besides adding up gradients, and names what then differs from one machine.
+
+A *pass* is the forward and backward pass of a micro-batch, or of some of its rows.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from pushreduce.integrations.cutting.saved_state import SavedState
 from pushreduce.settings.error_text import listed
 
 _MAX_NAMES = 3
+"""The largest number of names that one message lists."""
 
 
 class SideEffects:
@@ -68,17 +72,17 @@ class SideEffects:
             return
         state = SavedState(source.worker.model, self._owners, has_filled_caches=self._num_steps > 1)
         yield
-        own = (
+        local_effects = (
             self._has_drawn,
             state.changed_buffers(),
             state.changed_weights(),
             state.changed_attributes(self._merged),
         )
-        by_rank = source.worker.coordinator.meet("the side effects of a step", own)
+        by_rank = source.worker.coordinator.meet("the side effects of a step", local_effects)
         have_drawn, buffers, weights, attributes = zip(*by_rank, strict=True)
         if any(have_drawn):
             source.note_difference("random draws such as dropout differ")
-        if source.is_repeated_everywhere:
+        if source.is_repeated_everywhere:  # Every rank computes all micro-batches, as one machine does.
             return
         if names := self._new_among(buffers):
             source.note_difference(f"the buffers {names} are updated from each host's own micro-batches")
@@ -104,5 +108,5 @@ class SideEffects:
 
 def _random_state(device: torch.device) -> list[Any]:
     """Returns the states of the global generators and of the device's, in a form that `!=` can compare."""
-    of_gpu = torch.cuda.get_rng_state(device).tolist() if device.type == "cuda" else None
-    return [*Generators().state(), of_gpu]
+    gpu_state = torch.cuda.get_rng_state(device).tolist() if device.type == "cuda" else None
+    return [*Generators().state(), gpu_state]

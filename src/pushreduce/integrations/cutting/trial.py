@@ -1,10 +1,10 @@
 """Computes a micro-batch both whole and in pieces, and finds the reductions that give the same gradient and values.
 
-A *piece* is a range of the micro-batch's rows. A *reduction* combines the pieces' results, for example as a mean over
-the rows. It *fits* if that gives the result of the whole micro-batch.
+This comparison is a *trial*. A *piece* is a range of the micro-batch's rows (samples). A *reduction* combines the
+pieces' results, for example as a mean over the rows. It *fits* if that gives the result of the whole micro-batch.
 
-The passes are the trainer's own, in training mode. They run without dropout, which would differ between the pieces and
-the whole, and without autocast or TF32, whose rounding would hide a weak coupling of the rows.
+The forward and backward passes are the trainer's own, in training mode. They run without dropout, which would differ
+between the pieces and the whole, and without autocast or TF32, whose rounding would hide a weak coupling of the rows.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ TrialPass = Callable[[Any], Mapping[str, Any]]
 
 
 class Verdict(NamedTuple):
-    """The result of a trial. Each list has all reductions that fit, beginning with the most common."""
+    """The result of a trial. Each list has all reductions that fit, beginning with the one most often used."""
 
     gradient: list[Reduction]
     values: dict[str, list[Reduction]]
@@ -88,7 +88,11 @@ def rows_of_pieces(num_rows: int) -> list[range]:
 def try_cut(
     layout: Layout, inputs: Any, run: TrialPass, model: nn.Module, owners: Sequence[object]
 ) -> Verdict:
-    """Runs a trial on a micro-batch with several rows. The model, the owners and the generators stay as they are."""
+    """Runs a trial on a micro-batch with several rows. The model, the owners and the generators stay as they are.
+
+    The `owners` are further objects whose attributes a pass may change, such as the trainer. A pass that writes to
+    parameters cannot be undone, which the verdict reports as `changes_weights`.
+    """
     num_rows = layout.num_rows(inputs)
     any_cut = Cut(layout, MEAN_OVER_ROWS, {})  # Only its layout is used.
     pieces = [Piece(0, inputs, rows, any_cut) for rows in rows_of_pieces(num_rows)]
@@ -104,7 +108,7 @@ def try_cut(
         if not (whole.gradient.isfinite().all() and whole.gradient.any()):
             return Verdict([], {}, is_conclusive=False)
         state.restore()
-        # Each piece finds what the earlier ones have left, so that a loss which depends on that fails.
+        # The state is not restored between the pieces, so that a loss which depends on earlier passes fails the trial.
         outcomes = [_outcome_of(each, run, model) for each in pieces]
     except Exception as error:  # If the script is at fault, the step's own pass raises the error again.
         first_line = str(error).strip().partition("\n")[0]
@@ -113,12 +117,15 @@ def try_cut(
         state.restore()
         _forget_peak_memory(model)
     linear = _linear_reductions(layout.counts_in(inputs))
-    of_gradient = [each for each in linear if _fits_gradient(each, pieces, outcomes, whole)]
-    return Verdict(of_gradient, _reductions_of_values(linear, pieces, outcomes, whole))
+    gradient_reductions = [each for each in linear if _fits_gradient(each, pieces, outcomes, whole)]
+    return Verdict(gradient_reductions, _reductions_of_values(linear, pieces, outcomes, whole))
 
 
 def _forget_peak_memory(model: nn.Module) -> None:
-    """Keeps the trial's passes in float32 from counting against the memory that `auto` finds for a forecast."""
+    """Resets the peak memory of the model's GPUs, which the trial's passes in float32 may have raised.
+
+    The algorithm `auto` reads that peak to decide whether there is enough free memory for a forecast.
+    """
     for gpu in _gpus_of(model):
         torch.cuda.reset_peak_memory_stats(gpu)
 
@@ -139,12 +146,12 @@ def _fits_gradient(
     if not _fits(reduction, pieces, gradients, whole.gradient, _GRADIENT_TOLERANCE):
         return False
     weights = [each.weight_in(reduction) for each in pieces]
-    largest = max(float(each.square().mean().sqrt()) for each in whole.gradients if each.numel())
+    largest_rms = max(float(each.square().mean().sqrt()) for each in whole.gradients if each.numel())
     for index, expected in enumerate(whole.gradients):
         terms = [
             weight * each.gradients[index] for weight, each in zip(weights, outcomes, strict=True) if weight
         ]
-        rounding = _ROUNDING_OF_GRADIENTS * largest * math.sqrt(expected.numel())
+        rounding = _ROUNDING_OF_GRADIENTS * largest_rms * math.sqrt(expected.numel())
         if not _is_close(combined("sum", terms), expected, terms, _PARAMETER_TOLERANCE, rounding):
             return False
     return True
@@ -157,12 +164,12 @@ def _reductions_of_values(
     candidates = [*linear, Reduction("max"), Reduction("min"), Reduction("concatenate")]
     found = {}
     for name, value in whole.values.items():
-        of_pieces = [each.values.get(name) for each in outcomes]
+        piece_values = [each.values.get(name) for each in outcomes]
         if not isinstance(value, torch.Tensor):
-            found[name] = [Reduction("first")] if all(each == value for each in of_pieces) else []
+            found[name] = [Reduction("first")] if all(each == value for each in piece_values) else []
             continue
-        fits = [each for each in candidates if _fits(each, pieces, of_pieces, value, _VALUE_TOLERANCE)]
-        is_ambiguous = len(fits) > 1 and all(map(is_zero, (value, *of_pieces)))
+        fits = [each for each in candidates if _fits(each, pieces, piece_values, value, _VALUE_TOLERANCE)]
+        is_ambiguous = len(fits) > 1 and all(map(is_zero, (value, *piece_values)))
         if not is_ambiguous:
             found[name] = fits
         elif name in whole.counters:
@@ -209,7 +216,7 @@ def _outcome_of(piece: Piece, run: TrialPass, model: nn.Module) -> _Outcome:
 
 def _sample_of_gradient(parameter: nn.Parameter) -> torch.Tensor:
     """Returns evenly spaced elements of a parameter's gradient in float64, or zeros if it has no gradient."""
-    # An odd stride visits all columns of a matrix whose width is a power of two.
+    # `| 1` makes the stride odd, so that it visits all columns of a matrix whose width is a power of two.
     stride = (parameter.numel() // _MAX_SAMPLED_ELEMENTS) | 1
     if parameter.grad is None:
         return torch.zeros(len(range(0, parameter.numel(), stride)), dtype=torch.float64, device="cpu")
@@ -264,7 +271,7 @@ def _is_close(
 
 @contextmanager
 def _without_noise(model: nn.Module) -> Iterator[None]:
-    """Returns a context without dropout, autocast and TF32. It also holds while checkpoints are recomputed."""
+    """Returns a context without dropout, autocast and TF32. It also holds while activations are recomputed."""
     functional = nn.functional
     with ExitStack() as stack:
         # A compiled model has the dropout built in, and would be compiled again for each piece.

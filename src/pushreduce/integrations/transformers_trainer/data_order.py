@@ -60,7 +60,9 @@ def broadcast_from_rank_0(value: Any) -> Any:
     """Returns the value that rank 0 has passed, without Accelerate's pickling. All ranks must call it."""
     ranks = process.own_communicator()
     try:
-        first, *_ = coordinator_of(ranks).meet("the trainer's data", value if ranks.rank == 0 else None)
+        value_of_rank_0, *_ = coordinator_of(ranks).meet(
+            "the trainer's data", value if ranks.rank == 0 else None
+        )
     except CoordinationError as error:
         # The message has the form "cause: remedy", and its remedy suits only a call that the script has made.
         cause, *_ = str(error).rsplit(": ", 1)
@@ -68,7 +70,7 @@ def broadcast_from_rank_0(value: Any) -> Any:
             f"{cause}: ranks that divide each batch draw it together, so end training on all ranks at once, and make "
             "the same collective calls on all"
         ) from error
-    return first
+    return value_of_rank_0
 
 
 class SharedGenerators:
@@ -86,7 +88,7 @@ class SharedGenerators:
         Afterwards, a generator that was used inside the context keeps its new state. The others get back the states
         that they had on this rank.
         """
-        own = _get_states()
+        local_states = _get_states()
         before = self._states
         _set_states(before)
         try:
@@ -95,7 +97,7 @@ class SharedGenerators:
             self._states = _get_states()
             # As in one process, the next epoch continues from what both the data and the script have drawn.
             advanced = {name: state for name, state in self._states.items() if state != before[name]}
-            _set_states(own | advanced)
+            _set_states(local_states | advanced)
 
 
 class TrainerOrder:
@@ -123,7 +125,7 @@ class TrainerOrder:
         self._stored: dict[str, Any] = {}
         """The contents of the checkpoint's `STATES_FILE`. It is empty if there is no such file."""
         if checkpoint is not None and Path(checkpoint, STATES_FILE).exists():
-            with safe_globals():
+            with safe_globals():  # NumPy's state is an array, which `weights_only` would otherwise refuse.
                 self._stored = torch.load(Path(checkpoint, STATES_FILE), weights_only=True)
 
     @contextmanager
@@ -154,8 +156,8 @@ class TrainerOrder:
     def _replay(self, num_epochs: int) -> None:
         """Repeats the random draws of the completed epochs, without loading their samples.
 
-        That restores a sampler's own generator. It also finds the order of a plain trainer's checkpoint, unless the
-        model or the collator has used the sampler's generator.
+        That restores a sampler's own generator. It also recovers the order for a checkpoint that was written without
+        pushreduce, unless the model or the collator has drawn from the generator that the sampler uses.
         """
         loader = self._loader
         if not isinstance(loader, DataLoaderShard) or isinstance(loader.dataset, IterableDataset):
@@ -166,7 +168,7 @@ class TrainerOrder:
             for entry in self._trainer.state.log_history
             if any(name.startswith("eval_") and name.endswith("_runtime") for name in entry)
         )
-        # Each pass over a loader begins by drawing the seed of its workers.
+        # Each iteration over a loader, in training or in an evaluation, begins by drawing the seed of its workers.
         seed = torch.empty((), dtype=torch.int64, device="cpu")
         for epoch in range(num_epochs):
             if epoch == 0 or not loader.persistent_workers:
@@ -186,7 +188,9 @@ class TrainerOrder:
         if self._generators is None or iterator is not self._epoch_iterator:
             self._epoch_iterator = iterator
             self._generators = SharedGenerators(self._share)
-        # One process needs the copies only after resuming, when the trainer rewinds the generators by one step.
+        # A single process needs the shared generators only after resuming. In the middle of an epoch, the trainer
+        # draws one step's micro-batches, and only then loads the checkpoint's states into the global generators.
+        # Those states are from before that draw, so the next step's data would reuse the same random numbers.
         if self._share is None and not self._stored:
             return original(iterator, *arguments)
         with self._generators.in_use():
@@ -204,7 +208,7 @@ class TrainerOrder:
         if not args.should_save or self._generators is None:
             return
         own_file = STATES_FILE if args.world_size == 1 else f"rng_state_{args.process_index}.pth"
-        with safe_globals():
+        with safe_globals():  # NumPy's state is an array, which `weights_only` would otherwise refuse.
             states = torch.load(Path(folder, own_file), weights_only=True)
         if args.world_size > 1 and "cuda" in states:  # One process expects the state of one GPU.
             states["cuda"] = torch.cuda.get_rng_state()
@@ -222,12 +226,13 @@ def has_sharded_order(checkpoint: str | None) -> bool:
     """Returns whether several ranks have written the checkpoint without a `TrainerOrder`. All ranks must call it."""
     if checkpoint is None:
         return False
+    # Several ranks write only numbered files, unless a `TrainerOrder` adds `STATES_FILE`.
     names = {each.name for each in Path(checkpoint).glob("rng_state*.pth")}
     return bool(broadcast_from_rank_0(names and STATES_FILE not in names))
 
 
 class ShardedOrder:
-    """A sampler with the samples of all ranks of a sharded loader, in the order that release 7f06147 gave them.
+    """A sampler with the samples of all ranks of a sharded loader, in the order that release 0.4.0 gave them.
 
     It lets a run continue from a checkpoint for which `has_sharded_order` is true.
     """

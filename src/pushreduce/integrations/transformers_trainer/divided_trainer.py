@@ -236,7 +236,10 @@ class DividedTrainer:
         return replaced_method_clause(trainer, "get_batch_samples")
 
     def _as_shard(self, loader: Any, reason: str) -> Any:
-        """Notes that each rank loads its own micro-batches, and why. Returns the loader unchanged."""
+        """Makes each rank load its own micro-batches, and keeps the reason for a message. Returns the loader unchanged.
+
+        Unless the trainer generates its batches, it will count the labels of a step over all ranks.
+        """
         self._whole_loader = None
         self._reason_for_equal_parts = reason
         if not self._generates_batches:
@@ -257,6 +260,7 @@ class DividedTrainer:
 
     def _prepare_whole_loader(self, loader: Any, *_: object, **__: object) -> Any:
         """Prepares a loader as Accelerate does for one process, but leaves its micro-batches on the CPU."""
+        # The trainer seeds a loader's workers by rank, but all ranks must draw the same data.
         if getattr(loader.worker_init_fn, "func", None) is seed_worker:
             loader.worker_init_fn = partial(loader.worker_init_fn, rank=0)
         loader.in_order = True  # Otherwise each rank's order would depend on the timing of its workers.
@@ -320,18 +324,22 @@ class DividedTrainer:
         if ends_epoch:
             self._exhausted = iterator
         self._short_inputs = drawn[-1] if drawn and may_end_short else None
+        # Every rank has the whole step, so its count of labels must not be added up over the ranks.
         with overriding(self._trainer.args, average_tokens_across_devices=False):
             return original(iter(drawn), num_wanted, device)
 
     def _draw_on_rank_0(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
-        """Works like `_draw`, but all ranks get the result of rank 0."""
-        own = self._draw(iterator, num_wanted) if self._rank == 0 else None
+        """Draws a step's inputs on rank 0, and sends them to all ranks. It is collective.
+
+        It returns the inputs, whether they end the epoch, and whether the last may have fewer samples.
+        """
+        local_draw = self._draw(iterator, num_wanted) if self._rank == 0 else None
         drawn: tuple[list[Any], bool, bool]
-        if self._source.ranks.unpickles:
-            drawn = broadcast_from_rank_0(own)
+        if self._source.ranks.unpickles:  # Other backends send only plain data.
+            drawn = broadcast_from_rank_0(local_draw)
             return drawn
         try:
-            data = objects.encode(own)
+            data = objects.encode(local_draw)
         except UsageError as error:
             raise UsageError(
                 "a stream's batch holds an object that is not plain data, so rank 0 cannot send it to the others: "
@@ -345,6 +353,7 @@ class DividedTrainer:
         drawn = list(islice(iterator, num_wanted))
         state = self._trainer.accelerator.gradient_state
         ends_epoch = len(drawn) < num_wanted or state.end_of_dataloader
+        # The remainder is the number of samples in an incomplete last batch, or -1 if Accelerate has not computed it.
         may_end_short = ends_epoch and state.remainder != 0
         return drawn, ends_epoch, may_end_short
 
@@ -362,7 +371,7 @@ class DividedTrainer:
         It returns 0 until then. The last call returns a loss whose mean over the ranks is the loss of the step.
         """
         trainer = self._trainer
-        # The micro-batch of a shard also stands for those that the other ranks have drawn at the same time.
+        # With shards, a micro-batch is entered once per rank, in place of those that the other ranks have drawn.
         num_entries = self._num_ranks if self._whole_loader is None else 1
         num_accumulated = trainer.current_gradient_accumulation_steps * num_entries
         is_short = inputs is self._short_inputs
@@ -384,12 +393,15 @@ class DividedTrainer:
             losses = self._compute(partial(original, model))
         early = self._source.worker.early_average
         self._has_mean_gradient = early is not None and early.is_averaged
-        trainer.accelerator.sync_gradients = True
+        trainer.accelerator.sync_gradients = True  # `_run_pass` may have cleared it.
         self._collected = []
         return self._loss_of_step(losses)
 
     def _compute(self, training_step: Callable[..., Any]) -> list[torch.Tensor]:
-        """Runs this rank's passes, and returns their weighted losses."""
+        """Runs this rank's passes, keeps what they log, and returns their weighted losses.
+
+        If the ranks must compute shards or equal parts, it reports how that differs from one process.
+        """
         source = self._source
         micro_batches = self._micro_batches_of_step()
         losses = []
@@ -397,14 +409,15 @@ class DividedTrainer:
         def run(index: int) -> None:
             micro_batch = micro_batches[index]
             piece = Piece.uncut(micro_batch.number, micro_batch.inputs)
-            # A script's own step reads `sync_gradients` to recognise the rank's last pass.
+            # A script's own step reads `sync_gradients` to recognise the rank's last pass. With equal parts, the ranks
+            # take turns, so each computes one of the last `_num_ranks` micro-batches.
             is_last = index >= len(micro_batches) - self._num_ranks
             with weighing_gradients(self._trainer.model, micro_batch.weight):
                 loss, values = self._run_pass(
                     training_step, micro_batch, piece.inputs(), index, is_last=is_last
                 )
-            is_on_all_ranks = micro_batch.weight != 1
-            if not is_on_all_ranks or self._rank == 0:
+            is_copy = micro_batch.weight != 1
+            if not is_copy or self._rank == 0:
                 self._logs.add(piece, values)
             losses.append(micro_batch.weight * loss)
 
@@ -520,6 +533,9 @@ class DividedTrainer:
         original(*arguments, **keywords)
 
     def _end_training(self, unlogged: torch.Tensor) -> None:
-        """Averages the losses since the last log, which the trainer would add to `train_loss` as they are."""
+        """Merges the remaining logs, and replaces `unlogged` by its mean over the ranks. It is collective.
+
+        `unlogged` is this rank's sum of losses since the last log, which the trainer then adds to `train_loss`.
+        """
         self._logs.merge()
         unlogged.fill_(fmean(self._source.worker.coordinator.meet("the end of train()", float(unlogged))))

@@ -75,14 +75,14 @@ class OwnDataMetrics:
         """Replaces each metric by its mean over the samples of all ranks, if they evaluate together."""
         if self._meetings is None:
             return
-        own = (self._num_samples, metrics)
+        local_result = (self._num_samples, metrics)
         gathered = None
         if self._is_training:
-            gathered = self._meetings.meet("the metrics of an evaluation", own)
+            gathered = self._meetings.meet("the metrics of an evaluation", local_result)
         elif self._is_compared_dataset and self._is_split:
             call = "evaluate() on data that is split among the ranks"
-            gathered = coordinator_of(self._meetings.communicator).meet(call, own, detail=call)
-        results = [_RankResult(count, of_rank) for count, of_rank in gathered or () if count > 0]
+            gathered = coordinator_of(self._meetings.communicator).meet(call, local_result, detail=call)
+        results = [_RankResult(count, values) for count, values in gathered or () if count > 0]
         if not results:
             return
         total_samples = sum(each.num_samples for each in results)
@@ -110,7 +110,10 @@ class OwnDataMetrics:
             self._is_compared_dataset = False
 
     def _evaluation_loop(self, original: Any, *arguments: Any, **keywords: Any) -> Any:
-        """Runs the trainer's `evaluation_loop`, and combines the metrics before the trainer logs them."""
+        """Runs the trainer's `evaluation_loop`, and combines the metrics before the trainer logs them.
+
+        Once training has begun, a loop that one rank may be running alone gets a warning instead.
+        """
         output = original(*arguments, **keywords)
         self._num_samples = output.num_samples
         if self._is_evaluating and (self._is_training or self._is_compared_dataset):

@@ -112,7 +112,7 @@ def _can_be_merged(value: Any) -> bool:
 
 
 def _as_one_value(name: str, entries: list[Any]) -> dict[str, Any]:
-    """Returns the entries that a pass has appended to a list under their name, as a tensor if they are numbers."""
+    """Returns `{key: entries}` for what a pass has appended to one list of metrics. Scalars become one tensor."""
     values = [as_logged(each) for each in entries]
     if not all(isinstance(each, torch.Tensor) and each.dim() == 0 for each in values):
         return {name: entries}
@@ -177,7 +177,7 @@ class PassLogs:
     def _repeat_all(self, merged: Mapping[MicroBatchId, dict[str, Any]]) -> None:
         """Repeats what each micro-batch has logged, and adds its tokens to the trainer's total."""
         if self._epoch_by_step:
-            self._merges_every_step = False
+            self._merges_every_step = False  # `_repeat` sets it again if a pass has called `log`.
         total_tokens = getattr(self._trainer, _TOTAL_TOKENS, 0)
         for origin, values in merged.items():
             if NUM_TOKENS in values:
@@ -198,11 +198,11 @@ class PassLogs:
         lists = metrics_in(self._trainer, "train")
         calls: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         for key, value in values.items():
-            name, separator, number = key.partition(_LOG_CALL_SEPARATOR)
+            name, separator, call = key.partition(_LOG_CALL_SEPARATOR)
             plain = value.tolist() if isinstance(value, torch.Tensor) else value
             if separator:  # The value comes from a call of `log`, and not from the table.
-                is_count = number.endswith(_AS_INTEGER) and float(value).is_integer()
-                calls[number.removesuffix(_AS_INTEGER)][name] = int(value) if is_count else plain
+                is_count = call.endswith(_AS_INTEGER) and float(value).is_integer()
+                calls[call.removesuffix(_AS_INTEGER)][name] = int(value) if is_count else plain
             elif lists is not None and name.endswith(_AS_TENSORS):
                 lists[name.removesuffix(_AS_TENSORS)] += value.float().unbind()
             elif lists is not None:

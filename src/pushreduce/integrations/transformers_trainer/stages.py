@@ -26,7 +26,14 @@ from pushreduce.patches import TRAINER_METHODS, TRAINER_VALUES, TrainerClient
 
 Handler = Callable[..., Any]
 
-_PATHS = {path.rpartition(".")[2]: path for path in TRAINER_METHODS}
+
+def _method_name(path: str) -> str:
+    """Returns the last name in a path, such as "no_sync" in "accelerator.no_sync"."""
+    _owner_path, _, name = path.rpartition(".")
+    return name
+
+
+_PATHS = {_method_name(path): path for path in TRAINER_METHODS}
 """The path from the trainer to each method, by the method's name. "no_sync" has the path "accelerator.no_sync"."""
 _STAGE_METHODS = ("_run_epoch", "_track_num_input_tokens")
 """The wrapped methods that exist only in the releases that have a method for each stage of the loop."""
@@ -80,7 +87,7 @@ class _WrappedMethod:
 
     def __init__(self, trainer: Any, path: str) -> None:
         self._owner = _owner_of(trainer, path)
-        self._name = path.rpartition(".")[2]
+        self._name = _method_name(path)
         self._order = TRAINER_METHODS[path]
         self._was_assigned = self._name in vars(self._owner)
         """Whether the script has assigned the method to the object itself."""
