@@ -1,4 +1,4 @@
-"""The source of a rank's batches, which also weighs its steps.
+"""The sources that give each rank its batches, and that weigh its gradients in each step.
 
 A *batch* is what one machine's loader yields, and a *part* is one rank's rows of it. A *micro-batch* is what one
 forward and backward pass computes. There are two policies:

@@ -2,6 +2,7 @@
 
 The ranks' speeds decide how many rows each gets, and this module decides which. Two ranks that take turns on
 micro-batches of 400, 100, 300 and 200 tokens would compute 700 and 300 tokens. After one swap, both compute 500.
+A *row* is a sample, or a whole micro-batch if that must not be cut.
 
 A swap never changes a rank's number of rows. So it costs little if a pass takes as long for short rows as for long
 ones, as on a GPU that waits for its CPU.
@@ -49,17 +50,17 @@ class _Load:
         self._cost = _size_of(rows, row_sizes) + cost_of_pass * len(rows)
 
     def cost_per_row(self) -> float:
-        """Returns the mean cost of a row. It stands for the rank's time, because its rows follow its speed."""
+        """Returns the mean cost of a row. It stands for the rank's time, because a faster rank has more rows."""
         return self._cost / self._num_rows
 
     def relieve_with(self, partner: _Load) -> bool:
         """Makes the best swap with a rank that finishes earlier, and returns whether any was worth making."""
 
         def worst_cost(swap: _Swap, spare_rows: int = 0) -> float:
-            """Returns the cost per row of whichever rank finishes later after the swap."""
-            own = self._cost_after(swap) / (self._num_rows + spare_rows)
+            """Returns the cost per row of the later rank after the swap, as if each had time for `spare_rows` more."""
+            of_self = self._cost_after(swap) / (self._num_rows + spare_rows)
             of_partner = partner._cost_after(swap.of_partner()) / (partner._num_rows + spare_rows)
-            return max(own, of_partner)
+            return max(of_self, of_partner)
 
         # A rank may have time for almost one more row than it has got, and a swap must do no harm in that case either.
         limit = max(each._cost / (each._num_rows + 1) for each in (self, partner))
@@ -121,8 +122,8 @@ class Assignment:
             turns = {rank: range(count) for rank, count in enumerate(counts)}
             by_rank = list(interleave(range(len(num_rows)), turns).values())
         else:
-            numbers = (number for number, count in enumerate(num_rows) for _ in range(count))
-            by_rank = [list(islice(numbers, count)) for count in counts]
+            index_of_each_row = (index for index, count in enumerate(num_rows) for _ in range(count))
+            by_rank = [list(islice(index_of_each_row, count)) for count in counts]
         self._rows_by_rank = [Counter(each) for each in by_rank]
 
     def balance(self, row_sizes: Sequence[int]) -> None:
@@ -148,14 +149,14 @@ class Assignment:
         )
 
     def rows_of(self, rank: int) -> dict[int, range]:
-        """Returns a rank's rows by the number of their micro-batch, in the order of the step."""
+        """Returns a rank's rows by the index of their micro-batch, in the order of the step."""
         rows = {}
-        for number, count in sorted(self._rows_by_rank[rank].items()):
-            first = sum(each[number] for each in self._rows_by_rank[:rank])
-            rows[number] = range(first, first + count)
+        for index, count in sorted(self._rows_by_rank[rank].items()):
+            first = sum(each[index] for each in self._rows_by_rank[:rank])
+            rows[index] = range(first, first + count)
         return rows
 
 
 def _size_of(rows: Counter[int], row_sizes: Sequence[int]) -> int:
     """Returns the total size of a rank's rows, given their number in each micro-batch."""
-    return sum(count * row_sizes[number] for number, count in rows.items())
+    return sum(count * row_sizes[index] for index, count in rows.items())

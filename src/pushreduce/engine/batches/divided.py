@@ -1,4 +1,7 @@
-"""The policy of equal steps: the ranks divide every batch by their speeds, and together take one machine's step."""
+"""The policy of equal steps: the ranks divide every batch by their speeds, and together take one machine's step.
+
+A rank's *part* is its rows of a batch, and its *share* is their fraction of the batch.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from pushreduce.engine.worker import Worker
 
 
 def differences_of_layers(model: nn.Module) -> tuple[str, ...]:
-    """Returns a clause for each kind of layer that acts differently on a part of a batch than on the whole."""
+    """Returns a clause of a message for each kind of layer that acts differently on a part than on a whole batch."""
     layers = list(model.modules())
     clauses = []
     if any(
@@ -58,7 +61,7 @@ class DividedBatches:
         return algorithm.follows_shares and algorithm.replicas_are_identical
 
     def divide(self, num_rows: int, number: int | None = None) -> tuple[int, ...]:
-        """Returns each rank's rows of the next batch, or of the batch with that number."""
+        """Returns each rank's rows of the next batch, or of batch `number`. It may wait for an exchange of speeds."""
         self.shares.continue_with(self.worker.algorithm)
         return self.shares.draw(num_rows, number)
 
@@ -79,7 +82,7 @@ class DividedBatches:
 
         Args:
             shares: Each rank's share of the batch. By default, it is that of a typical batch.
-            loss_divisor: The number by which this rank's loss was divided, such as its tokens, if not its samples.
+            loss_divisor: The count by which this rank's loss was divided, such as its tokens, if not `num_samples`.
             weight: The factor by which this rank's gradients are multiplied first.
         """
         algorithm = self.worker.algorithm

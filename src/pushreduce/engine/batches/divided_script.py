@@ -1,4 +1,8 @@
-"""What divided batches need in a user's script, beyond what they need in `pushreduce train`."""
+"""What divided batches need in a user's script, beyond what they need in `pushreduce train`.
+
+Each rank computes a *part* of every batch. The ranks size their parts by an *exchange of speeds*, in which they gather
+their step times every few steps. `auto` is the automatic choice of the algorithm.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from pushreduce.engine.step_clock import StepClock
 
 
 class DividedScript(DividedBatches, BatchSource):
-    """The base of the sources that divide the batches of a user's script.
+    """The base of the classes that divide the batches of a user's script.
 
     It tells `auto` about the job, and tells the user what differs from training on one machine. It also keeps the
     exchange of speeds from hanging if the script stops at different steps on different ranks.
@@ -73,6 +77,8 @@ class DividedScript(DividedBatches, BatchSource):
     def rely_on_trials(self, trial_batches: float) -> None:
         """Tells `auto` that only trials have shown the division to be exact, so that it says so and counts their cost.
 
+        A trial computes a micro-batch both whole and in pieces, and compares the results.
+
         Args:
             trial_batches: What every rank computes in all trials of the job together, in whole batches.
         """
@@ -101,7 +107,7 @@ class DividedScript(DividedBatches, BatchSource):
             self._say(notice)
 
     def expect_steps(self, num_steps: float) -> None:
-        """Tells `auto` the length of the job. It must be the same on all ranks."""
+        """Tells `auto` the length of the job, unless it is 0 or less. It must be the same on all ranks."""
         if self._automatic is not None and num_steps > 0:
             self.num_expected_steps = num_steps
             self._automatic.describe(num_steps=num_steps)
@@ -137,14 +143,14 @@ class DividedScript(DividedBatches, BatchSource):
             self.shares.settle()
 
     def close(self) -> None:
-        """Prints the differences that `auto` has not got to print, and completes all exchanges of speeds."""
+        """Completes all exchanges of speeds. If `auto` has yet to choose, it first prints the noted differences."""
         if self._awaits_choice and self._differences:
             self._say(f"unlike on one machine, {'; '.join(self._differences)}")
         steps_by_rank = self.worker.coordinator.meet("close()", self.shares.num_steps)
         self.settle_at(max(steps_by_rank))
 
     def settle_at(self, num_steps: int) -> None:
-        """Completes the exchanges of speeds up to that step. A rank that has stopped early still owes its times."""
+        """Completes the exchanges of speeds up to that step. A rank that has stopped earlier must still join them."""
         for _ in range(self.shares.num_steps, num_steps):
             self.shares.end_step()
         self.shares.settle()

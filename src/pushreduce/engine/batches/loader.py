@@ -1,4 +1,7 @@
-"""The loader that `prepare` returns, and what it needs to know about the script's own."""
+"""The loader that `prepare` returns, and what it needs to know about the script's own.
+
+A *part* is one rank's samples of a batch. To *salt* a generator is to reseed it with a number that differs by rank.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,7 @@ from pushreduce.engine.batches.random_state import Generators, State, reseed
 from pushreduce.engine.membership.description import describe_samples, describe_split
 
 _NUM_MEASURED_BATCHES = 32
+"""The number of batches from which the batch size is found if the sampler does not state it."""
 NUM_WARM_UP_STEPS = 4
 """The number of steps without the prepared loader that causes a warning. Fewer may be a warm-up on made-up data."""
 UNUSED_LOADER = (
@@ -61,7 +65,7 @@ class PreparedLoader(ABC):
         return len(self.original)
 
     def __bool__(self) -> bool:
-        return True  # A stream has no length.
+        return True  # Python would otherwise call `__len__`, which fails for an `IterableDataset`.
 
     def __getattr__(self, name: str) -> Any:
         # `self.original` would recurse while it is not set, as during a copy.
@@ -80,7 +84,10 @@ class PreparedLoader(ABC):
         setattr(self._own_loader, name, value)
 
     def _load(self, indices: Callable[[], Iterator[list[Any]]]) -> Iterator[Any]:
-        """Starts to load the batches with these indices, in the way of the script's loader and with its processes."""
+        """Starts to load the batches with these indices, in the way of the script's loader and with its processes.
+
+        It also salts the GPU's generator, and the generators of whichever processes load the samples.
+        """
         self._salt_gpu()
         if self._salt:
             # The script may have replaced its own function since `prepare`.
@@ -102,7 +109,8 @@ class PreparedLoader(ABC):
         return self._salting(iter(self._own_loader), before)
 
     def _salt_gpu(self) -> None:
-        """Reseeds the GPU, so that the parts get different dropout and noise. On a CPU, unequal parts see to that."""
+        """Reseeds the GPU, so that the parts get different dropout and noise."""
+        # The CPU's generator is left alone here. Parts of unequal size already make it differ between the ranks.
         if self._salt and torch.cuda.is_initialized():
             state = torch.cuda.get_rng_state().numpy().tobytes()
             torch.cuda.manual_seed(zlib.crc32(state) + self._salt)
@@ -147,6 +155,7 @@ class _Indices:
 def changed(loader: DataLoader[Any], **attributes: object) -> DataLoader[Any]:
     """Returns a copy of a loader with other attributes, which a loader refuses to have assigned."""
     result = copy(loader)
+    # The copy must yield its batches in the sampler's order, and must not share the original's persistent workers.
     vars(result).update(attributes, in_order=True, _iterator=None)
     return result
 
@@ -169,7 +178,7 @@ def reads_whole_batches(loader: DataLoader[Any]) -> bool:
 
 
 def batch_sampler_of(loader: DataLoader[Any]) -> Iterable[Any]:
-    """Returns what yields the indices of each batch. A data set that takes a list of them gets it from the sampler."""
+    """Returns what yields the indices of each batch: the `batch_sampler`, or the `sampler` if `batch_size=None`."""
     return loader.sampler if loader.batch_sampler is None else loader.batch_sampler
 
 
@@ -189,9 +198,9 @@ def batch_size_of(loader: DataLoader[Any]) -> int:
 
 
 def describe_data(loader: DataLoader[Any]) -> dict[str, str]:
-    """Returns a checksum of some samples, if they are known to have the indices 0, 1, 2 and so on."""
-    order = getattr(loader.batch_sampler, "sampler", None)
-    if not isinstance(order, SequentialSampler | RandomSampler | WeightedRandomSampler) or not len(order):
+    """Returns a checksum of some samples, or an empty dict unless the indices are known to be 0, 1, 2 and so on."""
+    sampler = getattr(loader.batch_sampler, "sampler", None)
+    if not isinstance(sampler, SequentialSampler | RandomSampler | WeightedRandomSampler) or not len(sampler):
         return {}
     if not loader.num_workers:
         return describe_samples(loader.dataset)

@@ -1,8 +1,8 @@
 """Reads from a loss's autograd graph what each of its terms is a mean over.
 
 One machine's term is S / d, for a sum S over the batch and a divisor d, such as the number of samples or tokens, or
-the sum of the class weights. Both add up over the parts, so the term is the sum over the ranks of
-(d_r / d) x (S_r / d_r). A rank's gradient therefore needs the weight d_r / d.
+the sum of the class weights. Rank r computes a *part* of the batch, with its own S_r and d_r. Both add up over the
+ranks, so the term is the sum of (d_r / d) x (S_r / d_r). A rank's gradient therefore needs the weight d_r / d.
 
 For example, `cross_entropy(logits, labels) + 0.1 * errors.mean()` with 30 labels and 8 errors has two terms. The first
 has the divisor 30. The second has the divisor 8 and the multiplier 0.1.
@@ -108,12 +108,12 @@ class Term:
 
     @property
     def net_divisor(self) -> float:
-        """The divisor over the multiplier, or 0 if the term does not count."""
+        """The divisor divided by the multiplier's magnitude, or 0 if the multiplier is 0."""
         return self.divisor / abs(self.multiplier) if self.multiplier else 0.0
 
     @property
     def is_of_weights(self) -> bool:
-        """Whether the term depends on one parameter only, and has a number for each element, as a penalty does."""
+        """Whether the term depends on one parameter only, and adds up as many numbers as that has, like a penalty."""
         node: Any = _inputs_of(self.parent)[self.index] if self.parent else None
         while node:
             children = {each for each in _inputs_of(node) if each}
@@ -134,17 +134,18 @@ def read_loss(loss: torch.Tensor | None) -> tuple[list[Term], float]:
         return [Term(DivisorKind.UNKNOWN, operation="a backward pass that does not begin at one number")], 1.0
     scale = _loss_scale(loss.grad_fn)
     terms = list(_terms_below(loss.grad_fn, Term(multiplier=1 / scale)))
-    only = terms[0]
-    # `count.clamp(min=1)` makes a part without labels look like one with a single label.
-    if len(terms) == 1 and only.kind is DivisorKind.DIVIDED and only.divisors[-1] == 1 and loss == 0:
-        return [only.over(0)], scale
+    first = terms[0]
+    # `count.clamp(min=1)` makes a part without labels look like one with a single label. If its loss is 0, it is taken
+    # for a part without labels, and gets the divisor 0.
+    if len(terms) == 1 and first.kind is DivisorKind.DIVIDED and first.divisors[-1] == 1 and loss == 0:
+        return [first.over(0)], scale
     return terms, scale
 
 
 def _loss_scale(root: Any) -> float:
     """Returns a `GradScaler`'s factor, or 1. It shows as a last multiplication by a tensor that is a power of two.
 
-    The ranks' scales differ after an overflow, and must not pass for their counts.
+    The ranks' scales differ after an overflow, and must not be mistaken for a difference in their divisors.
     """
     factor = _constant_of(root) if _operation_of(root) == "Mul" else None
     if factor is None or _is_python_number(factor) or not factor.is_floating_point():
@@ -196,6 +197,7 @@ def _read_node(node: Any, above: Term) -> tuple[Term, bool]:
         return _read_reductions(node, above)
     if (reduction := torch_private.saved_by(node, "reduction")) not in (_MEAN, _SUM):
         return replace(above, kind=DivisorKind.UNKNOWN, operation=operation), True
+    # This node, which `cross_entropy` also makes, saves its divisor: the number of labels or their total class weight.
     if reduction == _MEAN and operation.startswith("NllLoss"):
         return replace(
             above.over(torch_private.saved_by(node, "total_weight")), kind=DivisorKind.COUNTED
@@ -208,7 +210,8 @@ def _read_reductions(node: Any, above: Term) -> tuple[Term, bool]:
     shape = torch_private.shape_of_input(node)
     child = _first_input_of(node)
     term = _reduced(above, _REDUCTIONS[_operation_of(node)], math.prod(shape))
-    if not shape or (len(shape) == 1 and _operation_of(child) == "Stack"):  # Its inputs are terms themselves.
+    # The input is one number, or a stack of single numbers, which are terms themselves.
+    if not shape or (len(shape) == 1 and _operation_of(child) == "Stack"):
         return term, False
     while _operation_of(child) in _REDUCTIONS and (size := math.prod(shape)):
         shape = torch_private.shape_of_input(child)
@@ -240,7 +243,7 @@ def _operation_of(node: Any) -> str:
 
 
 def _constant_of(node: Any) -> Any:
-    """Returns the factor of a product or the divisor of a quotient, if that needs no gradient."""
+    """Returns the factor of a product or the divisor of a quotient, if that needs no gradient, and otherwise None."""
     first, *others = _inputs_of(node)
     if not any(others):
         return torch_private.saved_by(node, "other")

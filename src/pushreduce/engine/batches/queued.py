@@ -1,7 +1,9 @@
 """The policy of unequal steps: the algorithm's rounds assign numbered units of data to each rank's queue.
 
-A unit is a whole batch. Hosts that come and go may instead take several smaller units in a step, as many as their
-share of the job's speed, so that their steps together have about the batch of one machine.
+A *round* is one of the algorithm's exchanges, and a *unit* is usually a whole batch. With `join`, hosts come and go,
+and `worker.live` is set. They may then take several smaller units in a step, in proportion to their speeds, so that
+their steps together have about the batch of one machine. The ranks of a *sharded host* each hold a shard of one model,
+so they must draw together.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
     from pushreduce.engine.guards.worker import GuardedWorker
 
 _MAX_UNITS = 64
-"""The largest number of units in a divided batch. It is small, because the hosts' ledger lists every unit."""
+"""The largest number of units in a divided batch. It is small, because the hosts keep a record of every unit."""
 
 
 def rows_per_unit(divided_size: int) -> int:
@@ -29,7 +31,7 @@ def rows_per_unit(divided_size: int) -> int:
 
 
 def units_per_step(worker: Worker, divided_size: int | None) -> int:
-    """Returns the units of this rank's next step. They follow its host's share of the present hosts' total speed.
+    """Returns the units in this rank's next step: 1 for whole batches, or else a number that follows its host's speed.
 
     For example, a host with 2 ranks and a quarter of the speed computes 64 rows of a batch of 256. Each of its ranks
     takes 32 rows, which are 8 units of 4.
@@ -39,6 +41,7 @@ def units_per_step(worker: Worker, divided_size: int | None) -> int:
     algorithm = worker.algorithm
     rows_if_alone = divided_size / algorithm.communicator.size
     rows = rows_if_alone * (algorithm.progress.share or 1.0)
+    # A model with BatchNorm needs a minimum of rows, however slow the host is.
     fewest = fewest_rows(algorithm.model, int(rows_if_alone / worker.live.num_hosts))
     unit = rows_per_unit(divided_size)
     return max(round(rows / unit), math.ceil(fewest / unit))
@@ -51,7 +54,7 @@ class Assigned(NamedTuple):
     """The numbers of its units in this rank's queue."""
     rows: list[Any]
     num_repeated: int
-    """How many ranks of a sharded host compute another one's row, because there are too few."""
+    """How many ranks of a sharded host repeat another rank's row, because there are fewer rows than ranks."""
 
 
 class QueuedBatches:
@@ -87,7 +90,7 @@ class QueuedBatches:
     def describe_run(
         self, description: str, epochs: int, samples_per_epoch: int, checksums: Mapping[str, str]
     ) -> None:
-        """Tells hosts that come and go what they share. Call it before the first step."""
+        """Gives a host with `join` the range of units and the checksums of the data. Call it before the first step."""
         host = self._worker.live
         assert host is not None
         if host.has_joined:
@@ -103,24 +106,25 @@ class QueuedBatches:
         """Returns this rank's next micro-batch of an epoch, or None. It may take part in rounds without a step.
 
         Args:
-            holds_units: Whether the caller has units that it has yet to `mark_used`. A run does not end before that, so
-                the result may then be None although a lost host's units will follow.
+            holds_units: Whether the caller has units that it has yet to `mark_used`. A run cannot end until they are
+                used, so this call must not wait for its end. It may then return None although a lost host's units will
+                follow.
         """
         end = (epoch + 1) * self._units_per_epoch - self._offset
         queue = self._worker.batch_queue
-        own: list[int] = []
-        of_host: list[int] = []
+        own_units: list[int] = []
+        host_units: list[int] = []
         if not self._has_unit(end, holds_units=holds_units):
             return None
         for index in range(units_per_step(self._worker, self._divided_size)):
             if index and not self._has_unit(end, holds_units=True):
                 break
             drawn = [queue.draw()] if queue.has_batch(end) else []
-            own += drawn
-            of_host += self._on_all_shards(drawn)
-        rows = [row for each in of_host for row in self._rows_of(each)]
+            own_units += drawn
+            host_units += self._on_all_shards(drawn)
+        rows = [row for each in host_units for row in self._rows_of(each)]
         num_shards = self._worker.sharded.lockstep.size if self._worker.sharded else 0
-        return Assigned(own, self._own_rows(rows), max(num_shards - len(rows), 0))
+        return Assigned(own_units, self._own_rows(rows), max(num_shards - len(rows), 0))
 
     def mark_used(self, assigned: Assigned) -> None:
         """Records that the coming step trains on a micro-batch, so that no other host gets it if this one is lost."""
@@ -135,6 +139,7 @@ class QueuedBatches:
         worker = self._worker
         if not (holds_units and worker.live):
             return worker.await_batch(before=end)
+        # Wait only if some units below `end` have not been assigned to any rank yet.
         if worker.batch_queue.end < end:
             worker.await_batch()
         (has_unit,) = worker.on_any_shard(worker.batch_queue.has_batch(end))
@@ -150,13 +155,13 @@ class QueuedBatches:
     def _own_rows(self, rows: list[Any]) -> list[Any]:
         """Returns this rank's slice of a sharded host's rows, or all rows if the model is not sharded.
 
-        The ranks of a sharded host divide their units' rows evenly, because at an epoch's end some may have none.
+        The ranks of a sharded host divide their units' rows evenly, because at an epoch's end some have no unit.
         """
         if (sharded := self._worker.sharded) is None:
             return rows
         size = sharded.lockstep.size
         first = len(rows) * sharded.lockstep.rank // size
-        end = max(len(rows) * (sharded.lockstep.rank + 1) // size, first + 1)  # Too few rows are used twice.
+        end = max(len(rows) * (sharded.lockstep.rank + 1) // size, first + 1)  # Every rank needs a row.
         return rows[first:end]
 
     def _rows_of(self, number: int) -> list[Any]:

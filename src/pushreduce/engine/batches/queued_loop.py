@@ -1,4 +1,8 @@
-"""The prepared loader of ranks that take unequal steps, with `join` or at their own pace."""
+"""The prepared loader of ranks that take unequal steps, with `join` or at their own pace.
+
+A queue assigns numbered *units* of data to the ranks. A unit is a batch of the script's loader, or a few samples of one
+if the hosts divide the batches. With `join`, hosts come and go, and `worker.live` is set.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
         epochs: int | None,
     ) -> None:
         worker = keeper.worker
-        # Every host that joins has a rank 0, so the rank would not set the hosts apart.
+        # Every host that joins has a rank 0, so adding the rank to the seeds would not set the hosts apart.
         salt = secrets.randbits(31) if worker.live else worker.coordinator.communicator.rank
         super().__init__(loader, salt)
         self._worker = worker
@@ -82,14 +86,14 @@ class QueuedLoop(PreparedLoader, BatchSource):
         is_divided = worker.live and type(self._sampler) is BatchSampler
         self._divided_size = batch_size_of(loader) if is_divided else None
         self._units_of = lru_cache(2)(self._draw_units)
-        first = self._units_of(0)
-        if first != self._draw_units(0):
+        first_units = self._units_of(0)
+        if first_units != self._draw_units(0):
             raise UsageError(
                 f"the {type(self._sampler).__name__} cannot draw an epoch's batches a second time, which ranks with "
                 "unequal steps need: let it draw from torch's generator, or seed its own in set_epoch()"
             )
-        self._units_per_epoch = len(first)
-        self._samples_per_epoch = sum(map(len, first))
+        self._units_per_epoch = len(first_units)
+        self._samples_per_epoch = sum(map(len, first_units))
         self._queue: QueuedBatches | None = None
         self._open: deque[Assigned] = deque()
         """The micro-batches that have been drawn but not trained on. Every iteration begins with them."""
@@ -139,9 +143,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
         return units[index]
 
     def _open_queue(self) -> QueuedBatches:
-        """Returns a queue that begins at the first epoch that is not complete.
+        """Returns a queue that begins at the first epoch that is not complete, and warns if none is left.
 
-        It runs at the first batch, because the script may load a state after `prepare`.
+        With `join`, it also describes the data to the host. It runs at the first batch, because the script may load a
+        state after `prepare`.
         """
         is_live = self._worker.live is not None
         if self._epochs is not None and self.own_epochs >= self._epochs:
@@ -150,9 +155,11 @@ class QueuedLoop(PreparedLoader, BatchSource):
                 "those in the epochs of prepare()",
                 stacklevel=1,
             )
-        # A host's loop may be ahead of the shared model.
-        first = self._global_samples() // self._samples_per_epoch if is_live else self.own_epochs
-        queue = QueuedBatches(self._worker, self._rows_at, self._units_per_epoch, self._divided_size, first)
+        # With `join`, the job's samples decide, because a host's own count of epochs may be ahead of the shared model.
+        first_epoch = self._global_samples() // self._samples_per_epoch if is_live else self.own_epochs
+        queue = QueuedBatches(
+            self._worker, self._rows_at, self._units_per_epoch, self._divided_size, first_epoch
+        )
         if is_live and self._epochs:
             order = short_hash([str(each) for each in chain(*self._units_of(0))])
             checksums = {"the checksum of the loader's order": order, **describe_data(self.original)}
@@ -171,7 +178,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
         return self._iterate()
 
     def _iterate(self) -> Iterator[Any]:
-        """Yields this rank's micro-batches of the current epoch, and then counts that epoch as completed."""
+        """Yields this rank's micro-batches of the current epoch, and then counts that epoch as completed.
+
+        If the script takes several micro-batches and trains on none, they stay open and the epoch does not count.
+        """
         if self._epochs is not None and self._num_completed_iterations >= self._epochs:
             raise UsageError(
                 f"the loop has completed the {self._epochs} epochs that prepare() was told of: raise that number, or "
@@ -208,8 +218,8 @@ class QueuedLoop(PreparedLoader, BatchSource):
 
         def indices() -> Iterator[list[Any]]:
             while True:
-                taken = set(map(id, chain(held, loading)))
-                assigned = next((each for each in self._open if id(each) not in taken), None)
+                taken_ids = set(map(id, chain(held, loading)))
+                assigned = next((each for each in self._open if id(each) not in taken_ids), None)
                 if assigned is not None:
                     loading.append(assigned)
                     yield assigned.rows
@@ -244,7 +254,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def _run_pass(self, loss: torch.Tensor | None, run: RunPass) -> None:
-        """Runs one of the script's backward passes, which uses up the micro-batches that the script holds."""
+        """Weighs and runs a backward pass, and marks the held micro-batches as used.
+
+        Inside `consensus()`, it only runs the pass.
+        """
         if self._worker.is_in_consensus:
             run()
             return
@@ -254,7 +267,11 @@ class QueuedLoop(PreparedLoader, BatchSource):
         self._mark_used(self._held)
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
-        """Takes a local step. It ignores `num_samples` and counts the rows, which measure the job's progress."""
+        """Takes a local step, and marks the held micro-batches as used.
+
+        It ignores `num_samples` and counts the rows, which measure the job's progress. It warns if the script does not
+        use this loader, and raises UsageError if the script trains on an evaluation's iterator.
+        """
         if self._queue is None and self._worker.batch_queue.num_steps == NUM_WARM_UP_STEPS:
             warnings.warn(UNUSED_LOADER, stacklevel=1)
         if self._is_evaluated and not self._num_open_iterations:
@@ -262,7 +279,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
                 "the script trains on an iterator that it has made under no_grad() or consensus(), which gives every "
                 "rank all the data: make it outside"
             )
-        if not self._passes.count:
+        if not self._passes.count:  # No backward pass has counted the rows of this step.
             self._passes.count_part()
         self._mark_used(self._held)
         # The scheduler of a host that has joined late catches up only at its first call, which shows whether it counts

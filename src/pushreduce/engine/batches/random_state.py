@@ -18,7 +18,7 @@ _NUM_GLOBAL = 3
 
 
 def reseed(salt: int, are_wanted: Sequence[bool] = (True,) * _NUM_GLOBAL) -> None:
-    """Seeds the wanted global generators, in the order of a `State`, with their next number plus `salt`."""
+    """Seeds each wanted global generator with its next number plus `salt`. The flags are in a `State`'s order."""
     of_python, of_numpy, of_torch, *_ = are_wanted
     if of_python:
         random.seed(random.getrandbits(32) + salt)
@@ -35,8 +35,8 @@ class Generators:
         samplers = [getattr(loader, name, None) for name in ("sampler", "batch_sampler")]
         owners = [loader, *samplers, *(getattr(each, "sampler", None) for each in samplers)]
         found = (getattr(each, "generator", None) for each in owners)
-        own = [each for each in found if isinstance(each, torch.Generator)]
-        self._of_torch = list(dict.fromkeys([torch.default_generator, *own]))
+        of_loader = [each for each in found if isinstance(each, torch.Generator)]
+        self._of_torch = list(dict.fromkeys([torch.default_generator, *of_loader]))
 
     def state(self) -> State:
         """Returns the state of all generators, in a form that can be compared and sent to other ranks."""
@@ -59,15 +59,15 @@ class Generators:
         shared state already, as it would on one machine. Any other global generator gets its own state back. If the
         context has used it, it is also reseeded, because the next epoch would otherwise draw the same numbers again.
         """
-        own = self.state()
-        are_restored = [index < _NUM_GLOBAL and own[index] != each for index, each in enumerate(shared)]
+        original = self.state()
+        are_restored = [index < _NUM_GLOBAL and original[index] != each for index, each in enumerate(shared)]
         self._set(shared)
         try:
             yield
         finally:
             before = list(shared)
             shared[:] = self.state()
-            self._set([own[index] if are_restored[index] else each for index, each in enumerate(shared)])
+            self._set([original[index] if are_restored[index] else each for index, each in enumerate(shared)])
             were_used = [old != new for old, new in zip(before, shared, strict=True)]
             reseed(0, [restored and used for restored, used in zip(are_restored, were_used, strict=True)])
 
@@ -82,7 +82,7 @@ class Generators:
             yield item
 
     def draw_all(self, items: Iterable[T], seed: int) -> list[T]:
-        """Returns the items as they come after seeding all generators, and leaves those as they were."""
+        """Seeds all generators, and returns the items as a list. Afterwards, it restores the generators' states."""
         with self.restoring():
             random.seed(seed)
             np.random.seed(seed)

@@ -1,8 +1,8 @@
 """Follows what a script does with the batches of a sampler, of which each is handed out only once.
 
 A loader draws batches ahead, a script may look at one or leave its loop early, and a library may shard the loader
-again. All that the sampler can see is how its draws alternate with the steps and the backward passes. A prepared
-loader needs none of this.
+again. All that the sampler can see is how its draws alternate with the steps and the backward passes. The loader that
+`prepare` returns needs none of this.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ class _Draws:
         For example, draws at the times 0, 0, 0, 1 and 2 show a rate of one batch for each pass. At the time 3, the
         script has thus used three of the five batches, and the result is 2.
         """
+        # These are the draws after which the time has advanced, each with its index and the new time.
         ticks = [
             (index, time) for index, (earlier, time) in enumerate(pairwise(self.times)) if time != earlier
         ]
@@ -73,9 +74,18 @@ class _Draws:
 
 
 class BatchUse:
-    """Hands out again the batches that an abandoned iterator has drawn in vain, and warns of those that are skipped.
+    """Hands out again the batches that a loader has drawn ahead and dropped, and warns of batches that are lost.
 
-    A sampler passes each of its iterations through either `watch` or `continue_with`.
+    A sampler passes each of its iterations through either `watch`, which only counts, or `continue_with`. When a new
+    iteration begins under `continue_with`, the last one is in one of three states:
+
+    - Exhausted: it has yielded all its batches. None comes again, so any that were not trained on cause a warning.
+    - Abandoned: the script has left its loop early. The new iteration begins with the batches that were drawn ahead.
+    - Interrupted: the script will return to it. It is treated as abandoned until it resumes (`_return_to`).
+
+    For example, a loader has drawn the batches 0 to 4, and the script has trained on 0 to 2. A new iteration then
+    yields 3, 4, 5 and so on. If the script only looks at these three and returns to the first iteration, that one
+    continues with 5, because its loader still holds 3 and 4.
 
     Args:
         sampler: The sampler's name in warnings.
@@ -85,8 +95,9 @@ class BatchUse:
         self._worker = worker
         self._sampler = sampler
         self._unused = deque[list[int]]()
-        """The batches that abandoned iterators have drawn in vain, which are handed out first."""
+        """The batches that abandoned iterators have drawn but the script has not used. They are handed out first."""
         self._last = _Draws(0)
+        """The draws of the iteration that has most recently begun or resumed."""
         self._passes_at_start = worker.passes.count
         self._drawn_by_pass: list[int] = []
         """The number of batches that the latest iteration had drawn at each of its first backward passes."""
@@ -109,16 +120,17 @@ class BatchUse:
 
     def watch(self, batches: Iterator[list[int]]) -> Iterator[list[int]]:
         """Yields the batches and only counts them, for a sampler whose every iteration begins an epoch anew."""
-        self._last = own = _Draws(0)
+        self._last = draws = _Draws(0)
         self._drawn_by_pass = []
         for batch in batches:
-            own.num_drawn += 1
+            draws.num_drawn += 1
             yield batch
 
     def continue_with(self, batches: Iterator[list[int]]) -> Iterator[list[int]]:
         """Yields the batches that the last iteration has left unused, and then the new ones.
 
-        It is for a sampler whose every iteration continues where the last one has stopped.
+        It is for a sampler whose every iteration continues where the last one has stopped. If the last one was
+        exhausted, this warns of its unused batches, and records for `_check_leftover` whether it ended without a step.
         """
         if not self._last.is_complete:
             self._unused.extendleft(reversed(self._last.take_unused(self._now)))
@@ -131,22 +143,23 @@ class BatchUse:
         num_steps = self._worker.batch_queue.num_steps
         steps_of_last = num_steps - self._steps_at_start
         accumulates = steps_of_last > 0 and self._last.num_drawn > _MAX_BATCHES_PER_PASS * steps_of_last
-        self._has_leftover = self._last.is_complete and accumulates and self._steps_at_pass == num_steps
-        self._last = own = _Draws(self._now)
+        no_step_since_pass = self._steps_at_pass == num_steps
+        self._has_leftover = self._last.is_complete and accumulates and no_step_since_pass
+        self._last = draws = _Draws(self._now)
         self._steps_at_start = num_steps
         self._drawn_by_pass = []
         while True:
             batch = self._unused.popleft() if self._unused else next(batches, None)
             if batch is None:
                 break
-            own.add(batch, self._now)
+            draws.add(batch, self._now)
             yield batch
-            if self._last is not own:
-                self._return_to(own)
-        own.is_complete = True
+            if self._last is not draws:
+                self._return_to(draws)
+        draws.is_complete = True
 
     def _return_to(self, outer: _Draws) -> None:
-        """Resumes an iteration from inside which the script has looked at batches through another iterator."""
+        """Resumes the interrupted iteration `outer`, and takes back the unused batches of the one that interrupted."""
         inner = self._last
         time_of_last_draw = inner.times[-1] if inner.times else inner.start
         self._unused.extend(inner.take_unused(time_of_last_draw))
@@ -155,7 +168,10 @@ class BatchUse:
         self._last = outer
 
     def _check_leftover(self) -> None:
-        """Warns if the script has cleared the gradients that the last epoch had accumulated without a step."""
+        """Warns if the script has cleared the gradients that the last epoch had accumulated without a step.
+
+        It runs before a backward pass stores its gradients, and checks only the first pass of an iteration.
+        """
         if self._has_leftover and all(each.grad is None for each in self._worker.parameters):
             warnings.warn(
                 f"a {self._sampler} may give a rank any number of batches in an epoch, and the script has dropped the "

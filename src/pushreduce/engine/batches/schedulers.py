@@ -15,6 +15,7 @@ from pushreduce import torch_private
 from pushreduce.engine.collectives.coordinator import Coordinator
 
 _NUM_RECENT_CALLS = 5
+"""The number of calls of `step()` from which `JobScheduler` estimates the batches for each call."""
 
 
 def position_of(scheduler: Any) -> int:
@@ -25,7 +26,7 @@ def position_of(scheduler: Any) -> int:
 
 
 def advance_to(scheduler: Any, position: int) -> None:
-    """Steps a scheduler until it has reached a position. One that is further already stays there."""
+    """Steps a scheduler until it has reached a position. A scheduler that is past it stays where it is."""
     for _ in range(position_of(scheduler), position):
         scheduler.step()
 
@@ -76,7 +77,7 @@ class _Wrapper:
 
 
 class SharedPlateau(_Wrapper):
-    """A `ReduceLROnPlateau` that gets the mean of the ranks' metrics, since a training loss is that of a part.
+    """A `ReduceLROnPlateau` that gets the mean of the ranks' metrics, since a training loss covers one rank's rows.
 
     Args:
         own_rows: Returns the rows that this rank has trained on.
@@ -90,11 +91,13 @@ class SharedPlateau(_Wrapper):
 
     def step(self, metrics: Any, *arguments: Any, **keywords: Any) -> None:
         """Steps with the mean of the ranks' metrics, weighted by their rows since the last call. It is collective."""
-        own = float(metrics), max(self._own_rows() - self._rows_at_call, 1)
+        own_report = float(metrics), max(self._own_rows() - self._rows_at_call, 1)
         self._rows_at_call = self._own_rows()
-        told = self._coordinator.meet("ReduceLROnPlateau.step()", own)
-        mean = sum(value * rows for value, rows in told) / sum(rows for _, rows in told)
-        are_equal = len({value for value, _ in told}) == 1  # The mean would only add a rounding error then.
+        reports = self._coordinator.meet("ReduceLROnPlateau.step()", own_report)
+        mean = sum(value * rows for value, rows in reports) / sum(rows for _, rows in reports)
+        are_equal = (
+            len({value for value, _ in reports}) == 1
+        )  # The mean would only add a rounding error then.
         self._scheduler.step(metrics if are_equal else mean, *arguments, **keywords)
 
 
@@ -138,10 +141,10 @@ class JobScheduler(_Wrapper):
         """The epochs by which the scheduler is ahead of the loop of a host that has joined late."""
 
     def step(self, *arguments: Any, **keywords: Any) -> None:
-        count = self._progress.own_batches
-        if count is not None:
-            self._batches_by_call.append(max(count - self._batches_at_call, 1))
-            self._batches_at_call = count
+        num_batches = self._progress.own_batches
+        if num_batches is not None:
+            self._batches_by_call.append(max(num_batches - self._batches_at_call, 1))
+            self._batches_at_call = num_batches
         if arguments or keywords:
             self._scheduler.step(*arguments, **keywords)
         elif self._batches_by_call:
@@ -158,7 +161,10 @@ class JobScheduler(_Wrapper):
             self._position += 1
 
     def _follow_epochs(self) -> None:
-        """Advances the scheduler by one epoch, plus the change in the job's lead over this rank's loop."""
+        """Advances the scheduler by one epoch, plus the change in the job's lead over this rank's loop.
+
+        For example, a late host ends its first epoch when the job has completed 3. The scheduler then takes 3 steps.
+        """
         lead_of_job = int(self._progress.job_epochs) - self._progress.own_epochs
         # A scheduler cannot go back, so its lead shrinks by at most one epoch in a call.
         ahead = max(lead_of_job, self._epochs_ahead - 1, 0)

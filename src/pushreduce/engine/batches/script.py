@@ -1,4 +1,7 @@
-"""Chooses the source of a script's batches, and times the steps that it takes."""
+"""Chooses the source of a script's batches, and times the steps that it takes.
+
+A *source* is the object that gives a rank its batches and takes its steps.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +43,7 @@ class _OwnBatches(BatchSource):
         self._are_parts = are_parts
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        """Takes the worker's step, and warns if hosts with `join` seem to train on the same data."""
         if self._are_parts and not (self._worker.live and self._worker.has_sampler):
             raise UsageError(
                 "this optimizer is to divide batches, but has none: give the loader to its prepare(). One loader "
@@ -48,6 +52,7 @@ class _OwnBatches(BatchSource):
         if self._are_parts:
             num_samples = whole_number(num_samples) or None
         elif self._worker.equal_samples is not None:
+            # Another optimizer's loop has weighed the loss already, so all ranks must count equally in this step.
             num_samples = self._worker.equal_samples
             self._worker.equal_samples = None
         elif num_samples is None:
@@ -182,6 +187,7 @@ class ScriptBatches:
         """Returns the samples that all ranks have trained on, and tells the schedule's check that they were read."""
         if self.schedule_check is not None:
             self.schedule_check.note_reading()
+        # A loaded state waits in `loaded` until the algorithm takes it over.
         loaded = self._worker.loaded
         if loaded is None or loaded.samples is None:
             return self._worker.algorithm.progress.samples

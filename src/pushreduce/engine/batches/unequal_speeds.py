@@ -14,7 +14,10 @@ _MIN_SECONDS = 0.05
 
 
 class EqualStepsNotice:
-    """A comparison of the ranks' step times, at the first drain at which they are known."""
+    """Compares the ranks' step times once, at the first drain at which they are known.
+
+    A *drain* completes the algorithm's messages in flight. `is_automatic` says whether the algorithm is `auto`.
+    """
 
     def __init__(self, worker: GuardedWorker, clock: StepClock, *, is_automatic: bool) -> None:
         self._worker = worker
@@ -24,7 +27,7 @@ class EqualStepsNotice:
         self._follows_ddp = False
 
     def follow_ddp(self) -> None:
-        """Adapts the notice to a script under `run --ddp`, for which `auto`'s own line names the slowest rank."""
+        """Changes the advice for `run --ddp`. With `auto`, it drops the notice, as `auto` names the slowest rank."""
         self._follows_ddp = True
         self._has_compared = self._is_automatic
 
@@ -34,8 +37,8 @@ class EqualStepsNotice:
         ranks = algorithm.communicator
         if self._has_compared or algorithm.has_own_pace or ranks.size == 1:
             return
-        own = self._clock.typical_seconds(), self._clock.num_steps
-        seconds, steps_by_rank = zip(*ranks.allgather(own), strict=True)
+        own_timing = self._clock.typical_seconds(), self._clock.num_steps
+        seconds, steps_by_rank = zip(*ranks.allgather(own_timing), strict=True)
         if None in seconds:
             return
         self._has_compared = True

@@ -1,5 +1,7 @@
 """Gives each backward pass of a script the weight that this rank's part has in the whole batch.
 
+A rank's *part* is its rows (samples) of a batch. A *local step* uses only this rank's gradient.
+
 `send_passes_to` intercepts `backward()`, and `loss_terms.py` splits the loss into terms, each a sum over a divisor.
 `ExactWeights` or `local_weights` finds a weight for each term. `weighing_terms` applies the weights during the pass, or
 `add_gradients` applies a single one after it. `UnclearLoss` tells the user of a loss that cannot be weighed.
@@ -108,9 +110,12 @@ class ExactWeights:
         """The terms whose divisor has at some time been a tensor, or no multiple of the rows."""
 
     def describe(self, terms: Sequence[Term], num_rows: int) -> Divisors:
-        """Returns what the other ranks need to know about this rank's loss over `num_rows` rows."""
+        """Returns what the other ranks need to know about this rank's loss over `num_rows` rows.
+
+        It also adds to `_not_of_rows`, so the result depends on the earlier passes.
+        """
         net_values = [each.net_divisor for each in terms]
-        # Multipliers of several terms say how those are mixed, which may differ between ranks as it does in mixup.
+        # With several terms, the multipliers are left out. They mix the terms, and may differ by rank, as in mixup.
         values = net_values if len(terms) == 1 else [each.divisor for each in terms]
         by_key = {(len(terms), index): each for index, each in enumerate(terms)}
         for key, term in by_key.items():
@@ -134,7 +139,13 @@ class ExactWeights:
     def of_terms(
         self, terms: Sequence[Term], part: BatchPart, own: Divisors, others: Collection[Divisors]
     ) -> list[float | None]:
-        """Returns each term's weight, or None where its divisor says nothing about the part."""
+        """Returns each term's weight, or None where the divisors cannot tell it and the caller must choose one.
+
+        All weights are 0 if this rank's loss is a mean over nothing. It warns if the ranks' terms cannot be matched.
+
+        Args:
+            own: This rank's result of `describe`. `others` has those of the other ranks.
+        """
         if not any(own.values):
             return [0.0] * len(terms)
         all_ranks = [own, *others]
@@ -168,6 +179,8 @@ class ExactWeights:
     def _share_of_divisor(self, term: Term, index: int, contributors: list[Divisors]) -> float | None:
         """Returns this rank's share of the sum of a term's divisors, or None if that is 0 or they may be a constant.
 
+        It also records in `_counts` a term whose divisor turns out to count the data.
+
         Args:
             contributors: The divisors of the ranks whose loss is not empty, with this rank's first.
         """
@@ -191,6 +204,7 @@ class ExactWeights:
 def _terms_per_row(terms: Sequence[Term], num_rows: int) -> int:
     """Returns the terms for each row of a loss such as `sum(loss_of(row) for row in rows) / len(rows)`, or else 0."""
     per_row, rest = divmod(len(terms), num_rows)
+    # If every row has the same loss function, there are at most `per_row` kinds of terms.
     are_alike = len({(each.multiplier, len(each.divisors)) for each in terms}) <= per_row
     # A term's last divisor belongs to its own reduction, so the division by the rows must come before it.
     are_divided_by_rows = all(num_rows in each.divisors[:-1] for each in terms)
@@ -262,9 +276,13 @@ def add_gradients(gradients: dict[nn.Parameter, torch.Tensor], weight: float) ->
 
 
 def _is_normalised(term: Term, earlier: Term) -> bool:
-    """Returns whether two values of a term show that it is no plain sum. A scheduled multiplier does not show that."""
+    """Returns whether a term and its `earlier` version show that it is not an unmarked sum.
+
+    A mean shows this by a changed net divisor. If only the multiplier has changed, the net divisor must also be in
+    proportion to the size, because a schedule may change a multiplier too.
+    """
     if term.kind in (DivisorKind.SUM, DivisorKind.UNKNOWN):
-        return True
+        return True  # The first kind is marked, and the second has a warning of its own.
     if _are_equal([term.net_divisor, earlier.net_divisor]):
         return False
     follows_size = _are_equal([term.net_divisor * earlier.size, earlier.net_divisor * term.size])
@@ -284,8 +302,9 @@ def _looks_like_sum(term: Term, num_rows: int) -> bool:
 class UnclearLoss:
     """Detects a loss whose graph does not tell how to weigh it, and asks the user for `mark_loss`.
 
-    A sum over the samples looks like one over features or weights. It shows by growing with the part, while its
-    divisor stays the same. The script may still have normalised the summands, so only it can say which is meant.
+    A sum over the samples looks like one over features or weights. It differs in that its size grows with the
+    part, while its divisor stays the same. The script may still have normalised the summands, so only the user can say
+    which is meant.
 
     The check has three stages:
 
@@ -317,7 +336,7 @@ class UnclearLoss:
         """The indices of the terms that have shown that they are no unmarked sums."""
 
     def add_part(self, part: BatchPart) -> None:
-        """Records the size of a part that the script gets."""
+        """Counts a part that the script gets. The first part of another size fixes the deciding pass."""
         self._num_parts += 1
         self._first_rows = self._first_rows or part.num_rows
         if part.num_rows != self._first_rows:
@@ -334,6 +353,7 @@ class UnclearLoss:
                 index for index, each in enumerate(terms) if _looks_like_sum(each, rows)
             }
             self._warn_of_unknown(terms)
+        # A count of tokens may be equal in two passes by chance, so a divisor that is a tensor gets more passes.
         divides_by_tensor = any(each.kind is DivisorKind.DIVIDED for each in self._first_terms)
         deciding_pass = self._deciding_pass + (_NUM_EQUAL_COUNTS if divides_by_tensor else 0)
         if self._num_passes > deciding_pass:
@@ -350,7 +370,7 @@ class UnclearLoss:
             self._report_sum(is_certain=True)
 
     def check_equal_parts(self) -> None:
-        """Judges the terms by their shapes, because parts that stay equal would never reveal a sum."""
+        """Warns once of terms that have the shape of a sum, because parts that stay equal would never reveal one."""
         if self._num_passes < _NUM_EQUAL_COUNTS or self._deciding_pass < math.inf:
             return
         if self._shaped_like_sums - self._normalised:
