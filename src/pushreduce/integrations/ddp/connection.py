@@ -75,6 +75,7 @@ def _connect(request: RankRequest) -> None:
     global _num_setup_calls
     if has_agent():
         client().is_attached = True
+    # The backend must not see torchrun's address variables if they hold dummy values.
     placeholders = {name: os.environ.pop(name) for name in request.placeholders if name in os.environ}
     ranks = process.connect(worker="host" if request.algorithm == AUTO else "process")
     os.environ.update(placeholders)

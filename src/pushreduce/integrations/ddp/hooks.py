@@ -65,19 +65,22 @@ class _Hooks:
     def _new_optimizer(
         self, original: Callable[..., None], optimizer: Any, *arguments: Any, **keywords: Any
     ) -> None:
-        """Wraps the `step` of the optimizer's class, before a scheduler or Accelerate can keep a reference to it."""
+        """Constructs an optimizer, and makes the `step` of its class call `Training.step`.
+
+        That must happen now, before a scheduler or Accelerate can keep a reference to the original `step`.
+        """
         original(optimizer, *arguments, **keywords)
-        kind = type(optimizer)
-        plain = kind.step
-        if kind.__module__.startswith("pushreduce.") or hasattr(plain, _MARK):
+        optimizer_class = type(optimizer)
+        plain_step = optimizer_class.step
+        if optimizer_class.__module__.startswith("pushreduce.") or hasattr(plain_step, _MARK):
             return
 
-        @wraps(plain)
+        @wraps(plain_step)
         def step(optimizer: Any, *arguments: Any, **keywords: Any) -> Any:
-            return self._training().step(plain, optimizer, *arguments, **keywords)
+            return self._training().step(plain_step, optimizer, *arguments, **keywords)
 
         setattr(step, _MARK, True)
-        kind.step = step
+        optimizer_class.step = step
 
     def _load_state_dict(
         self, original: Callable[..., Any], optimizer: Any, *arguments: Any, **keywords: Any
@@ -104,8 +107,9 @@ def _new_training(request: RankRequest) -> Training:
 
 
 def _select_cpus_in_accelerate() -> None:
-    """Makes Accelerate see the other ranks on a host without GPUs. It looks for them there only if it is told to."""
+    """Tells Accelerate to use the CPU on a host without GPUs. Otherwise Accelerate would ignore the other ranks."""
     from pushreduce.communication.runtime.devices import gpus
 
+    # A GPU with an unsuitable driver may also look unavailable, but such a host is not switched to its CPU.
     if not sys.modules["torch"].accelerator.is_available() and not gpus.driver_problem():
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")

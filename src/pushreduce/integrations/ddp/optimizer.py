@@ -36,7 +36,7 @@ class AttachedOptimizer(DistributedOptimizer):
         self.compares_features = any(
             coordinator.meet("an optimizer's first step", coordinator.has_gathered_features)
         )
-        """Whether the script has gathered its model's outputs while it trained under DDP."""
+        """Whether any rank has gathered its model's outputs while it trained under DDP, as a contrastive loss does."""
         super().__init__(optimizer, model, request.algorithm, **request.settings)
         self.own_calls = OwnCalls(coordinator)
         self.batches.follow_ddp(SharedOverflows(self._worker))
@@ -50,7 +50,7 @@ class AttachedOptimizer(DistributedOptimizer):
         self._first_sample = self.sample()
 
     def _first_job(self, ranks: Communicator) -> Job:
-        """Returns what `auto` knows from the start: the job is DDP's, and whether it compares the ranks' features."""
+        """Returns the facts with which the algorithm `auto` starts: those of a DDP job, and `compares_features`."""
         return Job.of_ddp(ranks.size)._replace(compares_ranks=self.compares_features)
 
     def _register(self, *, has_loaded_part: bool) -> None:
@@ -79,7 +79,7 @@ class AttachedOptimizer(DistributedOptimizer):
 
     @contextmanager
     def as_in_training(self) -> Iterator[None]:
-        """Returns a context in which the weights have their training's device and type, so that a drain can run.
+        """Returns a context that gives the weights the device and dtype that they had in training, which a drain needs.
 
         Lightning moves the model and the optimizer's state to the CPU after training, and a script may cast the model.
         """

@@ -1,8 +1,8 @@
 """Makes all ranks of a DDP script skip a step if the gradient of one is not finite.
 
 Under DDP such a gradient spreads to all ranks in `backward()`, so each `GradScaler` lowers its scale, and each script
-takes the same branch. An algorithm that hides the link knows only the rank's own gradient at that time. The overflow
-is therefore shown later, in the same step on all ranks:
+takes the same branch. An algorithm that communicates in the background knows only the rank's own gradient at that time.
+The overflow is therefore shown later, in the same step on all ranks:
 
 | Step | The rank with the overflow | All ranks |
 | --- | --- | --- |
@@ -50,7 +50,7 @@ class SharedOverflows(BatchSource):
         self._reports: Arrival | None = None
         """The reports of all ranks that are in flight."""
         self._are_reports_outdated = False
-        """Whether those reports are about steps before the last overflow was shown."""
+        """Whether the reports in flight were sent before the last overflow was shown, and so may repeat it."""
         self._is_alone = False
         """Whether another rank has run out of batches, and so sends no reports until the next drain."""
         self._has_overflowed = False
@@ -58,7 +58,7 @@ class SharedOverflows(BatchSource):
         self._is_step_lost = False
         """Whether this rank has zeroed its gradients in the current step, and so contributes none."""
         self._num_passes = 0
-        """The backward passes since the last step after which DDP would have averaged."""
+        """The backward passes since the last step, except those that only accumulate, as under `no_sync()`."""
         self._num_passes_to_spoil = 0
         """The number of coming backward passes whose gradients are to be filled with NaN."""
         self._is_spoilt = False
@@ -106,7 +106,8 @@ class SharedOverflows(BatchSource):
             )
         has_gradient = is_usable and not self._is_step_lost
         worker.step(1 if has_gradient else None)
-        if not worker.has_dropped_step:  # Only this rank drops it, so the others would send no report for it.
+        # The other ranks do not take a step that this one drops, so they send no report for it.
+        if not worker.has_dropped_step:
             self._num_unreported_steps += 1
         period = 1 if worker.algorithm.replicas_are_identical else _STEPS_BETWEEN_LOCAL_REPORTS
         if self._num_unreported_steps >= period and not self._is_alone:
@@ -123,14 +124,15 @@ class SharedOverflows(BatchSource):
         return f"{self._name}.{self._num_drains}"
 
     def _read_earlier_reports(self) -> None:
-        """Reads the reports before those that have just been sent, and decides whether the next step is spoilt."""
+        """Reads the previous round of reports, starts to receive the new one, and decides whether to spoil a step."""
         reports = self._await(self._reports)
         self._reports = self._messages.receive_async(self._topic, range(self._messages.communicator.size))
         if self._are_reports_outdated:
             self._are_reports_outdated = False
         elif any(reports):
             self._overflowed_rank = reports.index(True)
-            # In a GAN, the other network's pass may come first, and a script may accumulate without `no_sync()`.
+            # As many passes are spoilt as this step had, because one may not be enough: in a GAN, the other network's
+            # pass may come first, and a script may accumulate without `no_sync()`.
             self._num_passes_to_spoil = max(self._num_passes, 1)
             self._are_reports_outdated = True
             self._has_overflowed = False

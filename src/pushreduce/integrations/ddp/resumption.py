@@ -21,14 +21,14 @@ class ResumePoint(NamedTuple):
     """The last file that `torch.load` had read when the state was loaded."""
 
     def after_loading(self, optimizer: torch.optim.Optimizer, file: str) -> ResumePoint:
-        """Returns the origin after a further call of `load_state_dict`."""
+        """Returns the resume point after a further call of `load_state_dict`."""
         states = (each for each in optimizer.state.values() if isinstance(each, dict))
         num_steps = next((float(each["step"]) for each in states if "step" in each), 0.0)
         return ResumePoint(self.num_loads + 1, num_steps, file)
 
 
 def refuse_differing(origins: Sequence[ResumePoint]) -> None:
-    """Raises UsageError unless all ranks' optimizers start from the same step."""
+    """Raises UsageError unless all ranks' resume points have the same step count and the same number of loads."""
     progress = [(each.num_steps, each.num_loads) for each in origins]
     ahead = progress.index(max(progress))
     behind = progress.index(min(progress))

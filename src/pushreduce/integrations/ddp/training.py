@@ -81,9 +81,9 @@ class Training:
         self._request = request
         self.wrappers = wrappers.Wrappers()
         self._attached: dict[Optimizer, AttachedOptimizer] = {}
-        self._origins = WeakIdKeyDictionary()
+        self._resume_points = WeakIdKeyDictionary()
         """The `ResumePoint` of each optimizer that has loaded a state."""
-        self._have_compared_origins = False
+        self._have_compared_resume_points = False
         self._has_stepped_wrapper = False
         """Whether an optimizer has stepped the parameters of a DDP wrapper that the script calls."""
         self._is_in_algorithm = False
@@ -116,6 +116,7 @@ class Training:
             return plain(optimizer, *arguments, **keywords)
 
     def _count_step(self) -> None:
+        """Counts a step of the script, and at `_STEP_OF_REVIEW` checks that the script trains through DDP."""
         self._num_steps += 1
         if self._num_steps == _STEP_OF_REVIEW:
             self._review()
@@ -132,7 +133,8 @@ class Training:
             loss = None if call.closure is None else call.closure()
         self._watch_own_calls(attached)
         with _set_aside(optimizer) as removed, overriding(self, _is_in_algorithm=True):
-            if not removed.get("found_inf"):  # All ranks see such an overflow in the same step.
+            # A `GradScaler` sets `found_inf` after an overflow. All ranks see that in the same step, so all skip it.
+            if not removed.get("found_inf"):
                 self._is_finished = False
                 attached.step_for_script(removed.get("grad_scale"))
         return loss
@@ -151,24 +153,33 @@ class Training:
             )
 
     def after_loading(self, optimizer: Optimizer, file: str) -> None:
-        """Notes that the script has loaded an optimizer's state, probably from `file`."""
+        """Handles the script's call of an optimizer's `load_state_dict`.
+
+        An attached optimizer restarts its algorithm at the next step, so all ranks must load a state. For a plain one,
+        this only records the `ResumePoint`, which the ranks compare at their first step.
+
+        Args:
+            file: The file that `torch.load` has read last. The state probably comes from it, so an error names it.
+        """
         if optimizer in self._attached:
             self._attached[optimizer].reset()
         else:
-            self._origins[optimizer] = self._origins.get(optimizer, ResumePoint()).after_loading(
-                optimizer, file
-            )
+            earlier = self._resume_points.get(optimizer, ResumePoint())
+            self._resume_points[optimizer] = earlier.after_loading(optimizer, file)
 
     # -- handing over to an algorithm ------------------------------------------------------------------------------
 
     def _attach(self, optimizer: Optimizer, call: _Call) -> bool:
-        """Gives the optimizer an algorithm if possible, and returns whether it has one. It may be collective."""
+        """Gives the optimizer an algorithm if possible, and returns whether it has one. It may be collective.
+
+        It also checks that the ranks have resumed from the same step, and tells the user which model to expect.
+        """
         ddp_wrappers = self.wrappers.around(parameters_of(optimizer))
         if not ddp_wrappers or process.size() == 1:
             return False
         is_in_use = all(map(wrappers.has_averaged, ddp_wrappers))
         if is_in_use or call.closure is not None:  # A closure is about to call the wrapper.
-            self._compare_origins(optimizer)
+            self._compare_resume_points(optimizer)
         if not is_in_use:
             return False
         self._has_stepped_wrapper = True
@@ -195,12 +206,12 @@ class Training:
             _say_once(_what_you_get(self._request.algorithm, attached))
         return True
 
-    def _compare_origins(self, optimizer: Optimizer) -> None:
+    def _compare_resume_points(self, optimizer: Optimizer) -> None:
         """Raises UsageError if the ranks have resumed from different steps. Only the first call compares them."""
-        if not self._have_compared_origins:
-            self._have_compared_origins = True
-            own = self._origins.get(optimizer, ResumePoint())
-            refuse_differing(coordinator_of(process.own_communicator()).meet("the first step", own))
+        if not self._have_compared_resume_points:
+            self._have_compared_resume_points = True
+            resume_point = self._resume_points.get(optimizer, ResumePoint())
+            refuse_differing(coordinator_of(process.own_communicator()).meet("the first step", resume_point))
 
     # -- scripts whose communication no algorithm can hide ---------------------------------------------------------
 
@@ -255,7 +266,7 @@ class Training:
         with ExitStack() as stack:
             for each in running:
                 stack.enter_context(each.as_in_training())
-            distances = [each.finish_and_measure(own) for each, own in samples.items()]
+            distances = [each.finish_and_measure(sample) for each, sample in samples.items()]
         if not all(each.algorithm.holds_shared_weights for each in running):
             _say_once(
                 "during training, rank 0 evaluates and saves its own weights. After the last step, their distance from "

@@ -1,4 +1,7 @@
-"""Builds a script's `DistributedDataParallel` wrappers, and stops their all-reduces when an algorithm takes over."""
+"""Builds a script's `DistributedDataParallel` wrappers, and stops their all-reduces when an algorithm takes over.
+
+A wrapper that has been stopped is *passive*: it is a `PassiveDDP`, which only calls its module.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ class Wrappers:
         *arguments: Any,
         **keywords: Any,
     ) -> None:
-        """Runs DDP's constructor, but sends only those of rank 0's tensors that another rank lacks."""
+        """Runs DDP's constructor and records the wrapper. Of rank 0's tensors, it broadcasts only those that differ."""
         if not (process.is_initialised() and dist.is_initialized()):
             original(wrapper, *arguments, **keywords)  # It raises torch's usual error.
             return
@@ -77,7 +80,7 @@ class Wrappers:
 
 
 def has_averaged(wrapper: DistributedDataParallel) -> bool:
-    """Returns whether the script calls the wrapper. Under DDP, nothing is averaged if it calls only the module."""
+    """Returns whether the script has called the wrapper. DDP averages nothing if only the inner module is called."""
     return isinstance(wrapper, PassiveDDP) or torch_private.has_run_forward(wrapper)
 
 
@@ -102,16 +105,18 @@ def make_passive(wrapper: DistributedDataParallel) -> None:
     torch_private.remove_reducer_hooks(wrapper)
     wrapper.reducer = _IdleReducer()  # type: ignore[assignment]
     wrapper.logger = None
-    kind = type(wrapper)
-    is_subclass = kind is not DistributedDataParallel
+    wrapper_class = type(wrapper)
+    is_subclass = wrapper_class is not DistributedDataParallel
     # For a script's subclass, a new class puts `PassiveDDP` between that subclass and DDP.
-    wrapper.__class__ = type(kind.__name__, (kind, PassiveDDP), {}) if is_subclass else PassiveDDP
+    wrapper.__class__ = (
+        type(wrapper_class.__name__, (wrapper_class, PassiveDDP), {}) if is_subclass else PassiveDDP
+    )
 
 
 def own_buffers_in(wrappers: Sequence[DistributedDataParallel]) -> set[torch.Tensor]:
     """Returns the buffers that these wrappers do not copy from rank 0 during training."""
-    keeping = (each for each in wrappers if not copies_buffers(each))
-    return {buffer for each in keeping for buffer in each.module.buffers()}
+    not_copying = (each for each in wrappers if not copies_buffers(each))
+    return {buffer for each in not_copying for buffer in each.module.buffers()}
 
 
 def model_in(wrappers: Sequence[DistributedDataParallel]) -> nn.Module:

@@ -1,4 +1,9 @@
-"""The prepared loaders of ranks that divide each batch. All draw one machine's batches from rank 0's random state."""
+"""The loaders that `prepare` returns if the ranks divide each batch.
+
+Every rank draws the batches that the script would get on a single machine, starting from rank 0's random state. It
+keeps only some rows of each, which are its *part*. A `BatchPart` describes a part by row counts and a checksum of the
+undivided data, but holds no data. The ranks later compare checksums, to detect loaders that draw different batches.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +23,20 @@ from pushreduce.engine.batches.weighing import BatchPart
 from pushreduce.engine.membership.description import describe_sample, short_hash
 
 Stage = Callable[[Iterator[tuple[BatchPart, Any]]], Iterator[tuple[BatchPart, Any]]]
-"""A trainer's wrapper around an iterator of parts, each of which comes with its loaded data."""
+"""A function with which a trainer wraps the iterator of `(BatchPart, data)` pairs, for example to read ahead."""
 _UNCOLLATED = {"collate_fn": list, "pin_memory": False}
 """The attributes with which a loader yields each batch as a list of samples."""
 
 
 class DividedLoader(PreparedLoader):
-    """A loader that divides the indices of each batch, so that a rank loads only its own samples."""
+    """A loader that divides the indices of each batch, so that a rank loads only its own samples.
+
+    For example, if rank 0 is three times as fast as rank 1, both draw the same 32 indices. Rank 0 loads the first 24
+    samples, and rank 1 loads the last 8.
+    """
 
     def __init__(self, loader: DataLoader[Any], loop: DividedLoop) -> None:
+        # The salt is added to this rank's seeds, so that the parts get different augmentations.
         super().__init__(loader, salt=loop.ranks.rank)
         self.loop = loop
 
@@ -34,8 +44,11 @@ class DividedLoader(PreparedLoader):
         return self.iterate(iter)
 
     def iterate(self, stage: Stage) -> Iterator[Any]:
-        """Begins an iteration whose parts pass through a trainer's `stage`, which may read ahead unnoticed."""
-        # As torch's loader does, one with processes draws its order now, and any other at the first batch.
+        """Returns an iterator of this rank's data, which passes through a trainer's `stage`.
+
+        The stage may read ahead, because a part counts as handed to the script only when it leaves the stage.
+        """
+        # Like torch's loader, this one draws its order now if it has worker processes, or else at the first batch.
         return self._begin(stage) if self.original.num_workers else self._begin_later(stage)
 
     def _begin_later(self, stage: Stage) -> Iterator[Any]:
@@ -46,33 +59,39 @@ class DividedLoader(PreparedLoader):
         """Begins an iteration now, and returns the iterator for the script."""
         iteration = self.loop.begin_iteration(self._generators.state())
         parts: Iterator[tuple[BatchPart, Any]]
-        if iteration.epoch is None:  # An evaluation, or a look by one rank, gets whole batches.
+        if iteration.epoch is None:
+            # The script evaluates, or iterates without the other ranks, so it gets whole batches. Their rows are not
+            # counted, and "1 row of 1" only marks them as undivided.
             parts = ((BatchPart(1, 1), each) for each in self.original)
         else:
             parts = self._parts(iteration, list(iteration.epoch.order))
         return self.loop.iterations.hand_out(iteration, stage(parts))
 
     def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[BatchPart, Any]]:
-        """Starts the loader, and returns an iterator of this rank's parts, each with its loaded data.
+        """Starts the loader, and returns an iterator of a `BatchPart` and this rank's loaded data for each batch.
 
         Args:
-            shared: The random state from which all ranks draw the batches.
+            shared: The random state from which all ranks draw the batches. Each draw advances it in place.
         """
         drawn: deque[BatchPart] = deque()  # The parts whose data the loader has yet to yield.
         is_starting = True
 
         def own_indices(batches: Iterator[Any]) -> Iterator[list[Any]]:
-            # The batches that the loader prefetches as it starts are drawn inside the `continuing` below. Each later
-            # draw must enter the shared state by itself.
-            later = self._generators.iterate(batches, shared)
+            """Yields this rank's indices of each batch, and appends their `BatchPart` to `drawn`."""
+            # Both iterators yield the same sampler's batches, but `switching` sets the generators to `shared` for each
+            # draw. While the loader starts and prefetches, they are set already, and doing so again would rewind them.
+            switching = self._generators.iterate(batches, shared)
             index = 0
-            while (batch := next(batches if is_starting else later, None)) is not None:
+            while (batch := next(batches if is_starting else switching, None)) is not None:
                 rows = batch.tolist() if hasattr(batch, "tolist") else list(batch)
-                part, own = self.loop.cut(iteration, index, rows, short_hash(list(map(str, rows))))
+                checksum = short_hash(list(map(str, rows)))
+                part, own_rows = self.loop.cut(iteration, index, rows, checksum)
                 drawn.append(part)
                 index += 1
-                yield own
+                yield own_rows
 
+        # `continuing` sets the random generators to `shared` for this block. `_load` starts a copy of the script's
+        # loader, which takes its indices from the given function.
         with self._generators.continuing(shared):
             loaded = self._load(lambda: own_indices(iter(batch_sampler_of(self.original))))
         is_starting = False
@@ -80,24 +99,29 @@ class DividedLoader(PreparedLoader):
 
 
 class CollatingLoader(DividedLoader):
-    """A loader that reads all samples of each batch, and collates this rank's. See `reads_whole_batches`."""
+    """A loader that reads all samples of each batch, and collates only those of this rank's part.
+
+    For example, two ranks both read the same 32 samples. Rank 0 collates the first 24, and rank 1 the last 8. This is
+    needed for a stream, which has no indices, and for a loader with a `state_dict`, which must see whole batches in
+    order to save its position.
+    """
 
     def __init__(self, loader: DataLoader[Any], loop: DividedLoop) -> None:
         super().__init__(loader, loop)
-        self._of_samples: Any = changed(loader, **_UNCOLLATED)
+        self._sample_loader: Any = changed(loader, **_UNCOLLATED)
         """A copy of the script's loader that yields each batch as a list of samples."""
-        if hasattr(self._of_samples, "state_dict") and hasattr(self._of_samples, "load_state_dict"):
-            self.state_dict = self._of_samples.state_dict
-            self.load_state_dict = self._of_samples.load_state_dict
+        if hasattr(self._sample_loader, "state_dict") and hasattr(self._sample_loader, "load_state_dict"):
+            self.state_dict = self._sample_loader.state_dict
+            self.load_state_dict = self._sample_loader.load_state_dict
 
     def _set_on_copy(self, name: str, value: object) -> None:
         if name not in _UNCOLLATED:  # `_collated` takes these from the script's loader.
-            setattr(self._of_samples, name, value)
+            setattr(self._sample_loader, name, value)
 
     def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[BatchPart, Any]]:
-        self._salt_gpu()
+        self._salt_gpu()  # This reseeds the GPU, so that the parts get different dropout.
         with self._generators.continuing(shared):
-            batches = iter(self._of_samples)
+            batches = iter(self._sample_loader)
         return self._collated(iteration, self._generators.iterate(batches, shared))
 
     def _collated(
@@ -107,8 +131,9 @@ class CollatingLoader(DividedLoader):
         checksum = ""
         is_pinned = self.original.pin_memory and torch.cuda.is_available()
         for index, samples in enumerate(batches):
-            # The number of processes decides the later batches, and the script may have set it since `prepare`.
+            # The checksum covers the first sample, and also `num_workers`, which decides the later batches and which
+            # the script may have changed since `prepare`.
             checksum = checksum or f"{describe_sample(samples[0])} {self.original.num_workers}"
-            part, own = self.loop.cut(iteration, index, samples, checksum)
-            batch = self.original.collate_fn(own)
+            part, own_samples = self.loop.cut(iteration, index, samples, checksum)
+            batch = self.original.collate_fn(own_samples)
             yield part, torch_private.pin_batch(batch) if is_pinned else batch

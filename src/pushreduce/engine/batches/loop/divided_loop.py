@@ -1,7 +1,10 @@
 """Divided batches in a script's own loop, which may skip, look at, accumulate or read ahead as it likes.
 
-The loop has no call that says what it does, so this follows its requests for batches, its backward passes and its
+The script does not declare what it does, so `DividedLoop` follows its requests for batches, its backward passes and its
 steps (`loop_events.py`). A rank that asks for the next batch while the others take a step takes that step first.
+
+A rank's *part* is its rows of a batch, and a *pass* is a backward pass. An iteration over the loader has an `epoch` if
+all ranks have begun it together. Training is *exact* if all ranks update with the gradient of the whole batch.
 """
 
 from __future__ import annotations
@@ -34,14 +37,14 @@ from pushreduce.engine.step_clock import StepClock
 
 T = TypeVar("T")
 _NUM_RECENT_STEPS = 3
-"""The number of steps whose median time counts, so that a step that an evaluation has delayed does not."""
+"""The number of steps whose median time gives a rank's speed. The median ignores a step that an evaluation delayed."""
 _PARTS_OF_LOOP = (
     "each rank computes and logs the loss of its own part of a batch, which changes the model only if the loss "
     "compares samples, as in-batch negatives do, or draws random numbers"
 )
 """The clause that tells the user how a divided loop may differ from one machine's.
 
-A loop cannot be run again for a trial, so only its author knows whether this is a difference.
+A script's loop cannot be rerun on a whole batch for comparison, so only its author knows whether the model changes.
 """
 
 
@@ -94,7 +97,7 @@ class DividedLoop(DividedScript):
         self._earlier_workers = [each for each in workers_of(worker.coordinator) if each.has_stepped]
         """The workers of optimizers that have trained before this loop, and are taken to have no part in it."""
         self._is_served = False
-        """Whether other ranks take part in this step from inside a collective call."""
+        """Whether other ranks *serve* this step: they take part in it while they wait in a collective call."""
         worker.average_in_step()
         self.has_loader = has_loader
         self._events = events = LoopEvents(worker)
@@ -111,9 +114,9 @@ class DividedLoop(DividedScript):
         self._rows_of_step = 0.0
         """This rank's rows per batch in the current step, by which its speed is measured."""
         self._samples_per_row = 0.0
-        """The samples that all ranks have counted in the first step, over the rows of a batch."""
+        """The samples, such as tokens, that all ranks have counted in the first step, divided by the batch size."""
         self._vector_calls_at_start = worker.coordinator.num_vector_calls
-        """The collective calls on vectors before this iteration. More by the first pass show a coupled loss."""
+        """The number of collective calls on vectors before this iteration. See `run_pass` for its use."""
         self._is_coupled = any(isinstance(each, nn.SyncBatchNorm) for each in worker.model.modules())
         """Whether a rank's gradients also come from the other ranks' losses, as under SyncBatchNorm."""
         self._has_equal_parts = False
@@ -143,10 +146,11 @@ class DividedLoop(DividedScript):
         """Decides whether the parts must be equal, and otherwise how small they may get."""
         self._has_equal_parts = self._is_coupled or self._has_other_mean
         fewest = fewest_rows(self.worker.model, self.batch_size // self.ranks.size)
+        # A minimum that exceeds the batch size gives equal parts.
         self.set_least_rows(sys.maxsize if self._has_equal_parts else max(fewest, self._min_part_rows))
 
     def share_metric(self, scheduler: object) -> object:
-        """Returns a scheduler that decides alike on all ranks."""
+        """Wraps a `ReduceLROnPlateau` so that it decides alike on all ranks. Returns any other scheduler as it is."""
         if isinstance(scheduler, ReduceLROnPlateau):
             return SharedPlateau(scheduler, self.worker.coordinator, lambda: self.num_rows)
         return scheduler
@@ -178,9 +182,9 @@ class DividedLoop(DividedScript):
         if (epoch := iteration.epoch) is None:
             counts = list(self.shares.by_latest_speeds(size))
         else:
-            number = epoch.first_number + index
-            counts = list(self.divide(size, number))
-            if number == self.shares.first_timed_batch and not self._has_equal_parts:
+            batch_number = epoch.first_number + index
+            counts = list(self.divide(size, batch_number))
+            if batch_number == self.shares.first_timed_batch and not self._has_equal_parts:
                 self._make_unequal(counts)
         rows = batch[self.own_rows(counts)]
         return BatchPart(len(rows), size, 1, checksum), rows
@@ -207,6 +211,7 @@ class DividedLoop(DividedScript):
         passes = self._passes
         is_first_pass_of_job = self._events.num_steps == 0 and passes.count == 0
         if is_first_pass_of_job:
+            # A collective call on vectors since the iteration began is taken for a part of the model or its loss.
             self._is_coupled |= self.worker.coordinator.num_vector_calls != self._vector_calls_at_start
             passes.mixes_gradients = self._is_coupled or self._has_other_mean
         if self.ranks.size == 1:
@@ -226,7 +231,7 @@ class DividedLoop(DividedScript):
             self._edits.after_pass(self._events.num_steps)
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
-        """Takes a step that the script has asked for, or one that `SkippedSteps` makes up for."""
+        """Announces and takes a step of the script, or takes a step that `SkippedSteps` makes up for."""
         self._is_stepping = True
         self.iterations.note_training()
         if self.skipped.missed is None:
@@ -256,9 +261,10 @@ class DividedLoop(DividedScript):
 
         Args:
             given: The `num_samples` that the script has passed to `step`, if any.
+            is_usable: Whether this rank's gradients may count. Otherwise it announces 0 samples.
 
         Returns:
-            This rank's samples, the weight of its gradients, and the announcements that it knows, with its own first.
+            This rank's samples, the weight of its gradients, and the announcements that it has, with its own first.
         """
         if not self.has_loader:
             given = whole_number(given)
@@ -333,7 +339,7 @@ class DividedLoop(DividedScript):
             self.skipped.find_schedulers()
 
     def after_step(self) -> None:
-        """Counts the step and its time, and clears the passes for the next one."""
+        """Counts the step and its time, exchanges the ranks' speeds if that is due, and clears the passes."""
         events = self._events
         events.num_steps += 1
         events.num_passes = 0
@@ -365,7 +371,7 @@ class DividedLoop(DividedScript):
         """Rounds a batch's number up to the start of a step, and returns the number `num_steps` steps after that.
 
         If steps begin at the batches 0, 4, 8 and so on, batch 5 and one step give 12. A division may change only at
-        such a batch, because the batches of a step get one weight if only `num_samples` tells it.
+        the start of a step, because a weight that comes from `num_samples` applies to all batches of that step.
         """
         per_step = self._passes.count or 1
         first = self.iterations.current.epoch.first_number if self.iterations.current.epoch else number
@@ -388,7 +394,7 @@ class DividedLoop(DividedScript):
             self._events.tell_of_call()
 
     def at_drain(self) -> None:
-        """Brings this rank's counts and its loader level with the rank that has got furthest."""
+        """Advances this rank's counts, schedulers and loader to those of the furthest rank. It is collective."""
         self.iterations.warn_if_unused()
         self.iterations.drop(self.skipped.level_after_drain())
         self.settle_at(self._events.num_steps)

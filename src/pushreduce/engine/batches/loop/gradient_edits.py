@@ -15,7 +15,7 @@ _ROUNDING = 0.02
 
 
 class GradientEdits:
-    """A comparison of the gradients' norms after the last backward pass with those in the step."""
+    """Detects that a script has edited its gradients, by comparing their norms after `backward()` and in `step()`."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -28,16 +28,16 @@ class GradientEdits:
     def after_pass(self, step: int) -> None:
         """Records the gradients' norms after a backward pass of the steps 0, 1, 3, 7, 15 and so on.
 
-        It records none under local steps, whose replicas differ.
+        It records none if each rank has its own weights, as under local steps.
         """
         self._has_called = False
-        is_checked = (step + 1).bit_count() == 1  # The check waits for a GPU, so it gets rarer.
+        is_checked = (step + 1).bit_count() == 1  # The check waits for the GPU, so it runs ever less often.
         self._norms = (
             self._read_norms() if is_checked and self._worker.algorithm.replicas_are_identical else {}
         )
 
     def at_call(self) -> None:
-        """Notes a collective call. The script may then scale by a new factor, which all ranks may share."""
+        """Notes a collective call, after which a new factor is accepted, because the ranks may have agreed on it."""
         self._has_called = True
 
     def before_step(self) -> None:

@@ -1,4 +1,8 @@
-"""Follows a script's iterations over its divided loaders, and tells training from a look at some batches."""
+"""Follows a script's iterations over its divided loaders, and finds out on which of them it trains.
+
+A *look* is an iteration without training, such as `next(iter(loader))`. A *request* is the script's call of `next`, and
+a *pass* is a backward pass. A *place* is a `LoopPosition`, which says how far a rank has got in its loop.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +30,9 @@ T = TypeVar("T")
 _PATIENCE_SECONDS = 5.0
 """How long rank 0 waits for the others to begin the first iteration, before it goes on without their answers."""
 _MAX_SKIPPED_AT_START = 64
-"""The number of requests before an epoch's first pass at which a rank checks whether it has missed a step.
+"""The number of requests up to which a rank checks for missed steps, while it has made no pass in the epoch.
 
-A script that skips more is finding its place after a resume, and should not wait for the others at each batch.
+A script that skips more batches is taken to be resuming, and should not wait for the others at each one.
 """
 
 
@@ -47,7 +51,7 @@ class Epoch:
     order: Any
     """The value from which rank 0 draws the batches."""
     first_number: int
-    """The number of its first batch for `Shares`."""
+    """The number of batches that had been divided before this epoch, which is the number of its first batch."""
     is_same_loop: bool
     """Whether all ranks have begun the epoch from the same line. Otherwise some may only be looking at it."""
     counts_batches: bool
@@ -114,7 +118,7 @@ class Iterations:
         self._has_completed = False
         """Whether the script has gone through a whole epoch."""
         self._unconfirmed: tuple[LoopPosition, _Start] | None = None
-        """The place and the value of the event whose answers `begin` has gone on without."""
+        """The place and the value of rank 0's start of an iteration, while that iteration is unconfirmed."""
         self.current = Iteration(None)
         """The iteration whose batch the script holds."""
         self.is_alone = False
@@ -128,6 +132,8 @@ class Iterations:
     def begin(self, order: Any, num_drawn: int) -> Iteration:
         """Returns a new iteration, which is shared if the other ranks begin one too.
 
+        Unless the script evaluates or cannot train, this first takes any steps that were missed in the last iteration.
+
         Args:
             order: The value that decides the order of the batches. Only rank 0's is used.
             num_drawn: The number of batches that have been divided so far. Only rank 0's is used.
@@ -139,10 +145,11 @@ class Iterations:
         self.end()
         own = _Start(order if self._ranks.rank == 0 else None, num_drawn, _checksum_of_stack())
         place = self._events.tell(Event.ITERATION, list(own))
-        last = self.current.epoch
-        # While a script sets up, rank 0 may look at a batch while the others wait for it in an unknown way.
+        last_epoch = self.current.epoch
+        # During a script's setup, rank 0 may look at a batch while the others wait for it by means that pushreduce
+        # cannot see. Waiting for them without a limit would then be a deadlock.
         if (
-            last is None
+            last_epoch is None
             and self._ranks.rank == 0
             and not self._events.is_answered_within(place, _PATIENCE_SECONDS)
         ):
@@ -151,15 +158,20 @@ class Iterations:
             return self.current
         if not (told := self._hear_all(place, own)):
             # If this rank has only looked at the last epoch, the others are training on it.
-            was_look = last and not (last.is_trained or last.is_same_loop or self.current.is_open)
-            return Iteration(last if was_look else None)
+            was_look = last_epoch and not (
+                last_epoch.is_trained or last_epoch.is_same_loop or self.current.is_open
+            )
+            return Iteration(last_epoch if was_look else None)
         iteration = Iteration(self._epoch_of(told))
         if not self.current.is_open:
             self.current = iteration
         return iteration
 
     def confirm(self) -> None:
-        """Waits for the answers that `begin` has gone on without. Call it before any further event."""
+        """Waits for the other ranks' answers to an unconfirmed iteration, and makes it either shared or alone.
+
+        Call it before any further event, because sending one drops the answers to earlier ones.
+        """
         if self._unconfirmed is None:
             return
         told = self._hear_all(*self._unconfirmed)
@@ -172,7 +184,7 @@ class Iterations:
             self.is_alone = True
 
     def _hear_all(self, place: LoopPosition, own: _Start) -> dict[int, _Start]:
-        """Returns the values of all ranks if they all begin an iteration at this place, and otherwise none."""
+        """If all ranks begin an iteration at this place, counts it and returns their starts. Otherwise returns {}."""
         told = {rank: _Start(*each) for rank, each in self._events.hear(place).items()}
         told[self._ranks.rank] = own
         if len(told) < self._ranks.size:
@@ -224,13 +236,13 @@ class Iterations:
                 self._skipped.catch_up()
         finally:
             iteration.is_open = False
-            if self.current is iteration and outer.is_open:  # It has been a look from inside the loop.
+            if self.current is iteration and outer.is_open:  # This was a look from inside an outer loop.
                 self.current = outer
                 self._passes.return_to(outer_part)
             self.remove_forward_hook()
 
     def _request(self, iteration: Iteration) -> None:
-        """Counts the script's request for a batch, which shows that it is done with the last one."""
+        """Counts the script's request for a batch, and takes the missed steps if the script may have skipped any."""
         iteration.num_requests += 1
         epoch = iteration.epoch
         if epoch is None or not epoch.counts_batches or not self.may_train:
@@ -252,7 +264,7 @@ class Iterations:
             self._forward_hook = nn.modules.module.register_module_forward_pre_hook(self._before_forward)
 
     def note_training(self) -> None:
-        """Records that the script trains on the current iteration, which is thus no look."""
+        """Records that the script trains on the current iteration. An unconfirmed one is confirmed first."""
         self.confirm()
         if (epoch := self.current.epoch) is not None:
             if not epoch.is_trained and self._skipped.missed is None:
@@ -301,7 +313,7 @@ class Iterations:
             self._passes.knows_part = all(each.num_requests == each.num_passes for each in told)
 
     def warn_if_unused(self) -> None:
-        """Warns if the script takes steps without the prepared loader, or goes through that without any."""
+        """Warns if the script takes steps without the prepared loader, or takes no step in a whole epoch."""
         if not self._has_loader or self._ranks.size == 1:
             return
         if self.current.epoch is None and self._events.num_steps == NUM_WARM_UP_STEPS:

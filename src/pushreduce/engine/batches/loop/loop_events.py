@@ -2,7 +2,7 @@
 
 The ranks run the same loop on different parts, so one may skip a backward pass or a step, and a collective call would
 then wait for ever. Instead, each rank sends its events to all others, labelled with their places in the loop. A rank
-that needs an answer reads each other rank's events until that one has reached its place or has passed it.
+that needs an answer reads each other rank's events until the sender has reached the same place or has passed it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Event(IntEnum):
     ITERATION = 2
     """The rank begins an iteration over a loader."""
     BACKWARD = 3
-    """The rank runs a backward pass. The event's value is its `Divisors`."""
+    """The rank runs a backward pass. The event's value is a `Divisors`, which says what the loss is a mean over."""
     STEP = 4
     """The rank takes a step. The event's value is its `Announcement`."""
 
@@ -120,7 +120,10 @@ class LoopEvents:
         self.num_passes = 0
 
     def hear(self, place: LoopPosition) -> dict[int, Any]:
-        """Returns the values of the ranks that have an event at this place. It returns early after a `missed_step`."""
+        """Waits for the other ranks, and returns the values of those that have an event at this place, by rank.
+
+        The wait ends early if this rank turns out to have missed a step, or if a rank is exiting.
+        """
         algorithm = self._worker.algorithm
         with Timed(algorithm.stats, "blocked_seconds", self._ranks.clock, algorithm.device_timer):
             self._worker.coordinator.wait_assisting(lambda: self._is_answered(place))
@@ -163,8 +166,8 @@ class LoopEvents:
         arrived = self._direct.take_arrived(self._topic) if self._direct else ()
         for sender, data in arrived:
             if sender in self._inboxes:
-                its_place, value, schedule = self._ranks.deserialise(data)
-                self._inboxes[sender].append(_Message(LoopPosition(*its_place), value, schedule))
+                sender_place, value, schedule = self._ranks.deserialise(data)
+                self._inboxes[sender].append(_Message(LoopPosition(*sender_place), value, schedule))
         for inbox in self._inboxes.values():
             while inbox:
                 oldest = inbox[0].place

@@ -1,4 +1,8 @@
-"""The backward passes that a script's loop makes between two steps, with their samples and weights."""
+"""The backward passes that a script's loop makes between two steps, with their samples and weights.
+
+A rank's *part* is its rows of a batch. A loss is a sum of *terms*, and a term's *divisor* is the count that it is a
+mean over, such as rows or tokens. A *weight* is a factor for a term's gradient, and not a parameter of the model.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ _MAX_AHEAD = 1024
 _MAX_COPIED_BYTES = 1 << 28
 """The memory that a second set of gradients may take, so that a pass can run before its weight is known.
 
-A larger model waits for the weight instead. That costs little, because its pass is long beside a link's latency.
+A larger model waits for the weight instead. That costs little, because its pass is much longer than the latency.
 """
 
 
@@ -49,7 +53,7 @@ class Passes:
         self._uncounted: deque[BatchPart] = deque(maxlen=_MAX_AHEAD)
         """The parts that the script has got, and whose rows no step has counted yet."""
         self.part = BatchPart(1, 1)
-        """The part that the script has got last."""
+        """The part that the script has got last, or a placeholder before the first one."""
         self._is_divided = False
         """Whether any part so far has been smaller than its batch."""
         self.loss_scale = 1.0
@@ -133,9 +137,15 @@ class DividedPasses(Passes):
         self.may_read_ahead = False
         """Whether the script has got several batches of a prepared loader before its first pass over them."""
         self.knows_part = True
-        """Whether the script holds `part`. A sampler's loader may have drawn ahead, but its first parts are equal."""
+        """Whether the script is known to hold `part`, which it is not if a sampler's loader draws ahead.
+
+        It can be True until the first step has checked that, because the first parts are equal.
+        """
         self.mixes_gradients = False
-        """Whether a pass adds up gradients of several ranks. Only the loss can then be weighed, in a common unit."""
+        """Whether the ranks' gradients mix, as under SyncBatchNorm or FSDP.
+
+        The weights must then be applied to the loss before the pass, and all ranks use the same `weight`.
+        """
 
     def clear(self) -> None:
         super().clear()
@@ -153,18 +163,18 @@ class DividedPasses(Passes):
             catch_up: Takes the steps that the other ranks have taken without this one.
         """
         terms = self._read(loss)
-        own = self._exact.describe(terms, self.part.num_rows)
-        place = self._events.tell(Event.BACKWARD, list(own))
+        divisors = self._exact.describe(terms, self.part.num_rows)
+        place = self._events.tell(Event.BACKWARD, list(divisors))
         is_large = sum(each.numel() * each.itemsize for each in self._worker.gradients) > _MAX_COPIED_BYTES
         needs_weights_first = len(terms) > 1 or is_large or self.mixes_gradients
-        if needs_weights_first and (weights := self._weights(place, terms, own)):
+        if needs_weights_first and (weights := self._weights(place, terms, divisors)):
             self._run_with(weights, terms, loss, run)
             return
         # The others' divisors arrive during the pass.
         gradients = gradients_of_pass(self._worker.parameters, run)
-        while not (weights := self._weights(place, terms, own)):
+        while not (weights := self._weights(place, terms, divisors)):
             catch_up()
-            place = self._events.tell(Event.BACKWARD, list(own))
+            place = self._events.tell(Event.BACKWARD, list(divisors))
         add_gradients(gradients, weights[0])
 
     def _weights(self, place: LoopPosition, terms: Sequence[Term], own: Divisors) -> list[float]:

@@ -19,7 +19,9 @@ from pushreduce.engine.collectives.coordinator import without_autograd
 from pushreduce.engine.guards.worker import GuardedWorker
 
 _NUM_RECENT_STEPS = 3
+"""The number of recent steps that show how many batches the script usually accumulates."""
 _NUM_WATCHED_STEPS = 16
+"""The number of recent steps among which the skipped ones are counted."""
 _MAX_SKIPPED_SHARE = 0.75
 """The share of the watched steps that a script may skip without a warning."""
 _OUT_OF_PHASE = [False, True] * 5
@@ -53,7 +55,7 @@ class SkippedSteps:
     1. Rank 0 announces its step, in which it needs rank 1.
     2. Rank 1's script asks for the next batch. `leave_batch` sees that a step was due, and calls `catch_up`.
     3. `catch_up` finds rank 0's announcement, and calls `optimizer.step()` in place of the script.
-    4. It asks again, and advances the schedulers to the positions in rank 0's answer.
+    4. `catch_up` asks the other ranks again, and advances the schedulers to the positions in rank 0's answer.
 
     If all ranks skip a step, none announces it, and nothing is repaired. A step is *rejected* if the script skips it
     after the backward pass. This rank's gradients then do not count.
@@ -121,7 +123,7 @@ class SkippedSteps:
 
         Args:
             has_ended: Whether the script has left its iteration.
-            has_rejected: Whether the script has seen the gradients of the last batch, and has not stepped.
+            has_rejected: Whether the script has run a backward pass on the last batch, and has not stepped.
         """
         events = self._events
         num_steps = events.num_steps
@@ -149,7 +151,8 @@ class SkippedSteps:
             )
         passes = self._passes
         with without_autograd():
-            # The earlier batches of the step still count, as they would on one machine.
+            # Unless they are rejected or not finite, the gradients that earlier batches of this step have accumulated
+            # still count, as they would on one machine.
             if has_rejected or not self._worker.algorithm.updater.gradients_are_finite():
                 passes.clear()
             elif passes.loss_scale != 1.0 and self._worker.gradients:
@@ -169,22 +172,22 @@ class SkippedSteps:
             The number of batches by which the others have got ahead in such steps.
         """
         events = self._events
-        own = events.num_batches, events.num_steps, events.schedule
-        told = self._worker.coordinator.communicator.allgather(own)
-        batches_by_rank, steps_by_rank, schedules = zip(*told, strict=True)
+        progress = events.num_batches, events.num_steps, events.schedule
+        progress_by_rank = self._worker.coordinator.communicator.allgather(progress)
+        batches_by_rank, steps_by_rank, schedules = zip(*progress_by_rank, strict=True)
         num_batches = max(batches_by_rank)
         num_steps = max(steps_by_rank)
         if num_steps == events.num_steps:
             return 0
-        num_passed: int = num_batches - events.num_batches
+        num_missed_batches: int = num_batches - events.num_batches
         self._follow_schedules(list(schedules))
         events.num_steps = num_steps
-        events.count_batches(num_passed)
+        events.count_batches(num_missed_batches)
         self._batches_at_step = num_batches
-        return num_passed
+        return num_missed_batches
 
     def add_schedulers(self, schedulers: Iterable[object]) -> None:
-        """Makes schedulers make up for the steps that the script skips. All ranks pass them in the same order."""
+        """Registers schedulers for repair. They are named by index, so all ranks must pass them in the same order."""
         for each in filter(counts_calls, schedulers):
             self.schedulers[str(len(self.schedulers))] = each
 
