@@ -1,8 +1,8 @@
 """The algorithms and settings among which `auto` chooses. This module imports no torch.
 
 Most candidates are streaming Local SGD: the workers take local steps, and average one fragment of the model at a time
-in the background. An outer step then applies the workers' mean change to that fragment.
-experiments/slow_links/task_suite validates the candidates.
+in the background. An outer step, the step of a second optimizer, then applies the workers' mean change to that
+fragment. `LocalSGDSettings` explains the settings, and experiments/slow_links/task_suite validates the candidates.
 """
 
 from __future__ import annotations
@@ -19,12 +19,16 @@ MAX_BLOCKED_SHARE = 0.1
 """All-reduce SGD is kept if workers are predicted to wait for at most this share of their time."""
 _PERIODS = (4, 5, 6, 8, 9, 10, 12, 15, 18, 20, 24)
 """The periods that a streaming candidate may have. See `Candidate.period`."""
+_MIN_PERIOD = min(_PERIODS)
+"""The shortest period allowed, counted in steps of the fastest worker."""
 _SHORT_PERIODS = (2, 3)
 """Further periods for workers at their own pace, where the fastest takes several steps for each of the slowest's."""
 _MIN_FRAGMENTS = 3
 """The fewest fragments, if the period allows that many. The one in flight takes three times its size in memory."""
 SCALED = "scaled"
+"""The default outer step, which lengthens the mean change to that of one optimizer with all batches."""
 WHITENED = "whitened"
+"""The outer step that makes the large singular values of each matrix's change about equal."""
 NESTEROV = "nesterov"
 """The outer step of `only_worker`, and of some stored runs with --join, which still switch between 4 and 2 bits."""
 FORMATS = {32: "none", 16: "bfloat16", 8: "8bit", 4: "4bit:hadamard", 3: "3bit:hadamard", 2: "2bit:hadamard"}
@@ -40,12 +44,12 @@ _OUTER_STEPS: dict[str, dict[int, dict[str, Any]]] = {
         2: {"outer_lr": 1.1, "outer_momentum": 0.6, "low_memory": True},
     },
 }
-"""The settings of each outer step, by the number of bits. Rounding to 2 bits shortens an update."""
+"""The settings of each outer step, by the number of bits. They differ because rounding to 2 bits shortens an update."""
 _LOW_FLOOR = 0.25
 """The `outer_floor` for SGD with high momentum.
 
 The floor lengthens the whitened outer step while the workers' change keeps its direction. With high momentum, the
-change keeps it even past a minimum, so a higher floor would feed an oscillation.
+change keeps its direction even past a minimum, so a higher floor would feed an oscillation.
 """
 _FRAGMENTS_OF_ONLY_WORKER = 8
 
@@ -107,7 +111,7 @@ def streaming(period: int, staleness: int, bits: int, offload: bool, /, *, outer
     return _streaming(period, staleness, bits, offload, outer)
 
 
-@cache  # Candidates are compared by identity.
+@cache  # Candidates are compared by identity, so equal arguments must give the same object.
 def _streaming(period: int, staleness: int, bits: int, offload: bool, outer: str, /) -> Candidate:
     settings: dict[str, Any] = {
         "local_steps": period,
@@ -141,7 +145,7 @@ def all_streaming(*, offload: bool = False, outer: str = SCALED, speed_ratio: fl
     return [
         streaming(period, staleness, bits, offload, outer=outer)
         for period in (*_SHORT_PERIODS, *_PERIODS)
-        if period * speed_ratio >= _PERIODS[0]
+        if period * speed_ratio >= _MIN_PERIOD
         for staleness in range(1, max(period // _MIN_FRAGMENTS, 1) + 1)
         if period % staleness == 0
         for bits in _OUTER_STEPS[outer]
@@ -149,7 +153,10 @@ def all_streaming(*, offload: bool = False, outer: str = SCALED, speed_ratio: fl
 
 
 def is_lean(settings: Mapping[str, Any]) -> bool:
-    """Returns whether a choice's settings are those of `streaming`. The choices of earlier releases are not."""
+    """Returns whether the settings select the low-memory form of Local SGD, which alone allows `offload`.
+
+    All results of `streaming` do, but the choice that an earlier release has stored for a run may not.
+    """
     return settings.get("outer") in (SCALED, WHITENED) or bool(settings.get("low_memory"))
 
 
@@ -164,8 +171,8 @@ def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 
     """
     if candidate is ALL_REDUCE:
         return 1.0
-    # The age of a step when the others see it is 1 for a period of 4, a staleness of 1 and equal speeds.
-    relative_age = (speed_ratio * (candidate.period + 2 * candidate.staleness) - 2) / _PERIODS[0]
+    # This is the age of a step when the others see it. It is 1 for `_MIN_PERIOD`, a staleness of 1 and equal speeds.
+    relative_age = (speed_ratio * (candidate.period + 2 * candidate.staleness) - 2) / _MIN_PERIOD
     exponent = 0.1 * min(math.log2(num_workers), 3)
     rounding_factor = 1.05 if candidate.compression.startswith("2bit") else 1.0
     # The divisor lets all-reduce SGD win as long as it waits for at most `MAX_BLOCKED_SHARE` of the time.

@@ -1,4 +1,9 @@
-"""The entry point of `auto`. It measures a job's `Facts`, and applies the rule in `options.py` to them."""
+"""The entry point of `auto`. It measures a job's `Facts`, and applies the rule in `options.py` to them.
+
+A worker is what takes local steps: a single rank, or all ranks of a host together. An outer step applies the workers'
+mean change to the model. Its state, the outer state, is offloaded to host memory if a GPU has no room for it. A
+forecast is a provisional step with a rank's own gradient, while the mean gradient is in flight.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,7 @@ _MAX_EXTRA_COPIES = 4
 """The most memory that local steps need, with their intermediate results, in copies of the float32 weights."""
 _COPIES_OF_FORECAST = 6
 """The memory that a forecast needs, in copies of the float32 weights."""
-_FOR_ONE_SHARDED_HOST = Candidate("lasgd", {"worker": "host"})  # Alone, it only runs the optimizer.
+_FOR_ONE_SHARDED_HOST = Candidate("lasgd", {"worker": "host"})  # With one worker, it only runs the optimizer.
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
 """The share of a GPU's spare memory that counts as available before a step has shown how much training needs."""
 _MAX_PLAIN_MOMENTUM = 0.5
@@ -86,7 +91,7 @@ class Choice:
     speeds: Sequence[Speed] = field(default=(), compare=False)
     """The ranks' speeds on which that prediction rests."""
     chooser: Chooser | None = field(default=None, compare=False, repr=False)
-    """The chooser that has made this choice, with which a review can measure and choose again."""
+    """The chooser that has made this choice, with which the caller can measure and choose again."""
 
 
 class Chooser:
@@ -133,7 +138,7 @@ class Chooser:
         self._split = self._split_by_host()
         """The ranks' grouping by host, if the job's layout allows each host to be one worker."""
         self._hosts: HostSplit | None = None
-        """The grouping that local steps would use: `_split`, or None if there is an obstacle."""
+        """The grouping that local steps would use: `_split`, or None if `_obstacle` rules it out."""
         self._obstacle = ""
         """The reason why hosts with several ranks cannot be workers, or ""."""
         self.obstacle_to_forecast = ""
@@ -178,7 +183,8 @@ class Chooser:
 
     def _spare_copies(self, *, has_trained: bool) -> float:
         """Returns how many copies of the float32 weights every GPU has room for. It is collective."""
-        if self._is_sharded:  # A GPU that holds only shards has no room for the whole outer state.
+        if self._is_sharded:
+            # A GPU that holds only shards has no room for the whole outer state. A result of 1 makes it offload.
             return 1.0 if self._device.type == "cuda" else math.inf
         room = spare_bytes(self._device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
         num_bytes = 4 * sum(each.numel() for each in self._parameters)
@@ -188,7 +194,8 @@ class Chooser:
         """Measures everything afresh, for the parameters that are trainable now. It is collective."""
         self._parameters = [each for each in self._model.parameters() if each.requires_grad]
         self._link = None
-        self._lasting_obstacle = ""  # Unlike a lack of GPU memory, `measure` does not check it again.
+        self._lasting_obstacle = ""
+        """A reason why hosts cannot be workers that, unlike a lack of GPU memory, `measure` does not check again."""
         self._host_seconds_per_element = 0.0
         if self._has_large_hosts and not self._communicator.can_split_by_host:
             self._lasting_obstacle = 'the script has not called init(worker="host")'
@@ -199,7 +206,8 @@ class Chooser:
     def measure(self, *, has_trained: bool, reserved_copies: int = 0) -> None:
         """Finds out which algorithms the memory and the optimizer allow. It is collective.
 
-        It also times the link, unless that has been done for the same workers and the same place of the outer state.
+        It decides whether hosts are workers and whether to offload, and times the link if either has changed or the
+        link has not been timed yet. It does nothing if there is only one worker or no trainable parameter.
 
         Args:
             has_trained: whether the peak memory so far includes a step. Otherwise only a small model is sure to fit.
@@ -259,7 +267,7 @@ class Chooser:
         self.start_up_seconds += self.measuring_seconds
 
     def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
-        """Returns the settings of an earlier choice, adapted to the memory that the last measurement has found."""
+        """Returns an earlier choice's settings, with `worker` and `offload` adapted to the last measurement."""
         adapted = dict(settings)
         if not self._hosts:
             adapted.pop("worker", None)
@@ -290,7 +298,7 @@ class Chooser:
             seconds_by_rank: the times of all ranks, if they are known.
 
         Raises:
-            ValueError: if the workers must take their own pace, but the optimizer may not work that way.
+            UsageError: if the workers must take their own pace, but the optimizer may not work that way.
         """
         if self._link is None:
             only = _FOR_ONE_SHARDED_HOST if self._is_sharded else ALL_REDUCE
@@ -355,11 +363,11 @@ class Chooser:
             [max(first_seconds)] * len(first_seconds),
         )
         choices = [self.choose(max(each), seconds_by_rank=each) for each in variants]
-        if self.job is not None:  # Another number of bits changes the time of a step by little.
+        if self.job is not None:  # The bits may differ, because they change the time of a step by little.
             return {each.candidate.algorithm for each in choices} == {ALL_REDUCE.algorithm}
         first = choices[0]
         options = {each.candidate.options for each in choices}
-        # A wrong choice of all-reduce SGD would cost too much to take that risk.
+        # All-reduce SGD is not accepted this early, because choosing it wrongly would cost too much.
         return len(options) == 1 and not first.num_fast_ranks and first.candidate is not ALL_REDUCE
 
 
@@ -367,11 +375,11 @@ def _choice_of(option: Option, facts: Facts, chooser: Chooser) -> Choice:
     """Returns the `Choice` for the option that the rule has picked."""
     choice = Choice(option.candidate, reason_for(option, facts), warning_about(option, facts), facts.link)
     if (job := facts.job) is not None:
-        scale = job.batch_size / (job.timed_rows or job.batch_size)
+        to_whole_batch = job.batch_size / (job.timed_rows or job.batch_size)
         computing = facts.batch.divided
         return replace(
             choice,
-            seconds_by_rank=[scale * each for each in facts.seconds_by_rank],
+            seconds_by_rank=[to_whole_batch * each for each in facts.seconds_by_rank],
             step=StepTime(computing, option.seconds - computing),
             speeds=facts.batch.speeds,
             chooser=chooser,
@@ -384,12 +392,12 @@ def _choice_of(option: Option, facts: Facts, chooser: Chooser) -> Choice:
 
 
 def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
-    """Returns whether the optimizer is SGD with so much momentum that the whitened outer step needs a low floor."""
+    """Returns whether the optimizer is SGD with so much momentum that whitened outer steps need a low `outer_floor`."""
     return any(
         group.get("momentum", 0.0)
         > (_MAX_NESTEROV_MOMENTUM if group.get("nesterov") else _MAX_PLAIN_MOMENTUM)
         for group in optimizer.param_groups
-        if "dampening" in group  # Muon and RMSprop have none, and the size of their steps is bounded.
+        if "dampening" in group  # This marks SGD. Muon and RMSprop have momentum too, but bounded steps.
     )
 
 

@@ -1,4 +1,8 @@
-"""Tells the user what a choice of `auto` gives them, and why it was made."""
+"""Tells the user what a choice of `auto` gives them, and why it was made.
+
+The ranks divide each batch of `facts.job`, and the result is compared with one machine's. It is compared with DDP's if
+the script is written for DDP, or if `facts.job` is None, which means that each rank has batches of its own.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ _METHODS = {
 
 
 def reason_for(option: Option, facts: Facts) -> str:
-    """Returns the two lines that `auto` prints: what the user gets, and then the options, reasons and conditions."""
+    """Returns the two lines that `auto` prints: what the user gets, and then the choice, reasons and conditions."""
     if facts.job is None:
         because = _reason_with_own_batches(option, facts)
     else:
@@ -72,12 +76,12 @@ def _model_of(option: Option, facts: Facts) -> str:
 
 
 def _is_exact(option: Option, job: Job | None) -> bool:
-    """Returns whether the option is uncompressed all-reduce SGD, and the job has had no inexact start."""
+    """Returns whether the option is uncompressed all-reduce SGD, and no earlier step of a DDP script was inexact."""
     return option.candidate is ALL_REDUCE and not (job is not None and job.has_inexact_start)
 
 
 def _exceptions(option: Option, facts: Facts) -> str:
-    """Returns further sentences about what differs from one machine, and about ranks that cannot help."""
+    """Returns further sentences about what differs from one machine or from DDP, and about idle or slow ranks."""
     job = facts.job
     if job is None:
         return ""
@@ -104,7 +108,7 @@ def _pace_of_ddp(facts: Facts) -> str:
 
 
 def different_model(candidate: Candidate, reference: str) -> str:
-    """Describes the result of local steps."""
+    """Describes the result of local steps, in comparison with `reference`, which is "DDP's" or "one machine's"."""
     distance = "may move much farther" if candidate.settings["outer"] == WHITENED else "move about as far"
     return f"a different model from {reference} (its weights {distance})"
 
@@ -125,12 +129,10 @@ def _promise(option: Option, facts: Facts) -> str:
 
 
 def _seconds_of_job(option: Option, facts: Facts, job: Job) -> float:
-    """Returns the predicted time of all steps, with the measurements and the trials."""
+    """Returns the predicted time of all steps, plus that of measuring and of the trials that check the division."""
     step_seconds = option.seconds
-    if option.kind in (
-        OptionKind.WAITING,
-        OptionKind.FORECAST,
-    ):  # Each of their steps needs the busiest rank's gradient.
+    if option.kind in (OptionKind.WAITING, OptionKind.FORECAST):
+        # Each step of these options needs the busiest rank's gradient.
         step_seconds += (job.imbalance - 1) * facts.batch.divided
     trial_seconds = job.trial_batches * max(facts.batch.by_rank)
     return facts.start_up_seconds + trial_seconds + job.num_steps * step_seconds
@@ -163,7 +165,7 @@ def _reason_with_divided_batches(option: Option, facts: Facts) -> str:
     """Returns the words after "because" if the ranks divide a job's batches: the times, and what follows from them."""
     if option.kind in (OptionKind.WAITING, OptionKind.FORECAST):
         bits = option.candidate.bits
-    else:  # The option sends no gradients, so the text gives the fewest bits that waiting could have used.
+    else:  # The option sends no gradients, so the text gives the fewest bits that all-reduce SGD could use.
         bits = 32 if facts.offloads else 4
     work = "a step" if facts.job is not None and facts.job.follows_ddp else "a divided batch"
     text = (
@@ -173,8 +175,8 @@ def _reason_with_divided_batches(option: Option, facts: Facts) -> str:
     if facts.job is not None and facts.job.compares_ranks:
         return f"{text}. It cannot hide that time, because {COMPARED_FEATURES}"
     # An obstacle is worth mentioning only if the rule would have chosen a forecast without it.
-    unhindered = replace(facts, obstacle_to_forecast="", unknown_optimizer="")
-    if facts.obstacle_to_forecast and best_option(unhindered).kind is OptionKind.FORECAST:
+    without_obstacles = replace(facts, obstacle_to_forecast="", unknown_optimizer="")
+    if facts.obstacle_to_forecast and best_option(without_obstacles).kind is OptionKind.FORECAST:
         text += f". It cannot use a forecast, because {facts.obstacle_to_forecast}"
     return text
 
@@ -191,11 +193,11 @@ def _reason_with_own_batches(option: Option, facts: Facts) -> str:
     times += f" and a step {shortest}{duration(step_seconds)}"
     if facts.host_seconds:
         times += f", plus {duration(facts.host_seconds)} if a host's GPUs are one worker"
-    unhindered = best_option(replace(facts, unknown_optimizer=""))
-    if unhindered.kind is not option.kind:  # The optimizer has decided the choice, and not the times.
+    with_known_optimizer = best_option(replace(facts, unknown_optimizer=""))
+    if with_known_optimizer.kind is not option.kind:  # The optimizer has decided, and not the times.
         return (
             f"{facts.unknown_optimizer} may need averaged gradients, although {times}: if it does not communicate, "
-            f"try `{unhindered.candidate.options}` and compare the loss"
+            f"try `{with_known_optimizer.candidate.options}` and compare the loss"
         )
     waits = option.kind is OptionKind.WAITING
     if option.blocked_share <= MAX_BLOCKED_SHARE:
@@ -224,7 +226,7 @@ def warning_about(option: Option, facts: Facts) -> str:
     job = facts.job
     speed_up = _speed_up(option, facts)
     if speed_up > 1:
-        # The steps of about one period are lost, because the other hosts see them late.
+        # The speed-up must make up for about one period of steps, which are lost because the other hosts see them late.
         if job is None or speed_up > 1 + (option.candidate.period - 1) / job.num_steps:
             return ""
         return (

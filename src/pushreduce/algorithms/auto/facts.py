@@ -1,7 +1,9 @@
 """The measurements and the description of a job from which `auto` chooses. They are the same on all ranks.
 
 A row is the unit in which ranks divide a batch: a sample, or a group of samples. A worker is what takes local steps: a
-single rank, or all ranks of a host together.
+single rank, or all ranks of a host together. An outer step applies the workers' mean change to the model. A forecast is
+a provisional step with a rank's own gradient, while the mean gradient is in flight. A trial computes a micro-batch both
+whole and in pieces, to check that dividing it gives the same gradients.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ NEGLIGIBLE_SECONDS = 0.02
 _NOISE_IN_SPEEDS = 1.25
 """Step times that differ by less than this factor, or by less than `NEGLIGIBLE_SECONDS`, are taken to be equal."""
 _MIN_SHARE_OF_ROWS = 0.01
-"""The lower bound on the time of a batch's rows, as a share of the timed step. It guards against noisy timings."""
+"""The least share of a timed step that a whole batch's rows are taken to cost. It guards against noisy timings."""
 
 
 class Job(NamedTuple):
@@ -101,7 +103,7 @@ class Facts:
     is_sharded: bool = False
     """Whether the ranks of each host shard the model."""
     offloads: bool = False
-    """Whether some GPU has no room for an outer state or for residuals."""
+    """Whether some GPU has no room for the state of outer steps, or for the residuals of compression."""
     host_of_rank: Sequence[int] | None = None
     """The index of each rank's host if each host would be one worker, or None if each rank would be one."""
     host_seconds: float = 0.0
@@ -113,7 +115,7 @@ class Facts:
     unknown_optimizer: str = ""
     """The optimizer's class name if it is not known to work without averaged gradients, or else ""."""
     may_oscillate: bool = False
-    """Whether the optimizer is SGD with so much momentum that the whitened outer step needs a low floor."""
+    """Whether the optimizer is SGD with so much momentum that the whitened outer step needs a low `outer_floor`."""
 
     @property
     def worker_of_rank(self) -> Sequence[int]:
@@ -208,12 +210,12 @@ def _fit_speeds(job: Job, seconds_by_rank: Sequence[float]) -> tuple[Speed, ...]
     measurement, a step's time is taken to be in proportion to its rows.
     """
     size = job.batch_size
-    rows = job.timed_rows or size
-    if not job.whole_seconds or rows >= size:
-        return tuple(Speed(each / rows) for each in seconds_by_rank)
+    timed_rows = job.timed_rows or size
+    if not job.whole_seconds or timed_rows >= size:
+        return tuple(Speed(each / timed_rows) for each in seconds_by_rank)
     speeds = []
-    for seconds, whole in zip(seconds_by_rank, job.whole_seconds, strict=True):
-        slope = max((whole - seconds) / (size - rows), _MIN_SHARE_OF_ROWS * seconds / size)
-        per_row = min(slope, seconds / rows)  # The fixed time must not be negative.
-        speeds.append(Speed(per_row, seconds - rows * per_row))
+    for seconds, whole_seconds in zip(seconds_by_rank, job.whole_seconds, strict=True):
+        slope = max((whole_seconds - seconds) / (size - timed_rows), _MIN_SHARE_OF_ROWS * seconds / size)
+        per_row = min(slope, seconds / timed_rows)  # The fixed time must not be negative.
+        speeds.append(Speed(per_row, seconds - timed_rows * per_row))
     return tuple(speeds)

@@ -1,7 +1,8 @@
-"""The choice for hosts that come and go.
+"""The choice of `auto` for a job with --join, whose hosts come and go.
 
-A host may start before it has a link to measure, and a round lasts as long as it needs, so the local steps follow the
-link by themselves. That leaves the number of bits, which the hosts choose from the first rounds of each membership.
+The hosts always run Local SGD, which averages one fragment of the model in each round. A host may start before it has a
+link to measure. A round lasts as long as it needs, so the number of local steps adapts to the link by itself. Only the
+number of bits per element is left to choose, from the first rounds after each change in the set of hosts.
 """
 
 from __future__ import annotations
@@ -57,12 +58,13 @@ def with_bits(settings: LocalSGDSettings, bits: int) -> LocalSGDSettings:
 def with_outer(settings: LocalSGDSettings, *, is_scaled: bool) -> LocalSGDSettings:
     """Returns the settings with the outer step with which the job has begun: the scaled or else the whitened one.
 
-    They stay as they are unless they come from `first_choice`, which sets `measure_link`, and have the other of those
-    two outer steps.
+    Only settings from `first_choice`, which are recognised by `measure_link`, are changed, and only from one of these
+    two outer steps to the other.
     """
     outer = SCALED if is_scaled else WHITENED
     if not settings.measure_link or {settings.outer, outer} != {SCALED, WHITENED}:
         return settings
+    # The defaults supply the values that the candidate does not set.
     chosen = vars(LocalSGDSettings()) | _candidate(_FIRST_BITS, outer).settings
     return replace(settings, **{name: chosen[name] for name in ("outer", "outer_lr", "outer_momentum")})
 
@@ -74,7 +76,7 @@ def choose_bits(
     seconds_per_byte: float,
     seconds_by_host: Sequence[float],
 ) -> tuple[Literal[2, 4], str]:
-    """Applies the rule for fixed hosts to the times of a round, and returns the number of bits and the reason.
+    """Returns the number of bits that `decide` chooses from the times of a round, and a line that gives the reason.
 
     Args:
         num_elements: the length of a fragment.
@@ -95,7 +97,8 @@ def choose_bits(
     least_lossy = candidates[0]
     best = least_lossy
     seconds = link.average_seconds(num_elements, best.compression)
-    # A shorter transfer cannot be told from the latency's jitter, and fewer bits would hardly shorten the round.
+    # `_FIRST_BITS` is kept if the transfer is so short that it cannot be told from the latency's jitter. Fewer bits
+    # would hardly shorten such a round.
     if seconds - latency_seconds >= max(NEGLIGIBLE_SECONDS, latency_seconds / 2):
         best = decide(
             link,

@@ -1,4 +1,8 @@
-"""Measures what `auto` chooses by: the times of averages and of the arithmetic around them, and a GPU's memory."""
+"""Measures what `auto` chooses by: the times of averages and of the arithmetic around them, and a GPU's memory.
+
+An average is an all-reduce that returns the mean. Its format is a value of --compression, where "none" is float32. The
+arithmetic is that of streaming Local SGD, which compresses and updates one fragment of the model at a time.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +74,7 @@ class Link:
 
         The window doubles in every round trip, until it holds half the message or fills the link.
         """
+        # An uncompressed element has 4 bytes.
         bandwidth_delay_bytes = 4 * self.latency_seconds / max(self.seconds_per_element["none"], 1e-15)
         window_bytes = min(num_bytes / 2, bandwidth_delay_bytes)
         num_doublings = math.log2(max(window_bytes / _FIRST_WINDOW_BYTES, 1.0))
@@ -99,10 +104,12 @@ def measure_link(
         is_on_device = compression == "none" or compressed_on in (None, device)
         staging = Staging(device, offloaded_elements=None if is_on_device else num_elements)
         averages = _Averages(communicator, staging, compression)
-        first = _FIRST_ELEMENTS
+        first_size = _FIRST_ELEMENTS
         if "none" in seconds_per_element:  # The bandwidth is known, so the small sizes can be skipped.
-            first = _large_enough(seconds_per_element["none"] * _relative_size(compression), latency_seconds)
-        size, seconds = _time_large_average(averages, min(first, largest), largest, latency_seconds)
+            first_size = _large_enough(
+                seconds_per_element["none"] * _relative_size(compression), latency_seconds
+            )
+        size, seconds = _time_large_average(averages, min(first_size, largest), largest, latency_seconds)
         seconds_per_element[compression] = max(seconds - latency_seconds, 0.0) / size
     return Link(latency_seconds, seconds_per_element)
 
@@ -117,12 +124,12 @@ def measure_links_of_hosts(
 ) -> Link:
     """Works like `measure_link`, but only each host's first rank, its leader, takes part in compressed averages."""
     all_reduce_seconds = measure_link(communicator, num_elements, device, []).average_seconds(num_elements)
-    own = None
+    leaders_link = None
     if hosts.leaders is not None:
-        own = measure_link(
+        leaders_link = measure_link(
             hosts.leaders, num_elements, device, compressions, compressed_on, with_uncompressed=False
         )
-    link: Link = communicator.allgather(own)[0]  # Rank 0 is always a leader.
+    link: Link = communicator.allgather(leaders_link)[0]  # Rank 0 is always a leader.
     uncompressed = max(all_reduce_seconds - link.latency_seconds, 0.0) / num_elements
     return Link(link.latency_seconds, {"none": uncompressed, **link.seconds_per_element})
 
@@ -160,14 +167,14 @@ class _Averages:
     """Times averages in one format. The methods are collective, and return the same on all ranks."""
 
     communicator: Communicator
-    place: Staging
+    staging: Staging
     compression: str
 
     def sustained_seconds(self, size: int) -> float:
-        """Returns the time of an average that directly follows another, as it does behind a forecast.
+        """Returns the time of an average that directly follows another, as on a link that is kept busy.
 
-        The first after a pause does not count. It may be slow while TCP's window grows, or fast while a traffic shaper
-        lets a burst pass.
+        The first average after a pause does not count. It may be slow while TCP's window grows, or fast while a traffic
+        shaper lets a burst pass.
         """
         first, second = self._time_two_in_a_row(size)
         if second <= _SUSPECT_RATIO * first:
@@ -180,17 +187,17 @@ class _Averages:
         communicator = self.communicator
         # Random values keep a VPN that compresses its traffic from looking faster than it is.
         values = _random_values(size)
-        message = self.place.empty(size, values.dtype)
-        mean = self.place.empty(size, values.dtype)
-        own = []
+        message = self.staging.empty(size, values.dtype)
+        mean = self.staging.empty(size, values.dtype)
+        own_seconds = []
         communicator.barrier()
         for _ in range(2):
             message.copy_(values)
             start = communicator.clock.now()
             self._average(message, mean)
-            own.append(communicator.clock.now() - start)
+            own_seconds.append(communicator.clock.now() - start)
         # The ranks begin at different times, so only their mean is the duration of one average.
-        return [fmean(by_rank) for by_rank in zip(*communicator.allgather(own), strict=True)]
+        return [fmean(by_rank) for by_rank in zip(*communicator.allgather(own_seconds), strict=True)]
 
     def _average(self, message: torch.Tensor, mean: torch.Tensor) -> None:
         """Averages `message` over the ranks into `mean`, and waits until the result is there."""
@@ -199,7 +206,7 @@ class _Averages:
             self.communicator.average(message, name, out=mean)
         else:
             wire_format = format_named(self.compression)
-            with self.place.aside():  # It selects the model's GPU for values in host memory.
+            with self.staging.aside():  # It selects the model's GPU for values in host memory.
                 self.communicator.average_compressed_async(message, name, wire_format, out=mean).wait()
         mean[-1].item()  # This waits for a GPU.
 
@@ -229,13 +236,13 @@ def measure_arithmetic(
         """Imitates the arithmetic of one round of streaming Local SGD, and returns its time per element."""
         start = communicator.clock.now()
         wire_format.encode(values, payload)
-        for alpha in (None, 1.0, -1.0):
+        for alpha in (None, 1.0, -1.0):  # These overwrite `mean`, add to it, and subtract from it.
             wire_format.decode(payload, mean, alpha=alpha)
         for _ in range(_ELEMENTWISE_OPERATIONS):
             mean.add_(values)
         if candidate.settings["outer"] == "whitened":
             whiten(mean.view(shape), values.view(shape), staging)
-        if staging.is_offloaded:  # The other copies can run beside the steps, but these two cannot.
+        if staging.is_offloaded:  # Of a round's copies to and from host memory, only two delay the steps.
             stored.copy_(mean, non_blocking=True)
             mean.copy_(stored, non_blocking=True)
         mean[-1].item()  # This waits for a GPU.
@@ -249,10 +256,11 @@ def obstacle_within_hosts(
     communicator: Communicator, hosts: HostSplit, parameters: Sequence[torch.Tensor]
 ) -> str:
     """Returns why the ranks of some host cannot average their gradients, or "". It is collective."""
-    # Each rank needs room for its gradients, and the leader for its weights, twice while an algorithm is replaced.
+    # Each rank needs room for its gradients. The host's first rank also needs it for the weights, and twice while one
+    # algorithm replaces another, which gives the 2.
     num_bytes = (hosts.host.size + 2) * sum(each.numel() * max(each.element_size(), 4) for each in parameters)
-    own = hosts.host.obstacle_to_averages(parameters[0].device, num_bytes) if hosts.host.size > 1 else ""
-    return next(filter(None, communicator.allgather(own)), "")
+    obstacle = hosts.host.obstacle_to_averages(parameters[0].device, num_bytes) if hosts.host.size > 1 else ""
+    return next(filter(None, communicator.allgather(obstacle)), "")
 
 
 def measure_within_hosts(
@@ -260,7 +268,7 @@ def measure_within_hosts(
 ) -> float:
     """Returns the slowest host's time per element to sum its GPUs' gradients and return the weights. It is collective.
 
-    Ranks on CPUs share their memory, which costs little beside their steps.
+    A host with one rank counts as 0. So does one with ranks on CPUs, whose shared memory costs little beside a step.
     """
     host = hosts.host
     trials: list[float] = []
@@ -268,7 +276,7 @@ def measure_within_hosts(
         size = min(sum(each.numel() for each in parameters), _MAX_ELEMENTS)
         values = torch.zeros(size, dtype=torch.float32, device=parameters[0].device)
         with closing(host.on_devices(values)) as devices:
-            for _ in range(1 + _NUM_TRIALS):  # The first waits for the other ranks.
+            for _ in range(1 + _NUM_TRIALS):  # The extra first trial waits for the other ranks.
                 start = communicator.clock.now()
                 devices.sum_on_first(values)
                 host.barrier()

@@ -1,12 +1,13 @@
 """The rule of `auto`: `best_option` is a function of the measured facts alone.
 
-For a job with the batches of one machine, the options are, from the closest to that machine's model:
+A `Job` trains on the batches of one machine. Its options are these, beginning with the closest to that machine's model:
 
-1. The ranks divide each batch, and wait for the mean gradient.
-2. They divide each batch, and compute behind a forecast while that mean is in flight.
-3. They take local steps, on parts of each batch, or on whole ones if parts are too small to keep them busy.
+1. The ranks divide each batch into parts, one for each rank, and wait for the mean gradient.
+2. They divide each batch, and go on from a forecast, a provisional step with their own gradient, until the mean comes.
+3. They take local steps, on parts of each batch, or on whole batches if parts are too small to keep them busy. They
+   average one fragment of the weights at a time, and all fragments once in a period of several steps.
 
-A later one must be clearly faster. The fastest host computes everything if none of them shortens the job.
+A later option must be clearly faster. The fastest host computes everything if no option shortens the job.
 A script under `run --ddp` has the same options, but its ranks' parts are fixed, and its reference is DDP.
 Otherwise, if each rank has batches of its own, the options are all-reduce SGD and local steps.
 """
@@ -61,7 +62,7 @@ _MIN_USEFUL_SHARE = 0.8
 """Parts are too small if the ranks compute less than this share of the samples that they would in whole batches."""
 _IDLE_SECONDS = 0.5
 """The pause in the traffic after which TCP is taken to begin with a slow start again."""
-_MARGIN = 1.25
+_ARRIVAL_MARGIN = 1.25
 """The time that messages get to arrive if one host computes alone, as a multiple of their predicted time."""
 _MAX_ARITHMETIC_SHARE = 0.01
 """The largest share of its time that a host which computes alone may spend on compression and outer steps."""
@@ -119,13 +120,13 @@ def best_together(facts: Facts, job: Job) -> Option:
     # room for the residuals of compression, which would otherwise have to wait for gradients in float32.
     if facts.unknown_optimizer or job.compares_ranks or not (facts.is_timed or facts.offloads):
         return best
-    # Whoever names another outer step wants its model rather than one machine's.
+    # A user who names an outer step other than the default wants local steps with it, so no forecast is considered.
     if is_link_slow and facts.outer == SCALED and not facts.obstacle_to_forecast:
         forecast = _forecast(facts, job)
         if _GAIN_OF_FORECAST * forecast.seconds <= best.seconds:
             best = forecast
     local = [_local_steps(facts, job)] if is_link_slow else []
-    # Whole batches save time but lose updates, so they must also be worth their price.
+    # Whole batches save time but lose updates, so they must also be faster after their `price` is counted.
     if (whole := _whole_batches(facts, job)) and whole.price * whole.seconds < best.seconds:
         local.append(whole)
     faster = [each for each in local if _GAIN_OF_LOCAL_STEPS * each.seconds <= best.seconds]
@@ -152,6 +153,7 @@ def _waiting(facts: Facts, job: Job) -> Option:
         seconds[bits] = divided + gradient_seconds(facts, bits) - hidden
         if job.follows_ddp and bits == 32:  # Like DDP, it averages after each pass outside `no_sync()`.
             seconds[bits] += max(facts.num_passes - 1, 0) * gradient_seconds(facts, bits)
+        # If nothing is sent during the backward pass, the link is idle while the ranks compute.
         if not job.sending_rows and divided > _IDLE_SECONDS:
             seconds[bits] += link.restart_seconds(facts.num_elements * bits / 8)
     bits = _most_bits(seconds, divided)
@@ -174,7 +176,7 @@ def _forecast(facts: Facts, job: Job) -> Option:
 
 
 def _most_bits(seconds: dict[int, float], divided: float) -> int:
-    """Returns the most bits with which a step is about as fast as with any other number, or hardly waits.
+    """Returns the largest number of bits with which a step is about as fast as with the best one, or hardly waits.
 
     Args:
         seconds: the time of a step for each number of bits.
@@ -187,8 +189,9 @@ def _most_bits(seconds: dict[int, float], divided: float) -> int:
 def gradient_seconds(facts: Facts, bits: int) -> float:
     """Returns the time to average the gradients among all ranks."""
     # Encoding takes about as long for any number of bits, and the rest of the time follows the bytes.
-    timed = facts.num_elements * facts.link.seconds_per_element[FORMATS[4]]
-    coding = max(timed - _transfer_seconds(facts, 4), 0.0) if bits < 32 else 0.0
+    # The time of encoding is taken from 4 bits, which is the compressed format that has been measured.
+    seconds_in_4_bits = facts.num_elements * facts.link.seconds_per_element[FORMATS[4]]
+    coding = max(seconds_in_4_bits - _transfer_seconds(facts, 4), 0.0) if bits < 32 else 0.0
     return facts.link.latency_seconds + _transfer_seconds(facts, bits) + coding
 
 
@@ -233,21 +236,22 @@ def _whole_batches(facts: Facts, job: Job) -> Option | None:
 def _one_host(facts: Facts, job: Job) -> Option | None:
     """Returns the option in which the fastest host computes every batch, or None if the job does not allow that."""
     rank = facts.batch.fastest_rank
-    is_worker = facts.host_of_rank is not None or facts.ranks_on_host[rank] == 1
-    if job.least_rows or facts.unknown_optimizer or not (is_worker and facts.can_compare_hosts):
+    is_host_one_worker = facts.host_of_rank is not None or facts.ranks_on_host[rank] == 1
+    if job.least_rows or facts.unknown_optimizer or not (is_host_one_worker and facts.can_compare_hosts):
         return None
-    shortest = only_worker(0, 1, offload=False)
+    # This candidate only supplies the number of fragments and their format, which the staleness does not change.
+    template = only_worker(0, 1, offload=False)
     # A period must be long enough for all fragments to arrive, and for their arithmetic to be negligible.
     period_seconds = max(
-        _MARGIN * _drain_seconds(facts, shortest), facts.arithmetic_seconds / _MAX_ARITHMETIC_SHARE
+        _ARRIVAL_MARGIN * _drain_seconds(facts, template), facts.arithmetic_seconds / _MAX_ARITHMETIC_SHARE
     )
-    staleness = max(math.ceil(period_seconds / shortest.num_fragments / facts.batch.alone), 1)
+    staleness = max(math.ceil(period_seconds / template.num_fragments / facts.batch.alone), 1)
     candidate = _adapted(facts, only_worker(facts.worker_of_rank[rank], staleness, offload=facts.offloads))
     # On a fast link, rounding would change the model and save no time.
     if _transfer_seconds(facts, 32) < NEGLIGIBLE_SECONDS:
         candidate = candidate.with_settings(compression=FORMATS[32])
-    lost = facts.arithmetic_seconds / candidate.period + _drain_seconds(facts, candidate) / job.num_steps
-    return Option(OptionKind.ONE_HOST, candidate, facts.batch.alone + lost + facts.host_seconds)
+    overhead = facts.arithmetic_seconds / candidate.period + _drain_seconds(facts, candidate) / job.num_steps
+    return Option(OptionKind.ONE_HOST, candidate, facts.batch.alone + overhead + facts.host_seconds)
 
 
 def _drain_seconds(facts: Facts, candidate: Candidate) -> float:
@@ -319,7 +323,7 @@ def decide(
     That time is the step time multiplied by `relative_steps`. The candidates first compete by their waiting alone. The
     winner is then compared with all-reduce SGD, with all of its overhead.
 
-    `pushreduce plan` and hosts that join call it too, because they know only some of the `Facts`.
+    It takes single values instead of `Facts`, because `pushreduce plan` and hosts that join know only some of them.
 
     Args:
         step_seconds: the time of the slowest rank's step without communication.
@@ -329,10 +333,10 @@ def decide(
         may_all_reduce: whether all-reduce SGD may be chosen. If not, there must be a candidate.
         host_seconds: the time that the exchange within a host adds to each step of the `candidates`.
     """
-    seconds = link.average_seconds(num_elements) * max(num_passes, 1)
-    blocked = max(seconds - OVERLAPPED_SHARE * step_seconds, 0.0)
+    all_reduce_seconds = link.average_seconds(num_elements) * max(num_passes, 1)
+    blocked = max(all_reduce_seconds - OVERLAPPED_SHARE * step_seconds, 0.0)
     all_reduce = Decision(ALL_REDUCE, _blocked_share(blocked, step_seconds), blocked)
-    if may_all_reduce and seconds < NEGLIGIBLE_SECONDS and speeds == EQUAL:
+    if may_all_reduce and all_reduce_seconds < NEGLIGIBLE_SECONDS and speeds == EQUAL:
         return all_reduce
 
     local_steps = []
@@ -348,7 +352,7 @@ def decide(
 
     finalists = [all_reduce] if may_all_reduce else []
     if local_steps:
-        # Only the link may lengthen the period. Doing so to save arithmetic costs a short run more than it saves.
+        # The arithmetic is left out here: a longer period just to save some would cost a short run more than it saves.
         best_for_link = min(local_steps, key=lambda each: price(each) / max(1 - each.blocked_share, 1e-12))
         finalists.append(best_for_link)
     return min(finalists, key=lambda each: (step_seconds + each.lost_seconds) * price(each))

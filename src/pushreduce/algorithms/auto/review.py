@@ -1,4 +1,4 @@
-"""Says when `auto` should measure and choose again, in a job whose ranks all take the same steps."""
+"""Says when `auto` should measure and choose again, which is a review, in a job whose ranks all take the same steps."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS
 from pushreduce.algorithms.base.shares import StepTime
 
 _MIN_CHANGE = 0.25
-"""The share of a step by which its computing and waiting must together differ from what was expected."""
+"""A step counts as changed if its computing and waiting together differ by more than this share of its prediction."""
 _MIN_CHANGED_STEPS = 10
 _FIRST_PATIENCE = 4.0
 """The patience before the first review. See `Reviews`."""
@@ -50,12 +50,12 @@ class Reviews:
         self.tally = Tally()
 
     def expect(self, step: StepTime, measuring_seconds: float, drain_steps: int) -> None:
-        """Starts a new tally, and doubles the patience.
+        """Sets the prediction for the next steps, starts a new tally, and doubles the patience up to its limit.
 
         Args:
             step: the predicted time of a step.
             measuring_seconds: the time that a review needs to measure the link.
-            drain_steps: the time that it needs before that to complete the averages in flight, in steps.
+            drain_steps: the time, in steps, that a review first needs to complete the averages in flight.
         """
         self._expected = step
         self._measuring_seconds = max(measuring_seconds, _MIN_MEASURING_SECONDS)
@@ -64,7 +64,10 @@ class Reviews:
         self.tally = Tally()
 
     def add(self, step: StepTime | None) -> None:
-        """Counts a step. `step` is None if the ranks exchange no times, and the predicted time is then counted."""
+        """Adds a step to the tally, and updates the estimate of a review's duration. It does nothing before `expect`.
+
+        `step` is None if the ranks exchange no times, and the predicted time is then counted.
+        """
         if (expected := self._expected) is None:
             return
         step = step or expected

@@ -12,5 +12,5 @@
 | `agent` | What a host does, from its start to its exit |
 | `under_launcher` | `--ddp` as one rank of another launcher, without an agent |
 
-`integrations/attached` and `integrations/ddp` are the side inside the script.
+The code that runs inside the script's processes is in `integrations/attached` and `integrations/ddp`.
 """

@@ -1,4 +1,9 @@
-"""What `pushreduce run` does on one host: it waits for others, starts the script, and watches its workers."""
+"""The agent, which is the process of `pushreduce run` on one host. It starts the user's script, and watches it.
+
+The hosts that train together are the members of a worker group, on which they agree in a rendezvous. A host's facts
+are the values that must be equal on all members, such as the seed. Its states are the training states that its script
+has saved in order to resume. If a partition splits the job, `quorum` decides which side may upload the model.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +45,8 @@ _SECONDS_TO_RECONNECT = 8.0
 _OUTAGE_SECONDS_IF_RESUMABLE = 10
 """The default time for which the network waits for a silent host, if the script can resume.
 
-It is short, because a host without power looks like an outage. The others go on without that host, and take it in again
-if it answers.
+It is short, because a host that has lost power cannot be told from a link that is briefly down. The others go on
+without that host, and take it in again if it answers.
 """
 _SECONDS_TO_TELL_OTHERS = 5.0
 """The longest time for which a failed agent stays, so that the others can read its error."""
@@ -155,19 +160,20 @@ class Agent:
         self._missing_voters: list[quorum.Voter] = []
         """The absent hosts because of which the worker group must not upload."""
         self._last_line = ""
-        self._warning_of_options = ""
+        self._last_options_warning = ""
 
     def run(self) -> int:
         """Starts the script as often as the job needs, and returns the exit code."""
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) != signal.SIG_IGN:
-                signal.signal(number, lambda number, _: self._signals.append(number))
+        for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            # A signal that is ignored already, as under nohup, stays ignored.
+            if signal.getsignal(signal_number) != signal.SIG_IGN:
+                signal.signal(signal_number, lambda received, _: self._signals.append(received))
         self._network.patience_seconds = outage.given_seconds() or _OUTAGE_SECONDS_IF_RESUMABLE
         self._network.start({}, HostStatus, lambda: None)
-        with closing(self._network), tempfile.TemporaryDirectory(prefix="pushreduce-") as private:
+        with closing(self._network), tempfile.TemporaryDirectory(prefix="pushreduce-") as socket_folder:
             try:
                 self._await_hosts()
-                while not self._run_script(os.path.join(private, "agent")):
+                while not self._run_script(os.path.join(socket_folder, "agent")):
                     self._leave_if_signalled()
             except _ExitError as error:
                 self._report(error)
@@ -186,7 +192,7 @@ class Agent:
     def _ticks(self, script: Script | None = None) -> Iterator[Statuses]:
         """Yields the other hosts' statuses without end: whenever there is news, and at least every `_POLL_SECONDS`.
 
-        Each tick first updates `script` and the terminal. It raises `_ExitError` if the network refuses to go on.
+        Each tick first updates `script`, the terminal and `_seen`. It raises `_ExitError` if the network gives up.
         """
         network = self._network
         while True:
@@ -212,7 +218,10 @@ class Agent:
     # -- before training -------------------------------------------------------------------------------------------
 
     def _await_hosts(self) -> None:
-        """Waits for enough hosts. The script starts afterwards, because it must know whether it reports."""
+        """Waits until enough hosts can be reached, unless all are being started together.
+
+        The script starts only afterwards, because it must know whether it reports, which depends on the other hosts.
+        """
         network = self._network
         began_at = time.monotonic()
         self._publish(position=self._position())
@@ -227,6 +236,7 @@ class Agent:
             if seconds < _SECONDS_TO_LOOK_AROUND:
                 continue
             self._refuse_finished_job(others)
+            # `difference` describes a host that answers, but is not accepted because it differs from this one.
             is_alone = not (others or network.difference)
             has_left = self._folder.left_note.exists() and not self._terminal.starts_all_hosts
             if is_alone and self._options.min_hosts > 1 and has_left:
@@ -248,9 +258,10 @@ class Agent:
             raise _refusal(reason, ends_job=True)
 
     def _look_for_job_that_was_left(self, seconds: float) -> None:
-        """Says that this host is looking for the job that it left, and raises `_ExitError` if `seconds` is too long.
+        """Tells the user that this host is looking for the job that it left. `seconds` is the time spent so far.
 
-        The others have then probably finished. The note about leaving is removed, so the next start waits as usual.
+        After `_SECONDS_TO_FIND_JOB`, the others have probably finished, so it raises `_ExitError`. It also removes the
+        file that notes this host's leaving, so that the next start waits as usual.
         """
         self._say("looking for the hosts that went on when this one left")
         if seconds > _SECONDS_TO_FIND_JOB:
@@ -282,7 +293,7 @@ class Agent:
         )
 
     def _port_to_open(self) -> str:
-        """Returns the words after "open" in that advice. They name this host's port if it is in the user's list."""
+        """Returns the words that tell the user which port to open. That is this host's if it is in the user's list."""
         network = self._network
         if network.entry:
             return f"port {network.port} here"
@@ -309,7 +320,10 @@ class Agent:
         return all(self._own.precedence < each.precedence for each in others)
 
     def _rendezvous(self, script: Script) -> bool:
-        """Waits until this host is in a worker group. It returns False if the script must start again instead."""
+        """Waits until the script is ready and this host is in a worker group, gives out the ranks, and returns True.
+
+        It returns False if the script must start again, because it has crashed or was told wrongly whether it reports.
+        """
         for others in self._ticks(script):
             self._leave_if_signalled()
             has_begun = rendezvous.has_begun([self._own, *others.values()])
@@ -328,15 +342,15 @@ class Agent:
                 self._publish_ready(ready)
             if not is_newcomer:
                 self._compare_with(others, has_begun=has_begun)
-            wanted = self._proposal(others)
-            if wanted and self._is_first_in(wanted) != self._own.reports:
+            proposed = self._proposal(others)
+            if proposed and self._is_first_in(proposed) != self._own.reports:
                 self._say("the script starts again, because another host reports now")
                 break
-            self._publish(group=wanted)
+            self._publish(group=proposed)
             if group := rendezvous.agreed_group(self._own, others):
                 self._enter_group(script, group)
                 return True
-            if not self._lacks_hosts(others) and not wanted and script.seconds_ready > _SECONDS_TO_EXPLAIN:
+            if not self._lacks_hosts(others) and not proposed and script.seconds_ready > _SECONDS_TO_EXPLAIN:
                 self._say("this host is ready, and waits for the others")
         return False
 
@@ -368,7 +382,7 @@ class Agent:
         self._publish(refusals={**self._own.refusals, other.member.attempt_id: reason})
 
     def _facts(self) -> dict[str, str]:
-        """Returns the agent's share of what must be equal on all hosts: pushreduce's code and `run`'s options."""
+        """Returns the facts that do not come from the script: pushreduce's code and the options of `pushreduce run`."""
         options = self._options
         return {
             job_facts.PUSHREDUCE: host_facts.digest(ascii(sorted(host_facts.code().items())).encode()),
@@ -405,7 +419,10 @@ class Agent:
                 )
 
     def _enter_group(self, script: Script, group: WorkerGroup) -> None:
-        """Completes a rendezvous. The right to upload is settled before the script goes on."""
+        """Enters the phase "training" with an agreed group, and gives the script's processes their ranks.
+
+        Whether the group may upload is settled first, so that a ban is in place before the script goes on.
+        """
         known = [self._network.last_status(name) or status for name, status in self._seen.items()]
         members = rendezvous.statuses_of(group, [self._own, *known])
         self._partners.update(each.identity for each in members)
@@ -421,8 +438,8 @@ class Agent:
             is_apart=bool(self._missing_voters),
         )
         warning = rendezvous.differing_options(members)
-        if warning and warning != self._warning_of_options:
-            self._warning_of_options = warning
+        if warning and warning != self._last_options_warning:
+            self._last_options_warning = warning
             self._say(warning)
         self._assign_ranks(script, group)
         if self._missing_voters:
@@ -439,22 +456,22 @@ class Agent:
         if self._own.resumption == "none":  # A lost host would end the job, so an outage gets more time.
             self._network.patience_seconds = outage.given_seconds() or outage.DEFAULT_SECONDS
         labels = dict(zip((each.name for each in group), rendezvous.labels_of(group), strict=True))
-        workers = [
+        addresses = [
             RankAddress(each.name, each.attempt_id, index)
             for each in group
             for index in range(each.num_ranks)
         ]
-        script.switchboard.workers = workers
+        script.switchboard.workers = addresses
         run_id = " ".join(each.attempt_id for each in group)
-        hosts = [labels[each.host] for each in workers]
-        for rank, worker in enumerate(workers):
-            if worker.host == self._network.name:
-                script.assign(worker.local_rank, RendezvousInfo(run_id, rank, hosts))
+        hosts = [labels[each.host] for each in addresses]
+        for rank, address in enumerate(addresses):
+            if address.host == self._network.name:
+                script.assign(address.local_rank, RendezvousInfo(run_id, rank, hosts))
         line = f"training on {listed(labels.values(), 'and')}"
         if len(group) == 1:
             line += " alone"
-        if len(workers) > len(group):
-            line += f", with {len(workers)} processes"
+        if len(addresses) > len(group):
+            line += f", with {len(addresses)} processes"
         self._say(line)
 
     # -- during training -------------------------------------------------------------------------------------------
@@ -492,18 +509,18 @@ class Agent:
             stop.error = self._error_in_group(own_failure)
             if stop.error is not None:
                 self._publish_failure(stop.error.failed)
-        lost_rank = self._own_crash(script) or self._lost_member(others)
-        if lost_rank or stop.error is not None:
+        line_about_loss = self._own_crash(script) or self._lost_member(others)
+        if line_about_loss or stop.error is not None:
             stop.has_lost_rank = True
         if stop.is_due:
             return
-        stop.reason = self._planned_stop(script, others) or lost_rank
+        stop.reason = self._planned_stop(script, others) or line_about_loss
         if stop.reason:
             self._publish(phase="stopping")
             self._say(stop.reason)
 
     def _count_lost_members(self) -> None:
-        """Notes a failure for each member that has disappeared without announcing it."""
+        """Notes a failure for each member that has disappeared without announcing it, unless most members are gone."""
         gone = list(filter(self._is_gone, self._own.group))
         # If most members are gone, it is probably this host's own link that has failed.
         if 2 * len(gone) > len(self._own.group):
@@ -513,15 +530,15 @@ class Agent:
                 status = self._seen[member.name]
                 self._failures[status.identity].append(time.monotonic())
 
-    def _error_in_group(self, own: Failed | None) -> _ExitError | None:
-        """Returns the error for this host's failure `own`, or else for another member's, or None if none has failed."""
-        if own is not None:
-            return _ExitError(own, ends_job=True)
+    def _error_in_group(self, own_failure: Failed | None) -> _ExitError | None:
+        """Returns the error for this host's failure, or else for another member's, or None if none has failed."""
+        if own_failure is not None:
+            return _ExitError(own_failure, ends_job=True)
         members = (self._seen[each.name] for each in self._own.group if each.name in self._seen)
         return next((_failure_of(each) for each in members if each.phase == "failed"), None)
 
     def _is_gone(self, member: GroupMember) -> bool:
-        """Returns whether a member is out of reach for good. A closed connection gets time to be made again."""
+        """Returns whether a member is out of reach for good. After a closed connection, it gets time to reconnect."""
         if member == self._own.member or member.name in self._network.statuses():
             return False
         seen_at = self._seen_at.get(member.name, 0.0)
@@ -650,7 +667,8 @@ class Agent:
             if self._signals or all(each.group != group for each in rendezvous.active(others.values())):
                 break
         members = rendezvous.statuses_of(group, [self._own, *self._seen.values()])
-        # A script that only uploads has no other copy of its model, and the members may share one folder.
+        # After a banned upload, the states may be the only copy of the model. That holds for any member's upload,
+        # because the members may share one folder.
         if not any(each.lacks_upload for each in members):
             self._folder.remove_states()
         # An absent host may still have a state, from which it must not resume the finished job unnoticed.
@@ -658,7 +676,7 @@ class Agent:
             self._folder.add_note(self._folder.finished_note)
 
     def _finished_apart(self, *, lacks_upload: bool) -> str:
-        """Returns the last line of a group that was not allowed to upload, with advice if an upload was left out."""
+        """Returns the final message of a group that must not upload, with advice if an upload was left out."""
         line = f"finished apart from {self._absent_hosts()}, where the job may have gone on too"
         if not lacks_upload:
             return line
@@ -673,7 +691,10 @@ class Agent:
         self._publish(phase="failed", error=text, exit_code=failed.exit_code)
 
     def _report(self, error: _ExitError) -> None:
-        """Shows why this host ends, and tells the others either that it leaves or that the job has failed."""
+        """Shows why this host ends, and tells the others either that it leaves or that the job has failed.
+
+        A host that leaves a running job notes that in a file. After a failure, it waits briefly for the others to end.
+        """
         if isinstance(error, _SignalledError):
             self._terminal.show_stop(error.failed.message)
         else:

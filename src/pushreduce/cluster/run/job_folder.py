@@ -1,4 +1,4 @@
-"""What a command leaves in `.pushreduce/`: a folder with its states, and notes on how this host's part has ended."""
+"""What a command of `pushreduce run` leaves in `.pushreduce/`: the training states from which it resumes, and notes."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from pathlib import Path
 class JobFolder:
     """The folder with a command's saved states, and the notes beside it.
 
-    A note is an empty file that tells the next start how this one has ended. The job works without notes, so a failure
-    to write one, as on a read-only disk, is ignored.
+    A note is an empty file that tells the command's next start how the last one has ended. The job works without notes,
+    so a failure to write one, as on a read-only disk, is ignored.
     """
 
     def __init__(self, path: Path) -> None:
@@ -38,6 +38,6 @@ class JobFolder:
 
     def remove_states(self) -> None:
         """Deletes the folder, and `.pushreduce/` too if that is then empty."""
-        shutil.rmtree(self.path, ignore_errors=True)  # Hosts may share it.
+        shutil.rmtree(self.path, ignore_errors=True)  # A host that shares it may be deleting it too.
         with suppress(OSError):  # Other commands may have their folders there.
             self.path.parent.rmdir()

@@ -42,7 +42,7 @@ class Options:
     hosts: str | Place
     """The user's list of hosts, or this host's place in the job if a launcher knows the network."""
     words: Sequence[str]
-    """The command of one rank."""
+    """The command that starts one process of the script, split into words."""
     arguments: Sequence[str]
     """The script's own arguments, which are the end of `words`."""
     typed: str
@@ -72,7 +72,7 @@ class Options:
         Its name is a digest of the command, the seed and the configuration files, so that a job with other options does
         not resume from these states.
         """
-        contents = [content for _, content in self._files_of_options]
+        contents = [content for _, content in self._config_files]
         return Path(".pushreduce", digest(ascii([self.words, self.seed, contents]).encode())).absolute()
 
     @property
@@ -83,22 +83,22 @@ class Options:
 
     @property
     def command_facts(self) -> dict[str, str]:
-        """The inputs to the name of `folder` that `command_id` leaves out, by the words that name them in a message."""
-        files = {f"the file {name}": digest(content) for name, content in self._files_of_options}
+        """The values that affect the name of `folder` but not `command_id`. Each key names its value in messages."""
+        files = {f"the file {name}": digest(content) for name, content in self._config_files}
         return {**files, "the path of the program": ascii(self.words[0]), job_facts.SEED: str(self.seed)}
 
     @property
     def of_script(self) -> dict[str, str]:
         """A digest of the value of each of the script's options, and of each configuration file."""
         values = _values_by_option(self.arguments)
-        for name, content in self._files_of_options:
+        for name, content in self._config_files:
             values[f"the content of {os.path.basename(name)}"] = [ascii(content.splitlines())]
         # A weak password could be guessed from its digest.
         compared = (name for name in values if "password" not in name.lower())
         return {name: digest(ascii(values[name]).encode()) for name in compared}
 
     @cached_property
-    def _files_of_options(self) -> list[tuple[str, bytes]]:
+    def _config_files(self) -> list[tuple[str, bytes]]:
         """The name and the content of each configuration file in the command, as it was at the start."""
         names = (each.split("=")[-1] for each in self.words)  # A word may be `--config=a.yaml`.
         files = [Path(each) for each in names if each.endswith(_CONFIG_SUFFIXES) and os.path.isfile(each)]
@@ -143,7 +143,10 @@ def is_launcher(program: str) -> bool:
 
 
 def command_of(words: Sequence[str]) -> list[str]:
-    """Returns the command that runs a file or an installed program, or raises UsageError."""
+    """Returns the command that runs a file or an installed program, with an interpreter in front if it needs one.
+
+    It raises UsageError if the program is a launcher such as torchrun, or cannot be found.
+    """
     name, *arguments = words
     if is_launcher(name):
         raise UsageError(
@@ -153,7 +156,7 @@ def command_of(words: Sequence[str]) -> list[str]:
     is_python = name.endswith(".py")
     if os.path.isfile(name) and (is_python or not os.access(name, os.X_OK)):
         return ["bash" if name.endswith(".sh") else sys.executable, name, *arguments]
-    # The environment need not be activated.
+    # Python's own folder of programs comes first, so that its virtual environment need not be activated.
     folders = os.pathsep.join([sysconfig.get_path("scripts"), *os.get_exec_path(), os.curdir])
     if (program := shutil.which(name, path=folders)) is None:
         kind = "no such file" if is_python else "no such file or command"

@@ -1,8 +1,10 @@
-"""Decides which worker group may upload. A host cannot tell a dead host from one that trains on behind a partition.
+"""Decides which worker group, a set of hosts that train together, may upload the job's results, such as its model.
+
+A host cannot tell a dead host from one that trains on behind a network partition, so two groups may exist at once.
 
 The voters are the hosts of the last group that could upload. A new group may upload if it has more than half of them,
-or exactly half including the first. Voters that have announced their leaving do not count. Two sides of a partition
-cannot both meet that condition.
+or exactly half including the first voter. Voters that have announced their leaving do not count. Two sides of a
+partition cannot both meet that condition.
 
 For example, if the voters A, B, C and D split into A, B and C, D, only the side of A may upload. If they split into A
 and B, C, D, only the three may.
@@ -21,7 +23,7 @@ class Voter(Struct, frozen=True, array_like=True):
     """One host of a worker group."""
 
     name: Name
-    """The network's name for the host's agent."""
+    """The network's name for the host's agent, which is its process of `pushreduce run`."""
     identity: Name
     """A name that stays the same if the host's command is started again."""
     label: Label
@@ -44,7 +46,8 @@ def missing_voters(electorate: Electorate, group: Sequence[Voter], leavers: Coll
     voters = [each for each in electorate.voters if each.name not in leavers]
     names = {each.name for each in group}
     absent = [each for each in voters if each.name not in names]
-    # A host that has been started again has forgotten its votes, so it counts only if no voter is elsewhere.
+    # A voter whose command was started again has a new name, and has forgotten the groups that it was in. It therefore
+    # counts as present only if all absent voters are back in this way.
     restarted = {each.identity for each in group} - {each.identity for each in voters if each.name in names}
     if all(each.identity in restarted for each in absent):
         return []

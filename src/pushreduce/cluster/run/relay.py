@@ -1,8 +1,8 @@
 """Copies a script's output to the terminal or pipe of `pushreduce run`, and discards it once that has been closed.
 
-A write to a closed output would raise in the script, whoever makes it, and end it before it has saved. The copying is
-a process of its own, because the script also saves after its agent has been killed. That process runs this file, which
-therefore imports only the standard library.
+Otherwise, any write to a closed output would raise an error in the script, and end it before it has saved its state.
+The copying is done by a separate process, the relay, because the script also saves after `pushreduce run` has been
+killed. The relay runs this file, which therefore imports only the standard library.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _STDERR = 2
 _CHUNK_BYTES = 1 << 16
 _WINDOW_SIZE_BYTES = 8
 _SECONDS_TO_DRAIN = 1.0
-"""The longest wait for a relay to end. It may live on, for a child of the script that is still uploading."""
+"""The longest wait for a relay to end. It lives on while a child of the script runs, as to upload the model."""
 
 
 class Outputs:
@@ -33,13 +33,13 @@ class Outputs:
     def __init__(self) -> None:
         self._relays: list[subprocess.Popen[bytes]] = []
         # Python has no stream for an output that was closed from the start.
-        self.stdout = self._in_front_of(_STDOUT) if sys.stdout else os.open(os.devnull, os.O_WRONLY)
+        self.stdout = self._open_output(_STDOUT) if sys.stdout else os.open(os.devnull, os.O_WRONLY)
         if sys.stdout and os.path.sameopenfile(_STDOUT, _STDERR):  # Two relays would mix up the lines' order.
             self.stderr = os.dup(self.stdout)
         else:
-            self.stderr = self._in_front_of(_STDERR)
+            self.stderr = self._open_output(_STDERR)
 
-    def _in_front_of(self, target: int) -> int:
+    def _open_output(self, target: int) -> int:
         """Returns a new descriptor whose output reaches `target`, through a relay unless that is a regular file.
 
         If `target` is a terminal, the descriptor is one too, so that the script still draws its progress bars.
@@ -47,24 +47,24 @@ class Outputs:
         if stat.S_ISREG(os.fstat(target).st_mode):
             return os.dup(target)
         if os.isatty(target):
-            source, entry = os.openpty()
-            tty.setraw(entry)  # The real terminal converts the line ends.
-            _copy_window_size(target, source)
+            read_end, write_end = os.openpty()
+            tty.setraw(write_end)  # The real terminal converts the line ends.
+            _copy_window_size(target, read_end)
         else:
-            source, entry = os.pipe()
+            read_end, write_end = os.pipe()
         relay = subprocess.Popen(
             [sys.executable, "-I", "-S", __file__],
-            stdin=source,
+            stdin=read_end,
             stdout=target,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )
         self._relays.append(relay)
-        os.close(source)
-        return entry
+        os.close(read_end)
+        return write_end
 
     def close(self) -> None:
-        """Lets the script's last lines through. Call it after the script has ended."""
+        """Closes the descriptors, and waits briefly for the relays to copy the last lines of the ended script."""
         os.close(self.stdout)
         os.close(self.stderr)
         for relay in self._relays:
@@ -91,7 +91,7 @@ def _write(data: bytes) -> None:
 
 def _relay() -> None:
     """Copies the standard input to the standard output until the input ends. This is the relay's main function."""
-    # A machine's shutdown signals every process, and the script saves then.
+    # A machine's shutdown signals every process, and the relay must keep running while the script then saves.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     with suppress(OSError):  # A terminal reports the end of its input as an error.

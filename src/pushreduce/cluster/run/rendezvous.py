@@ -1,8 +1,9 @@
 """The rules of the rendezvous, in which hosts form a worker group. They are functions of the hosts' statuses.
 
-The terms are torchelastic's, but there is no store, because any host may be lost. A host whose script is ready
-proposes a group, and trains once all members propose the same, or one already trains with it. A group stands until one
-member is lost or stops. Its other members then stop too, and start their scripts again for the next round.
+The terms are torchelastic's, but there is no store, because any host may be lost. Instead, each host's agent, its
+process of `pushreduce run`, publishes a `HostStatus`. A host whose script is ready proposes a group. It trains once all
+members propose that group, or once a member already trains in it. A group stands until one member is lost or stops. Its
+other members then stop too, and start their scripts again for the next round, which means the next rendezvous.
 """
 
 from __future__ import annotations
@@ -72,11 +73,11 @@ class HostStatus(Struct, frozen=True):
     num_rounds: Count = 0
     """The number of rendezvous that the host has completed. If there are none, it is a newcomer."""
     reports: bool = False
-    """Whether the host's script has been started as the one that reports and uploads."""
+    """Whether the host's script has been started as the one that reports, which logs to W&B and uploads the model."""
     is_leaving: bool = False
     """Whether the host has said that it will not take part in another round, as after a signal."""
     facts: dict[str, str] = {}
-    """The values that must be the same on all hosts, by the words that name them in a message. See `job_facts`."""
+    """The values that must be the same on all hosts. Each key names its value in messages. See `job_facts`."""
     options: dict[str, str] = {}
     """A digest of the value of each option of the script. A difference between hosts only causes a warning."""
     resumption: Resumption = "none"
@@ -90,9 +91,9 @@ class HostStatus(Struct, frozen=True):
     is_apart: bool = False
     """Whether the host's group must not upload, because other hosts may be training without it."""
     lacks_upload: bool = False
-    """Whether the host has finished, and has left out an upload because it was apart."""
+    """Whether the host has finished, and has left out an upload because of `is_apart`."""
     state_folder: str = ""
-    """The folder in which the host has found states of its command at its start, if any."""
+    """The folder in which the host has found saved training states of its command at its start, if any."""
     finished_note: str = ""
     """The file which says that the host has finished the command's job without some other host, if it exists."""
     error: str = ""
@@ -124,7 +125,8 @@ def proposal(own: HostStatus, others: Collection[HostStatus], min_hosts: int) ->
     """Returns the worker group that a ready host proposes, or () while it has to wait.
 
     The first round needs all active hosts, and at least `min_hosts`. A later round needs those that have trained, and
-    takes in ready newcomers too if the script can hand over its state. All members must have the same facts.
+    takes in ready newcomers too if the script can save its state on demand for them.
+    All members must have the same facts.
     """
     hosts = active([own, *others])
     is_first_round = not has_begun(hosts)
@@ -163,8 +165,9 @@ def statuses_of(group: WorkerGroup, known: Collection[HostStatus]) -> list[HostS
 def election(group: WorkerGroup, known: Collection[HostStatus]) -> tuple[Electorate, list[Voter]]:
     """Decides by the rule in `quorum` whether a new group may upload.
 
-    If it may, the result is the group as the new electorate, and an empty list. Otherwise, it is the previous
-    electorate, and the voters that the group lacks. If a member has already found that it may, that result is adopted.
+    If the group may upload, it becomes the new electorate, and is returned with an empty list. Otherwise, the result is
+    the previous electorate, and the voters that the group lacks. If a member already trains in the group with the right
+    to upload, that member's electorate is adopted.
 
     Args:
         known: the last status of every host that this one has seen, including its own.
@@ -254,7 +257,7 @@ def obstacle(
 
 
 def wants_to_join(other: HostStatus, group: WorkerGroup) -> bool:
-    """Returns whether a host waits to join `group`, or leads another that has trained apart during an outage."""
+    """Returns whether a host waits to join `group`, or is first in a separate group, as forms during an outage."""
     if other.phase in ("training", "stopping"):
         are_apart = {each.name for each in group}.isdisjoint(each.name for each in other.group)
         leads_its_group = bool(other.group) and other.group[0] == other.member
@@ -265,11 +268,11 @@ def wants_to_join(other: HostStatus, group: WorkerGroup) -> bool:
 def has_to_leave(own: HostStatus, other: HostStatus) -> bool:
     """Returns whether this host's group must give way to that of `other`, after each has refused to merge.
 
-    The group that may upload goes on. If that does not decide it, the larger one does, and then `precedence` decides.
+    The group that may upload goes on. If both or neither may, the larger group goes on, and `precedence` breaks a tie.
     """
     is_mutual = own.member.attempt_id in other.refusals and other.member.attempt_id in own.refusals
-    first = min(own, other, key=lambda each: (each.is_apart, -len(each.group), each.precedence))
-    return is_mutual and first is other
+    winner = min(own, other, key=lambda each: (each.is_apart, -len(each.group), each.precedence))
+    return is_mutual and winner is other
 
 
 def labels_of(members: Sequence[GroupMember]) -> list[str]:

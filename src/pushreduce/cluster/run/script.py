@@ -1,4 +1,9 @@
-"""One start of the script on this host, with a process for each GPU."""
+"""One start of the user's script on this host, with a process for each GPU.
+
+The agent is the process of `pushreduce run` on this host. It starts the script's processes, and exchanges messages with
+them through a local socket. In the rendezvous, the agents agree on the hosts that train together, and so on the ranks.
+A process that "reports" is one that may log to W&B and upload the model.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +53,7 @@ _LAUNCHER_VARIABLES = (
     "PMI_SIZE",
     "OMPI_COMM_WORLD_SIZE",
 )
-"""The variables that the script does not inherit. If a platform has set them, it would expect other processes."""
+"""The variables that the script does not inherit, because they would make it expect a launcher's other processes."""
 _SECONDS_FOR_LAST_WORDS = 0.2
 """The time that a process's last message is given to arrive after the process has exited."""
 _SECOND_PROCESS = (
@@ -99,16 +104,18 @@ class _Rank:
 class Script:
     """The processes of one start of the script on this host.
 
-    A script for one GPU starts at once, and waits for the rendezvous when it begins to train. One for DDP reads its
-    rank in its first lines, and so starts only when `assign` gives it that.
+    A script for one GPU starts at once, and waits for the rendezvous when it begins to train. A script for DDP needs
+    its rank in its first lines, so its processes start only in `assign`.
 
     The agent calls `update` regularly, and reads the properties. Once the script is `ready` and the hosts have formed a
-    group, it calls `assign` for each process. It calls `close` after any of these outcomes:
+    group, it calls `assign` for each process. These properties tell the agent how the script has ended:
 
     - `has_finished`: all processes have exited with code 0.
     - `failure`: the script has an error, which another start would only repeat.
     - `has_crashed`: a process has been killed, so another start may succeed.
     - `has_stopped`: the processes have saved what they can after `interrupt`.
+
+    The agent always calls `close` at the end, even if an error or a signal makes it give up while the script runs.
     """
 
     def __init__(self, options: Options, network: EncryptedNetwork, socket: str, *, reports: bool) -> None:
@@ -135,15 +142,21 @@ class Script:
                 self._start(variables)
 
     def assign(self, local_rank: int, info: RendezvousInfo) -> None:
-        """Gives a process its rank. Call it for the local ranks in their order."""
+        """Sends a process its rank, and under DDP also starts that process.
+
+        Call it for the local ranks in ascending order, because the processes are listed in the order of their starts.
+        """
         self.switchboard.tell(local_rank, info)
         if self._options.is_ddp:
             self._start(_for_ddp(self._options, self._socket, RankPosition.among(info.hosts, info.rank)))
 
     def _start(self, variables: dict[str, str]) -> None:
-        """Starts the next local rank. Only the first gets the standard input and, except under DDP, the output."""
+        """Starts the process of the next local rank, with `variables` as its environment.
+
+        Only the first process gets the standard input. The others' standard output is discarded, except under DDP.
+        """
         is_first = not self._ranks
-        # In a session of its own, it does not get a Ctrl-C before it has saved its state.
+        # A new session keeps the terminal's Ctrl-C from the process, so that the agent can let it save first.
         process = subprocess.Popen(
             self._options.words,
             env=variables,
@@ -197,11 +210,11 @@ class Script:
 
     @property
     def utilisation(self) -> Utilisation | None:
-        """The host's share of the batch and its ranks' mean waiting, once all have reported theirs."""
-        told = [each.utilisation for each in self._ranks if each.utilisation is not None]
-        if not told or len(told) < len(self._ranks):
+        """The host's share of the batch and its ranks' mean share of time spent waiting, once all have sent theirs."""
+        sent = [each.utilisation for each in self._ranks if each.utilisation is not None]
+        if not sent or len(sent) < len(self._ranks):
             return None
-        return Utilisation(sum(each.batch_share for each in told), fmean(each.waiting_share for each in told))
+        return Utilisation(sum(each.batch_share for each in sent), fmean(each.waiting_share for each in sent))
 
     @property
     def seconds_ready(self) -> float:
@@ -210,7 +223,10 @@ class Script:
 
     @property
     def failure(self) -> Failed | None:
-        """An error of the script, which another start would only repeat."""
+        """An error of the script that another start would only repeat, or None.
+
+        It is `reported_failure`, a non-zero exit code that is no crash, or the end of a process that never connected.
+        """
         if self.reported_failure is not None:
             return self.reported_failure
         for rank in self._ranks:
@@ -257,10 +273,13 @@ class Script:
     def close(self) -> None:
         """Kills the processes with their children, and closes the socket and the outputs.
 
-        The children of a process that has exited with code 0 are spared, because they may still be uploading.
+        The children of a process that has exited with code 0 are spared, because they may still be uploading the
+        script's results, such as its model.
         """
         for rank in self._ranks:
-            if rank.process.poll() != 0:
+            exit_code = rank.process.poll()
+            is_running = exit_code is None
+            if is_running or exit_code != 0:
                 with suppress(ProcessLookupError):
                     os.killpg(rank.process.pid, signal.SIGKILL)
                 rank.process.wait()
@@ -282,7 +301,7 @@ def _for_one_gpu(options: Options, socket: str, local_rank: int, *, reports: boo
 
 
 def _for_ddp(options: Options, socket: str, position: RankPosition) -> dict[str, str]:
-    """Returns the variables of a process that sees all of its host's GPUs, and decides itself whether it reports."""
+    """Returns the environment of a process that sees all of its host's GPUs, and decides itself whether it reports."""
     request = RankRequest(options.algorithm or AUTO, options.settings, position.rank, position.size)
     common = _common_variables(options, socket, position.local_rank, gpu="", reports=True)
     return common | position.variables() | request.variables()
@@ -293,8 +312,8 @@ def _common_variables(
 ) -> dict[str, str]:
     """Returns the environment that both kinds of script need.
 
-    It is the agent's own, without the job's secret and any launcher's variables. It adds the process's
-    `RankEnvironment`, and the start-up folder through which Python loads pushreduce into the script.
+    The result is the agent's environment, without the job's secret and any launcher's variables. It also holds the
+    process's `RankEnvironment`, and the start-up folder through which Python loads pushreduce into the script.
     """
     assignment = RankEnvironment(
         socket,

@@ -1,4 +1,4 @@
-"""Shows an agent's messages to the user."""
+"""Shows the user the messages of an agent, which is the process of `pushreduce run` on one host."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Terminal:
     is_joint_start = False
     """Whether all hosts are being started together, and wait for each other.
 
-    The first host in the list is then known to be the one that reports, so the scripts can start at once.
+    The first host in the user's list is then known to be the one that logs and uploads, so scripts can start at once.
     """
 
     def say(self, line: str) -> None:
@@ -51,7 +51,7 @@ def printable(text: str) -> str:
 
 def _print(text: str) -> None:
     """Prints a line if the terminal is still open."""
-    # Python's own stream would keep what it cannot write, and change the exit code because of that.
+    # `sys.stderr` would buffer what it cannot write, and its failed flush at exit would change Python's exit code.
     with (
         suppress(OSError),
         open(sys.stderr.fileno(), "w", errors="backslashreplace", closefd=False) as stream,

@@ -1,4 +1,4 @@
-"""`pushreduce run --ddp` as one rank of horovodrun, mpirun, srun or torchrun. It needs no agent."""
+"""`pushreduce run --ddp` as one rank of horovodrun, mpirun, srun or torchrun, which has started all processes."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def become_script(words: Sequence[str], algorithm: str, settings: dict[str, Any]
     """Replaces this process by the script, which thereby inherits the connection to the launcher.
 
     The script gets the variables that torchrun would set, whichever launcher has started it. A MASTER_ADDR or
-    MASTER_PORT that is already set is kept.
+    MASTER_PORT that is already set is kept. `words` is the script's command, and `settings` are the algorithm's.
     """
     job = launch.this_launch()
     variables = with_startup_folder(os.environ)
     given = {name: variables[name] for name in _ADDRESS_VARIABLES if name in variables}
     placeholders = tuple(name for name in _ADDRESS_VARIABLES if name not in given)
     variables.update(RankRequest(algorithm, settings, job.rank, job.num_ranks, placeholders).variables())
-    if job.variable != launch.SIZE_OF_TORCHRUN:
+    if job.variable != launch.SIZE_OF_TORCHRUN:  # Torchrun has set its variables itself.
         variables.update(position_in(job, os.environ).variables() | given)
     if job.num_local_ranks > 1:
         variables.setdefault("OMP_NUM_THREADS", "1")
@@ -44,14 +44,14 @@ def position_in(job: launch.Launch, environment: Mapping[str, str]) -> RankPosit
     MPI does not number the hosts, so all are taken to have as many ranks as this one. For example, with 4 ranks on this
     host, rank 6 of 8 is on host 1 of 2. Its local rank is 2, unless the launcher names another.
     """
-    given = (environment[name] for name in _LOCAL_RANK_VARIABLES if name in environment)
+    given_local_ranks = (environment[name] for name in _LOCAL_RANK_VARIABLES if name in environment)
     local_size = job.num_local_ranks
     if not job.has_local_size:
         local_size = math.ceil(job.num_ranks / int(environment.get("SLURM_STEP_NUM_NODES", 1)))
     return RankPosition(
         rank=job.rank,
         size=job.num_ranks,
-        local_rank=int(next(given, job.rank % local_size)),
+        local_rank=int(next(given_local_ranks, job.rank % local_size)),
         local_size=local_size,
         group_rank=job.rank // local_size,
         num_groups=math.ceil(job.num_ranks / local_size),
