@@ -1,7 +1,7 @@
 """Adapters that connect other libraries to the engine. `pushreduce train` does not depend on them.
 
 - `lightning`, `transformers` and `accelerate` adapt those libraries.
-- `attached` and `ddp` are what `pushreduce run` does inside a script for one GPU, and inside one for torchrun.
+- `attached` adapts a script for one GPU to `pushreduce run`, and `ddp` does that for a script written for torchrun.
 - `transformers_trainer` holds the changes to a Transformers `Trainer` that `transformers` and `attached` share.
 - `cutting` cuts a micro-batch into pieces, so that several ranks can compute it.
 - `meetings` lets the trainers of all ranks evaluate, save and stop together.

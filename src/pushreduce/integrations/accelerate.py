@@ -3,6 +3,9 @@
 Accelerate runs its usual multi-process code on the process group of `pushreduce.init()`. Scripts need not import this
 module, because `engine/trainers.py` loads it.
 
+If the ranks *divide* each batch, each computes a *part* of one machine's batch, in proportion to its speed. The script
+then takes its batches from a *prepared loader*, which `optimizer.prepare` returns.
+
 Importing this module replaces the functions of Accelerate that are listed at its end. Each replacement receives the
 replaced function as `original`, followed by the arguments of the call.
 """
@@ -65,19 +68,19 @@ def check_accelerator(accelerator: Any, num_ranks: int) -> None:
 
 @contextmanager
 def hide_other_ranks() -> Iterator[None]:
-    """Hides the other ranks from Accelerate, and drops the Trainer's warning that it does not use them."""
+    """Returns a context in which Accelerate sees one process, and Transformers does not warn of the unused ranks."""
 
     def is_wanted(record: logging.LogRecord) -> bool:
         return "process group is initialized, but" not in record.getMessage()
 
     logger = logging.getLogger("transformers.training_args")
-    kept = {name: os.environ.pop(name) for name in _LAUNCHER_VARIABLES if name in os.environ}
+    removed = {name: os.environ.pop(name) for name in _LAUNCHER_VARIABLES if name in os.environ}
     logger.addFilter(is_wanted)
     try:
         yield
     finally:
         logger.removeFilter(is_wanted)
-        os.environ.update(kept)
+        os.environ.update(removed)
 
 
 def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
@@ -118,7 +121,11 @@ def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: A
 
 
 def _follow_divided_batches(accelerator: Any, optimizer: DistributedOptimizer) -> None:
-    """Makes the accelerator take the steps of one machine if the ranks divide each batch."""
+    """Makes the accelerator's schedulers advance once per step, as on one machine, if the ranks divide each batch.
+
+    Raises UsageError if the batches come from a prepared loader, but `optimizer` was created after Accelerate had
+    wrapped the model or the plain optimizer.
+    """
     if not optimizer.batches.are_divided:
         return
     for scheduler in accelerator._schedulers:
@@ -141,7 +148,7 @@ def _was_made_late(optimizer: DistributedOptimizer, accelerator: Any) -> bool:
 def _prepare_one(
     original: Callable[..., Any], self: Any, item: Any, first_pass: bool = False, device_placement: Any = None
 ) -> Any:
-    """Makes Accelerate recognise a prepared loader, which is not a `DataLoader`."""
+    """Replaces `Accelerator._prepare_one`, which would overlook a prepared loader because it is not a `DataLoader`."""
     if isinstance(item, PreparedLoader):
         return self.prepare_data_loader(item, device_placement)
     return original(self, item, first_pass, device_placement)
@@ -175,8 +182,8 @@ def _prepare_loader(
 ) -> Any:
     """Replaces `Accelerator.prepare_data_loader`, so that Accelerate never shards data that is divided already.
 
-    A loader from `optimizer.prepare` becomes an `AcceleratedLoader`, and one whose sampler divides the data is refused.
-    Any other loader is left to Accelerate.
+    A prepared loader becomes an `AcceleratedLoader`. A loader with a `DividedBatchSampler` is refused, and so is one
+    with a `SharedBatchSampler` if Accelerate sees several processes. Any other loader is left to Accelerate.
     """
     if isinstance(data_loader, PreparedLoader):
         data_loader = AcceleratedLoader(data_loader, self, device_placement)
@@ -195,9 +202,10 @@ def _prepare_loader(
 
 
 def _check_in_backward(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
-    """Replaces `Accelerator.backward`, to check the accelerator against the open `DistributedOptimizer`s.
+    """Replaces `Accelerator.backward`, to check and adapt the accelerator for the open `DistributedOptimizer`s.
 
-    This covers an optimizer that the script wraps after `prepare()`, which the accelerator therefore never sees.
+    This covers an optimizer that the script wraps after `prepare()`, which the accelerator therefore never sees. An
+    accelerator is matched to an optimizer by its models, and one without a prepared model is matched to all of them.
     """
     for optimizer in _open_optimizers():
         refuse_in_trainer(optimizer.state_keeper.worker)
@@ -214,7 +222,11 @@ def _clip_with_torch(
     max_norm: float,
     norm_type: Any = 2,
 ) -> Any:
-    """Makes Accelerate clip with torch's function, which `clipping.py` intercepts to clip the mean gradient later."""
+    """Replaces `Accelerator.clip_grad_norm_`, to clip with torch's function if a `DistributedOptimizer` trains a model.
+
+    `engine/guards/clipping.py` intercepts that function, so that the mean gradient can be clipped later. A call with an
+    infinite `max_norm` clips nothing, and is left to Accelerate.
+    """
     if math.isfinite(max_norm) and any(_trains_a_model_of(each, self) for each in _open_optimizers()):
         self.unscale_gradients()
         return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
@@ -222,21 +234,30 @@ def _clip_with_torch(
 
 
 def _stay_alone_if_told(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
-    """Keeps Accelerate on one process if the script has removed MPI's variables, although `init()` sets torchrun's."""
+    """Replaces `PartialState._prepare_backend`, so that a script can hide the other ranks by removing MPI's variables.
+
+    Accelerate would still find the ranks through torchrun's variables, which `pushreduce.init()` sets.
+    """
+    # `LAUNCHER_SIZES` names those of MPI's variables for the number of ranks that this process had at first.
     if trainers.LAUNCHER_SIZES and trainers.LAUNCHER_SIZES.isdisjoint(os.environ):
         return None, DistributedType.NO
     return original(self, *arguments, **keywords)
 
 
 def _count_local_processes(original: Callable[..., None], self: Any) -> None:
-    """Gives a host one local main process under `pushreduce run`, where `LOCAL_RANK` is the index of a GPU."""
+    """Replaces `PartialState.set_device`, to set `local_process_index` to this rank's index on its host afterwards.
+
+    Accelerate reads that index from `LOCAL_RANK`, which is the index of a GPU under `pushreduce run` (`has_agent`).
+    With the correction, each host has exactly one local main process.
+    """
     original(self)
     if has_agent() and process.is_initialised() and self.num_processes > 1:
         self.local_process_index = process.local_rank()
 
 
 def _wrap_on_own_gpu(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
-    """Gives DDP the index of the GPU. Accelerate passes that of the process, which may see only one GPU."""
+    """Replaces `Accelerator.prepare_model`, so that DDP gets the index of this rank's GPU as its device."""
+    # Accelerate would pass `local_process_index`, which may be wrong if the process sees only one GPU.
     if self.device.type != "cuda" or self.device.index is None:
         return original(self, *arguments, **keywords)
     with overriding(self.state, local_process_index=self.device.index):
@@ -252,8 +273,8 @@ def _open_optimizers() -> list[DistributedOptimizer]:
 
 def _trains_a_model_of(optimizer: DistributedOptimizer, accelerator: Any) -> bool:
     """Returns whether the optimizer has a parameter of any model that the accelerator has prepared."""
-    own = set(parameters_of(optimizer))
-    return any(not own.isdisjoint(model.parameters()) for model in accelerator._models)
+    trained = set(parameters_of(optimizer))
+    return any(not trained.isdisjoint(model.parameters()) for model in accelerator._models)
 
 
 patches.install("accelerate.accelerator:Accelerator.prepare", _check_when_preparing)

@@ -22,8 +22,9 @@ from pushreduce.integrations.held_batches import Held, looking_ahead
 class AcceleratedLoader:
     """A loader that yields this rank's part of each batch, and otherwise looks like Accelerate's on one process.
 
-    For example, with 100 batches of 32 rows and one rank three times as fast as the other, the loader has the length
-    100 on both ranks. It yields about 24 rows at a time on the fast one, and 8 on the slow one.
+    A rank's *part* is the rows of a batch that it computes. For example, with 100 batches of 32 rows and one rank three
+    times as fast as the other, the loader has the length 100 on both ranks. It yields about 24 rows at a time on the
+    fast one, and 8 on the slow one.
     """
 
     remainder = 0
@@ -62,7 +63,7 @@ class AcceleratedLoader:
     def __iter__(self) -> Iterator[Any]:
         whole = self._whole
         whole.set_epoch(whole.iteration)
-        whole.gradient_state._add_dataloader(self)
+        whole.gradient_state._add_dataloader(self)  # Accelerate then treats this loader as the active one.
         try:
             for held in self._prepared.iterate(self._skip_and_look_ahead):
                 self._held = held
@@ -87,7 +88,10 @@ class AcceleratedLoader:
         return self._held.is_last
 
     def without_first(self, num_batches: int) -> AcceleratedLoader:
-        """Returns a loader that skips some batches, if possible without loading them."""
+        """Returns a copy of this loader that skips the first `num_batches` batches.
+
+        A stream or a loader with a state (`reads_whole_batches`) loads and discards them. Others do not load them.
+        """
         rest = copy(self)
         rest._whole = skip_first_batches(self._whole, num_batches)
         if reads_whole_batches(self._prepared.original):
@@ -99,24 +103,24 @@ class AcceleratedLoader:
     def gather(self, tensors: Any) -> Any:
         """Concatenates the tensors of all ranks, whose lengths may differ as their parts of the batch do.
 
-        A rank that holds the whole batch has nothing to gather, and keeps its own tensor. The exception is a batch that
-        several ranks repeat: its tensors without an entry for each row, such as the loss, are still gathered.
+        If this rank holds the whole batch, it returns its own tensors. There is one exception. When all ranks compute
+        a batch that is too small to divide, tensors without an entry for each row, such as the loss, are gathered.
         """
         part = self._held.part
         coordinator = self._prepared.loop.worker.coordinator
 
         def gather_one(tensor: torch.Tensor) -> torch.Tensor:
-            own: torch.Tensor = torch.atleast_1d(tensor.detach())
+            local: torch.Tensor = torch.atleast_1d(tensor.detach())
             has_whole_batch = part.num_rows == part.rows_of_batch
             has_entry_per_row = tensor.shape[:1] == (part.num_rows,)
             if has_whole_batch and (part.num_copies == 1 or has_entry_per_row):
-                return own
-            return torch.cat(gather(coordinator, "accelerator.gather()", own))
+                return local
+            return torch.cat(gather(coordinator, "accelerator.gather()", local))
 
         return recursively_apply(gather_one, tensors, error_on_other_type=True)
 
     def state_dict(self) -> Any:
-        """Returns the loader's state after the batch that the script holds, without the one that was loaded ahead."""
+        """Returns the loader's state just after the script's current batch, although the next one is loaded already."""
         if self._held.loader_state is None:
             return self._prepared.state_dict()
         return {**self._held.loader_state, "_iterator_finished": self._held.is_last}
@@ -129,4 +133,5 @@ class AcceleratedLoader:
         return len(self._whole)
 
     def __getattr__(self, name: str) -> Any:
+        # `self._whole` would call this method again while `copy` builds an object that has no attributes yet.
         return getattr(vars(self).get("_whole"), name)

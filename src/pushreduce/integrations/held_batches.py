@@ -1,4 +1,7 @@
-"""Tells a trainer about the batch that it holds, so that the trainer need not read ahead of a prepared loader."""
+"""Attaches facts to each batch of a loader from `optimizer.prepare`, so that a trainer need not read ahead for them.
+
+Such a loader yields only this rank's *part* of each batch, that is, the rows that this rank computes.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Every rank runs its own `Trainer`. The strategy tells Lightning the rank of the process, implements its collective
 calls, and makes it validate and save the consensus model. Without another launcher, Lightning's own starts one rank
 per device. Libraries such as torchmetrics use the process group of `pushreduce.init()`.
+
+The *consensus model* is the one that is the same on all ranks, usually the mean of their models.
 """
 
 from __future__ import annotations
@@ -81,20 +83,24 @@ class _FirstCallback(Callback):
         trainer.strategy.on_validation_start()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        trainer.strategy.leave_consensus()  # Other ranks may have begun another epoch.
+        trainer.strategy.leave_consensus()  # Other ranks may have left it to begin another epoch.
         trainer.strategy.end_training()
 
 
 def _may_read_model_at_end_of_epoch(module: Any) -> bool:
     """Returns whether the module or a callback has an `on_train_epoch_end` hook that may need the consensus model."""
-    known = (_FirstCallback, Checkpoint, EarlyStopping, ProgressBar, Timer)
-    owners = [module, *(each for each in module.trainer.callbacks if not isinstance(each, known))]
+    # These callbacks do not read the weights, except that saving a checkpoint loads the consensus model by itself.
+    exempt = (_FirstCallback, Checkpoint, EarlyStopping, ProgressBar, Timer)
+    owners = [module, *(each for each in module.trainer.callbacks if not isinstance(each, exempt))]
     return any(is_overridden("on_train_epoch_end", each) for each in owners)
 
 
 def _has_launcher() -> bool:
-    """Returns whether a launcher has fixed the number of ranks. A single task of srun may still start more."""
-    if has_agent():
+    """Returns whether a launcher has fixed the number of ranks, so that the trainer must not start any.
+
+    Most launchers fix it even at one rank. A single task of srun, or `WORLD_SIZE=1` without torchrun, does not.
+    """
+    if has_agent():  # The launcher is `pushreduce run`.
         return True
     job = this_launch()
     return job.num_ranks > 1 or is_torchrun() or job.variable not in (None, SIZE_OF_SRUN, SIZE_OF_TORCHRUN)
@@ -155,7 +161,10 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         rank_zero_only.rank = process.rank()  # Loggers read the rank from here.
 
     def _configure_launcher(self) -> None:
-        """Starts the other ranks of this host if no launcher has. The constructor of the trainer calls this."""
+        """Starts the other ranks of this host if no launcher has, and connects all ranks.
+
+        The constructor of the trainer calls this method. If the ranks cannot be started, it warns and goes on alone.
+        """
         num_devices = len(self.parallel_devices or [None])
         if not _has_launcher() and num_devices * self.num_nodes > 1:
             if process.is_initialised() or not hasattr(sys.modules["__main__"], "__file__"):
@@ -165,9 +174,10 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
                     stacklevel=2,
                 )
             else:
-                hosts = LightningEnvironment()
-                _SubprocessScriptLauncher(hosts, num_devices, self.num_nodes).launch(lambda: None)
-                os.environ["RANK"] = str(hosts.node_rank() * num_devices + hosts.local_rank())
+                # The new processes run the script again and also get here, but `launch` starts nothing in them.
+                cluster = LightningEnvironment()
+                _SubprocessScriptLauncher(cluster, num_devices, self.num_nodes).launch(lambda: None)
+                os.environ["RANK"] = str(cluster.node_rank() * num_devices + cluster.local_rank())
                 os.environ["WORLD_SIZE"] = str(num_devices * self.num_nodes)
         self._connect()
 
@@ -224,7 +234,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
             return
         self._running = []
         self.follow_optimizers(trainer)
-        if any(each.batches.is_announced for each in self._running):
+        if any(each.batches.is_announced for each in self._running):  # divide_batches=True
             self._divide_batches(trainer)
         # With a process group, Lightning would broadcast a signal flag before every batch, for which all ranks wait.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
@@ -232,11 +242,13 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
             trainer.callbacks.insert(0, _FirstCallback())
 
     def _divide_batches(self, trainer: Any) -> None:
-        """Makes this fit divide each batch, and connects the training loader if Lightning has created it already."""
+        """Makes this fit divide each batch, and gives the optimizer to the training loader if that exists already."""
         self._divided = DividedFit(trainer, self._gather)
         if (loaded := trainer.fit_loop._combined_loader) is None:
             return
-        if not self._arguments:
+        if (
+            not self._arguments
+        ):  # Then `_distribute_loader` did not know that it must make a `TrainingLoader`.
             raise UsageError(
                 "the training data was loaded before the strategy knew of divide_batches=True: move that to "
                 "PushReduceStrategy, and return the plain optimizer from configure_optimizers"
@@ -271,14 +283,20 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
     # -- collective calls ------------------------------------------------------------------------------------------
 
     def _gather(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any]:
-        """Returns every rank's value. If another rank has finished, stops training and returns only `value`."""
+        """Returns the ranks' values in rank order. The arguments are those of `Meetings.meet`.
+
+        If another rank has finished training, it tells the trainer to stop, and returns `[value]`.
+        """
         values = self._meetings.meet(purpose, value, needs_all=needs_all)
         if values is None:
             self.lightning_module.trainer.should_stop = True
         return [value] if values is None else values
 
     def end_epoch(self) -> None:
-        """Waits for the ranks that have more batches, and gives the hooks that follow the consensus model."""
+        """Waits for the ranks that have more batches, and loads the consensus model if the next hooks may need it.
+
+        If another rank has finished training, it tells the trainer to stop.
+        """
         self._meetings.end_epoch(wants_consensus=_may_read_model_at_end_of_epoch(self.lightning_module))
         if self._meetings.others_ended:
             self.lightning_module.trainer.should_stop = True
@@ -291,7 +309,10 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         return obj if self._meetings.others_ended else values[src]
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        """Reduces a tensor in place, as DDP's strategy does, so that it also keeps its place in the autograd graph."""
+        """Returns the mean, sum, maximum or minimum of a tensor or a number over the ranks.
+
+        As under DDP's strategy, a tensor is also overwritten with the result, and stays in its autograd graph.
+        """
         if _is_subgroup(group):
             return DDPStrategy.reduce(self, tensor, group, reduce_op)
         own = torch.as_tensor(tensor, device=None if isinstance(tensor, torch.Tensor) else self.root_device)
@@ -308,7 +329,9 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
             case "mean" | "avg" | "none":
                 result = (values if values.is_floating_point() else values.double()).mean(0)
                 if own.grad_fn is not None and own.device.type == "cpu":
-                    own.div_(len(values))  # With gloo, Lightning's division is part of the graph.
+                    # With gloo, DDP's strategy sums and then divides in place, which also scales the gradient. This
+                    # division only scales the gradient in the same way, since the values are overwritten below.
+                    own.div_(len(values))
             case other:
                 raise ValueError(f"PushReduceStrategy cannot reduce by {other}: use mean, sum, max or min")
         if isinstance(tensor, torch.Tensor):

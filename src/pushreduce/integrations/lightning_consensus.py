@@ -30,7 +30,8 @@ class ConsensusStrategy(_Strategy):
     their place for each validation and checkpoint, and for good when training ends.
 
     Args:
-        worker, arguments: The arguments for `DistributedOptimizer`.
+        worker: The `worker` argument of `DistributedOptimizer`, which is "process" or "host".
+        arguments: The other keyword arguments for `DistributedOptimizer`.
         **keywords: The arguments for Lightning's strategy.
     """
 
@@ -47,13 +48,13 @@ class ConsensusStrategy(_Strategy):
 
     @cached_property
     def _meetings(self) -> Meetings:
-        """The place where the ranks meet. During a fit, it is replaced by one that knows the optimizers."""
+        """The object through which the ranks wait for each other. `follow_optimizers` replaces it for a fit."""
         return Meetings(process.own_communicator())
 
     # -- the optimizers ------------------------------------------------------------------------------------------------
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        self.follow_optimizers(self.lightning_module.trainer)  # The module's own hook has just run.
+        self.follow_optimizers(self.lightning_module.trainer)  # The module's hook may have changed them.
 
     def follow_optimizers(self, trainer: Any) -> None:
         """Wraps each new optimizer in a `DistributedOptimizer`, and closes those that a hook has removed.
@@ -65,7 +66,7 @@ class ConsensusStrategy(_Strategy):
         for each in self._running:
             if each not in self.optimizers and not each.is_closed:
                 each.finish()
-                move_to_consensus(each.algorithm)
+                move_to_consensus(each.algorithm)  # A new optimizer would keep only the progress of rank 0.
                 each.close()
         self._running = [each if each in self._running else self._wrap(each) for each in self.optimizers]
         for each in self._running:
@@ -86,7 +87,8 @@ class ConsensusStrategy(_Strategy):
         wrapper = DistributedOptimizer(
             optimizer, self.lightning_module, worker=self._worker, **self._arguments
         )
-        vars(wrapper)["optimizer"] = optimizer  # LearningRateMonitor names its metrics after this class.
+        # LearningRateMonitor names its metrics after the class of this attribute.
+        vars(wrapper)["optimizer"] = optimizer
         return wrapper
 
     def _let_lightning_unscale(self) -> None:
@@ -128,13 +130,14 @@ class ConsensusStrategy(_Strategy):
         self._meetings.leave_consensus()
 
     def end_training(self) -> None:
-        """Waits until all ranks have stopped, and enters the consensus model."""
+        """Waits until all ranks have stopped, and loads the consensus model."""
         self._meetings.end()
         self._meetings.enter_consensus()
 
     def on_train_end(self) -> None:
         """Ends training, and leaves the same final model on all ranks."""
-        self.end_training()  # This also releases a rank whose callbacks have made a collective call alone.
+        # A callback may have made a collective call on one rank only. This call also ends that rank's wait.
+        self.end_training()
         self._meetings.keep(self.lightning_module)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
@@ -142,7 +145,7 @@ class ConsensusStrategy(_Strategy):
         model: nn.Module = self.lightning_module
         if not self._is_fitting or self._meetings.is_in_consensus:
             return model.state_dict()
-        if self._meetings.meet("checkpoint") is None:  # Another rank has finished training.
+        if self._meetings.meet("checkpoint") is None:  # Another rank has finished, so return our own weights.
             return model.state_dict()
         self._meetings.enter_consensus()
         try:
@@ -155,9 +158,9 @@ class ConsensusStrategy(_Strategy):
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
         """Returns the optimizer's state for a checkpoint of the consensus model."""
-        own = getattr(optimizer, "_optimizer", optimizer)  # Removes Lightning's wrapper.
+        inner = getattr(optimizer, "_optimizer", optimizer)  # Removes Lightning's wrapper.
         # A hook may have just replaced the optimizer by a plain one.
-        return own.consensus_state_dict() if isinstance(own, DistributedOptimizer) else own.state_dict()
+        return inner.consensus_state_dict() if isinstance(inner, DistributedOptimizer) else inner.state_dict()
 
     # -- the end -------------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Adapts Lightning's training step to ranks that divide each batch."""
+"""Adapts Lightning's training step to ranks that divide each batch, so that each computes a *part* of its rows."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ class DividedFit:
     `from_training_step_output`.
 
     A `training_step` that logs with `sync_dist=True` makes a collective call, which a rank misses if it returns early.
-    The ranks therefore also meet at the end of each `training_step`. They stop doing so after a batch that some rank
-    has computed and none has logged, and begin again when they log.
+    The ranks therefore also wait for each other at the end of each `training_step`. They stop waiting there once a step
+    has returned a loss on some rank and has logged such a metric on none. They resume when a step logs one again.
 
     Args:
         trainer: Lightning's trainer.
@@ -44,12 +44,12 @@ class DividedFit:
         self._has_logged = False
         """Whether this rank has reduced a metric in the current `training_step`."""
         self._may_log = True
-        """Whether the ranks expect `training_step` to reduce a metric, because the last one did."""
+        """Whether `training_step` may reduce a metric, because the last one did, or returned None on all ranks."""
         self._metrics = DividedMetrics(trainer.fit_loop.epoch_loop, self._gather_logged)
         trainer.fit_loop.epoch_loop.automatic_optimization.output_result_cls = self
 
     def begin_batch(self) -> None:
-        """Tells the metrics about this rank's part of the batch, if the training loop has just fetched one.
+        """Tells the metrics about this rank's part of a new training batch, and tells Lightning if it is the last one.
 
         The strategy calls it whenever a batch moves to the device. Calls from validation or a script's hook do nothing.
         """
@@ -58,12 +58,14 @@ class DividedFit:
             self._metrics.part = loader.begin_batch()
 
     def _gather_logged(self, purpose: str, value: Any) -> list[Any]:
-        """Gathers a logged value from the ranks that have one, and notes if `training_step` has logged it."""
+        """Gathers a logged value from the ranks that have one, and sets `_has_logged` during `training_step`."""
         self._has_logged |= self._trainer.lightning_module._current_fx_name == "training_step"
         return self._gather(purpose, value, needs_all=False)
 
     def from_training_step_output(self, output: Any, normalize: int) -> Any:
         """Converts the result of `training_step` to a `ClosureResult`. It may be collective.
+
+        During `lr_find`, the result reports the loss of the whole batch instead of the loss of this rank's part.
 
         Args:
             output: The loss, `SKIPPED`, or a mapping with the "loss" and perhaps the "num_samples" that it averages.
@@ -74,6 +76,7 @@ class DividedFit:
         elif isinstance(output, Mapping) and all(
             output.get(key) is not None for key in ("loss", "num_samples")
         ):
+            # The mark tells the optimizer how to weight this rank's gradient.
             output = {**output, "loss": mark_loss(output["loss"], output["num_samples"])}
         if self._may_log or self._has_logged:
             # A rank that has returned early waits here while the others reduce their metrics without it.
@@ -93,6 +96,6 @@ class DividedFit:
         return None if loss is None else loss.new_tensor(mean)
 
     def close(self) -> None:
-        """Gives Lightning its own handling of metrics and results back."""
+        """Restores Lightning's own handling of metrics and of the results of `training_step`."""
         self._metrics.close()
         del self._trainer.fit_loop.epoch_loop.automatic_optimization.output_result_cls

@@ -1,4 +1,4 @@
-"""Wraps Lightning's training loader, so that `optimizer.prepare` divides its batches among the ranks."""
+"""Wraps Lightning's training loader, so that `optimizer.prepare` gives each rank a *part* of each batch's rows."""
 
 from __future__ import annotations
 
@@ -42,11 +42,12 @@ class TrainingLoader:
         self._deferred_iteration: Iterator[Held] | None = None
         """The iteration that `prepare_with` has begun for an earlier iterator, until it is first read."""
         self._is_iteration_deferred = False
+        """Whether the latest iterator was created before `prepare_with`."""
         self._latest = Held(None, BatchPart(1, 1))
         """The batch that Lightning has fetched last, or a placeholder before the first one."""
 
     def prepare_with(self, optimizer: DistributedOptimizer) -> None:
-        """Connects the loader to the optimizer. It is collective."""
+        """Passes the loader to `optimizer.prepare`, and begins the deferred iteration, if any. It is collective."""
         loader = self.original
         if not loader.num_workers:
             # `__iter__` draws the seed from the script's generator, so the loader must not draw it there again.
@@ -60,8 +61,8 @@ class TrainingLoader:
 
     def __iter__(self) -> Iterator[Any]:
         if not self.original.num_workers:
-            # Draw a seed, as torch's loader does for each new iterator. Even one that Lightning never uses changes
-            # the order of later ones, and that order must stay the same as on one machine.
+            # Torch's loader draws a seed for each new iterator, even for one that Lightning never reads. That changes
+            # how later epochs are shuffled, so the same draw is needed here to keep the order of one machine.
             torch.empty((), dtype=torch.int64).random_(generator=self.original.generator)
         if self._must_find_end:
             self._fit_loop._data_fetcher.prefetch_batches = 0
@@ -72,7 +73,7 @@ class TrainingLoader:
     def _must_find_end(self) -> bool:
         """Whether this loader must recognise the last batch, because Lightning does not know the number of batches.
 
-        Lightning would read ahead to find it, and the latest batch would then not be the one that it trains on.
+        Lightning would read ahead to find that batch, and `_latest` would then not be the batch that it trains on.
         """
         can_read_ahead = hasattr(self._fit_loop._data_fetcher, "prefetch_batches")
         return can_read_ahead and self._fit_loop._combined_loader.limits == [math.inf]
@@ -82,7 +83,11 @@ class TrainingLoader:
         return iter(self._prepared.iterate(looking_ahead if self._must_find_end else one_by_one))
 
     def _batches(self, begun: Iterator[Held] | None) -> Iterator[Any]:
-        """Yields the batches of the iteration that has `begun`, or else of the deferred one, or else of a new one."""
+        """Yields the batches for one iterator, and records each in `_latest`.
+
+        Args:
+            begun: The iteration to read. If it is None, the deferred iteration is read, or else a new one.
+        """
         if self._prepared is None:  # A hook looks at the data before there is an optimizer.
             yield from self.original
             return
@@ -97,7 +102,7 @@ class TrainingLoader:
             yield held.batch
 
     def begin_batch(self) -> BatchPart:
-        """Returns the part that Lightning has just fetched, and tells Lightning if that is the last one."""
+        """Returns the description of the part that Lightning has just fetched, and tells Lightning if none follows."""
         if self._latest.is_last:
             self._fit_loop._data_fetcher.done = True
             self._fit_loop.epoch_loop.batch_progress.is_last_batch = True
@@ -111,7 +116,7 @@ class TrainingLoader:
 
 
 def _unsharded(loader: DataLoader[Any], epoch: int) -> DataLoader[Any]:
-    """Returns a loader of all the data if this one has a `DistributedSampler` for DDP, and otherwise the loader."""
+    """Returns a copy of the loader that reads all the data if a `DistributedSampler` shards it, or else `loader`."""
     sampler_of_rank = loader.sampler
     if (
         type(sampler_of_rank) is not DistributedSampler

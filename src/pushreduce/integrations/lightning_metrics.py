@@ -1,7 +1,8 @@
 """Computes the training metrics that are logged with `sync_dist=True` for whole batches, from the ranks' parts.
 
-For example, one rank logs the mean loss 1.0 for its 6 rows of a batch, and another logs 3.0 for its 2 rows. The plain
-mean over the ranks is 2.0, but the loss of the batch is (6 × 1.0 + 2 × 3.0) / 8 = 1.5.
+A rank's *part* is the rows of a batch that it computes. For example, one rank logs the mean loss 1.0 for its 6 rows,
+and another logs 3.0 for its 2 rows. The plain mean over the ranks is 2.0, but the loss of the batch is
+(6 × 1.0 + 2 × 3.0) / 8 = 1.5.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ class _Metric:
     def add(self, batch_index: int, own: _Logged) -> None:
         """Records a value of this rank. For a metric with `on_step=True`, it also reduces it, which is collective."""
         metric = self._metric
+        # Lightning does not update this metric itself, so its flag, its caches and its dtype are maintained here.
         if metric.has_reset:
             self._by_batch.clear()
         metric.has_reset = False
@@ -66,7 +68,7 @@ class _Metric:
     def _reduce(self, by_batch: dict[int, list[_Logged]]) -> Any:
         """Returns the sum or mean over all ranks, given this rank's values by the index of their batch."""
         # A script may log a metric several times for one batch, and `repetition` counts those calls.
-        own = [
+        own_records = [
             [
                 index,
                 repetition,
@@ -80,8 +82,8 @@ class _Metric:
             for repetition, each in enumerate(logged)
         ]
         batches = defaultdict(list)
-        for of_rank in self._gather("a logged metric", own):
-            for index, repetition, *fields in of_rank:
+        for records_of_rank in self._gather("a logged metric", own_records):
+            for index, repetition, *fields in records_of_rank:
                 batches[index, repetition].append(_Logged(*fields))
         if self._metric.meta.is_sum_reduction:
             result = sum(map(_sum_of, batches.values()))
@@ -94,7 +96,7 @@ class _Metric:
 
         If the sizes count something in a part, such as its rows or tokens, they are the parts' weights. Otherwise the
         script has given one size for the whole batch. The parts are then weighted by their rows, and the batch by that
-        size.
+        size. The choice depends on all batches so far, which `_size_is_rows` and `_size_is_count` remember.
         """
         for parts in batches:
             self._size_is_rows &= all(each.size == each.num_rows for each in parts)
@@ -143,7 +145,7 @@ class DividedMetrics:
         epoch_loop._results.update_metrics = self._update
 
     def _update(self, key: str, value: Any, batch_size: int) -> None:
-        """Replaces Lightning's `update_metrics`, and passes a value to its `_Metric` if the parts' sizes matter."""
+        """Replaces `update_metrics`. A value goes to its `_Metric` if part sizes matter, and else to Lightning."""
         results = self._loop._results
         # The ranks must reduce their metrics in the same order, also if one has skipped its first batch.
         if list(results) != sorted(results):

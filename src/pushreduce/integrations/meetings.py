@@ -75,12 +75,13 @@ class Meetings:
         """Whether another rank has finished training. If so, this rank must stop, and `meet` returns at once."""
 
     def meet(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any] | None:
-        """Waits until all ranks have called it with the same purpose, and exchanges their values.
+        """Waits until all ranks have called this method with the same purpose, and exchanges their values.
 
         Args:
             purpose: The action that this rank is about to take. It appears in error messages.
             value: Any object that `Communicator.serialise` accepts.
-            needs_all: If it is False, ranks that have run out of data are left out instead of causing an error.
+            needs_all: If it is False, ranks that wait with one of `_WAITING_PURPOSES` are left out of the result
+                instead of causing an error.
 
         Returns:
             The values in rank order, or None if another rank has finished training.
@@ -91,8 +92,8 @@ class Meetings:
         if self.others_ended:
             return None
         while True:
-            own = (purpose, needs_all, value)
-            gathered = coordinator_of(self.communicator).meet("a trainer's call", own, detail=purpose)
+            own_call = (purpose, needs_all, value)
+            gathered = coordinator_of(self.communicator).meet("a trainer's call", own_call, detail=purpose)
             calls = [_MeetCall(*each) for each in gathered]
             purposes = [call.purpose for call in calls]
             if len(set(purposes)) == 1:
@@ -112,8 +113,8 @@ class Meetings:
         """Waits until all ranks have used up their data, which may take them different numbers of steps.
 
         Args:
-            wants_consensus: Whether this rank's hooks at the end of the epoch may need the consensus model. If those
-                of any rank do, all ranks enter it, unless every optimizer runs all-reduce SGD.
+            wants_consensus: Whether this rank's hooks at the end of the epoch may need the consensus model. If any rank
+                passes True, all ranks load that model, unless every optimizer runs all-reduce SGD (`EarlyAverage`).
         """
         wishes = self.meet(_END_OF_EPOCH, wants_consensus)
         if wishes is None or not any(wishes):
@@ -122,10 +123,10 @@ class Meetings:
             self._enter_consensus_for_hooks()
 
     def _enter_consensus_for_hooks(self) -> None:
-        """Enters the consensus model without disturbing a script that has not asked for it.
+        """Loads the consensus model for a script's hooks, which may not expect it.
 
         Buffers outside the state dictionary, such as counters, keep this rank's values. If the script calls an
-        optimizer's `step()` or `finish()`, that leaves the consensus model again.
+        optimizer's `step()` or `finish()`, the optimizer first restores the worker's own weights.
         """
         model = self._optimizers[0].algorithm.model
         saved_names = model.state_dict().keys()
@@ -140,8 +141,8 @@ class Meetings:
             self._consensus.callback(setattr, each, "leave_trainers_consensus", lambda: None)
 
     def end(self) -> None:
-        """Tells the ranks that are still training to stop, and waits until all ranks have called it."""
-        self.others_ended = False
+        """Tells the ranks that are still training to stop, and waits until all ranks have called this method."""
+        self.others_ended = False  # Otherwise `meet` would return at once.
         while self.meet(_END) is None:
             pass
 
@@ -169,13 +170,15 @@ class Meetings:
         """Leaves the consensus context, and gives all ranks the current weights of rank 0. All ranks must call it.
 
         These are the weights of the consensus model, unless the trainer has since loaded others, such as its best ones.
+        If training continues, the optimizers' algorithms restart from them.
         """
         with without_autograd():
-            # Leaving the context does not change a frozen base model, which may be too large to copy.
-            shared = {
+            # Leaving the context would restore the worker's own weights, so the current ones are copied first. It does
+            # not change a frozen base model, which may be too large to copy.
+            synced = {
                 each for optimizer in self._optimizers for each in optimizer.algorithm.parameters.parameters
             }
-            changing = [each for each in model.parameters() if each.requires_grad or each in shared]
+            changing = [each for each in model.parameters() if each.requires_grad or each in synced]
             tensors = [*changing, *model.buffers()]
             kept = [each.detach().clone() for each in tensors]
             for optimizer in self._optimizers:
@@ -183,7 +186,7 @@ class Meetings:
             self.leave_consensus()
             for tensor, value in zip(tensors, kept, strict=True):
                 tensor.copy_(value)
-            local = rank_local_tensors(model)
+            local = rank_local_tensors(model)  # Each rank keeps its own values of these tensors.
             named = [*model.named_parameters(), *model.named_buffers()]
             to_send = differing(self.communicator, {name: each for name, each in named if each not in local})
             broadcast_tensors(self.communicator, list(to_send.values()), "kept")

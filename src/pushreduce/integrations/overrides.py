@@ -1,6 +1,6 @@
 """Temporary changes to the attributes of another library's object.
 
-Unlike a subclass, they also take effect where a script has assigned a method to the object itself.
+Unlike a subclass's methods, these changes also take effect if a script has assigned a method to the object itself.
 """
 
 from __future__ import annotations

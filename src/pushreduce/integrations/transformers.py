@@ -7,6 +7,10 @@ trainer's arguments decides how the data is split:
   `pushreduce.init()`. It shards the data and gathers the metrics.
 - With this module's `TrainingArguments`, the trainer sees one process, and your script shards the data. The ranks may
   take different numbers of steps, and `PushReduceCallback` averages their metrics.
+
+The *consensus model* is the one that is the same on all ranks, usually the mean of their models. A call such as
+`stages_of(trainer).add("consensus", evaluate=handler)` makes `trainer.evaluate(...)` run `handler(proceed, ...)`, where
+`proceed` continues the call. The first argument decides the order among several handlers of one method.
 """
 
 from __future__ import annotations
@@ -57,8 +61,9 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
         trainer: A `Trainer`, or a subclass such as `SFTTrainer`, that was created after `pushreduce.init()`.
         algorithm: The name of the algorithm, as for `pushreduce train --algorithm`.
         **settings: Further keyword arguments for `DistributedOptimizer`, such as `staleness=5`. With
-            `divide_batches=True`, the ranks run the job of one process that has the accumulation steps of all ranks,
-            and divide the micro-batches of each step. `algorithm="auto"` with `pace="own"` means the same.
+            `divide_batches=True`, the ranks train like one process whose `gradient_accumulation_steps` is multiplied by
+            the number of ranks, and faster ranks compute more of each step's micro-batches. `algorithm="auto"` with
+            `pace="own"` does the same, unless your script shards the data.
 
     Raises:
         UsageError: If the trainer does not see all ranks, shards the model, or is already distributed.
@@ -153,13 +158,13 @@ class TrainingArguments(transformers.TrainingArguments):
 
     @functools.cached_property
     def _setup_devices(self) -> Any:
-        """Chooses one device. A trainer that sees a single process would use all GPUs of the host, from `cuda:0`."""
+        """Selects and returns this rank's device. A trainer that sees one process would otherwise use all GPUs."""
         # The base class selects `cuda:0`, which would leave a CUDA context of every rank on that GPU.
         with hide_other_ranks(), overriding(torch.cuda, set_device=lambda _: None):
             device = super()._setup_devices
         self._n_gpu = 0 if device.type == "cpu" else 1
         if device.type == "cuda":
-            selected = torch.cuda.current_device()  # If it is not the default, the script has chosen it.
+            selected = torch.cuda.current_device()  # If it is not 0, the script has chosen it.
             device = torch.device("cuda", selected) if selected else gpus.gpu_of(process.local_rank())
             if device is None:
                 raise UsageError(f"{gpus.driver_problem(process.local_rank())}, or pass use_cpu=True")
@@ -195,7 +200,7 @@ class PushReduceCallback(transformers.TrainerCallback):
 
     def __init__(self) -> None:
         self.closes_optimizer = False
-        """Whether the callback closes the optimizer after training. `distribute` sets it, since it creates that one."""
+        """Whether the callback closes the optimizer after training. It does so for one that `distribute` creates."""
         self._trainer: Any = None
         self._run: _Run | None = None
         """The state of the running `train()`, or None outside it."""
@@ -203,7 +208,11 @@ class PushReduceCallback(transformers.TrainerCallback):
         """The object that averages the metrics if each rank has its own data, and otherwise None."""
 
     def attach(self, trainer: Trainer) -> None:
-        """Wraps the trainer's methods for which there is no event that comes early enough. `train()` calls it."""
+        """Connects the callback to a trainer. `train()` calls this method for you.
+
+        It wraps those methods of the trainer for which no callback event comes early enough.
+        If the trainer sees all ranks, this callback also moves to the front of its callbacks.
+        """
         self._run = None
         if trainer is self._trainer:
             return
@@ -233,7 +242,7 @@ class PushReduceCallback(transformers.TrainerCallback):
         callbacks.insert(0, self)  # Loggers that upload the final model must run later.
 
     def _during_run(self, around: Callable[[_Run, Callable[[], Any]], Any]) -> Handler:
-        """Returns a handler that passes a call of the trainer's method to `around`, but only during `train()`."""
+        """Returns a handler that runs `around(run, call)` during `train()`, and only the wrapped method otherwise."""
 
         def handler(proceed: Handler, *arguments: Any, **keywords: Any) -> Any:
             call = functools.partial(proceed, *arguments, **keywords)
@@ -314,8 +323,9 @@ class _Run:
 
     @property
     def _counts_tokens(self) -> bool:
-        """Whether the ranks exchange their token counts in every step, which needs an algorithm with equal replicas."""
-        # Counting makes the ranks wait for each other in every step, which the other algorithms exist to avoid.
+        """Whether ranks with their own data exchange their token counts in every step."""
+        # The exchange makes the ranks wait for each other, so it is left out for algorithms whose replicas differ.
+        # Those exist to avoid such waiting.
         return bool(
             self.has_own_data
             and self._trainer.args.average_tokens_across_devices
@@ -351,13 +361,13 @@ class _Run:
         return self.in_consensus(call, is_needed=control.should_evaluate or control.should_save)
 
     def in_consensus_if_replicas_differ(self, call: Callable[[], Any]) -> Any:
-        """Runs `call`, with the consensus model unless all ranks hold the shared weights anyway."""
+        """Runs `call`, with the consensus model unless all ranks have the same weights between steps anyway."""
         return self.in_consensus(call, is_needed=not self.optimizer.algorithm.holds_shared_weights)
 
     # -- when the script shards the data ---------------------------------------------------------------------------
 
     def meet_for_consensus(self, control: Any) -> None:
-        """Enters the consensus model to evaluate or save it. If another rank has finished, stops training instead."""
+        """Waits for all ranks, and loads the consensus model. If another rank has finished, stops training instead."""
         self.meetings.leave_consensus()
         self._wait_for_steps_of_others()
         if self.meetings.meet("an evaluation or a checkpoint") is None:
@@ -368,7 +378,11 @@ class _Run:
             self.meetings.enter_consensus()
 
     def with_mean_token_count(self, call: Callable[[], Any]) -> tuple[Any, Any]:
-        """Replaces the token count with its mean over ranks, so that the mean gradient weights all tokens equally."""
+        """Runs the trainer's `get_batch_samples`, and returns a step's micro-batches and their number of tokens.
+
+        If `_counts_tokens` holds, that number is replaced by its mean over the ranks. The trainer divides the loss by
+        it, so the mean gradient then weights all tokens equally.
+        """
         batches, count = call()
         if count is None or not self._counts_tokens or self.meetings.others_ended:
             return batches, count
@@ -378,16 +392,16 @@ class _Run:
         return batches, torch.full_like(count, sum(counts) / len(counts))
 
     def _wait_for_steps_of_others(self) -> None:
-        """Answers the ranks that have more data, which still exchange their token counts in every step."""
+        """Takes part in the exchanges of token counts until no rank is taking a step, so that none of them blocks."""
         while self._counts_tokens and not self.meetings.others_ended:
             counts_of_training_ranks = self._exchange_counts(None)
             if not counts_of_training_ranks:
                 return
 
-    def _exchange_counts(self, own: float | None) -> list[float]:
+    def _exchange_counts(self, count: float | None) -> list[float]:
         """Returns the token counts of the ranks that take a step. A rank that is only waiting passes None."""
         counts_by_rank = coordinator_of(self.optimizer.communicator).meet(
-            "the trainer's count of tokens", own
+            "the trainer's count of tokens", count
         )
         return [each for each in counts_by_rank if each is not None]
 
@@ -421,7 +435,7 @@ def check_trainer(trainer: Trainer) -> None:
 
 
 def _attach_callback(original: Callable[..., Any], self: Trainer, *arguments: Any, **keywords: Any) -> Any:
-    """Replaces `Trainer.train`, to check the trainer and give it to the callback, since no event passes it on."""
+    """Replaces `Trainer.train`, to check the trainer and attach the callback, whose events never get the trainer."""
     callback = _callback_of(self.callback_handler)
     if callback is not None or distributed_optimizer_in(self.optimizer) is not None:
         check_trainer(self)

@@ -1,8 +1,13 @@
 """Divides each batch of a job among the ranks by their speeds, so that all finish their parts at the same time.
 
-Every few steps, the ranks gather their recent times in the background. All compute the same division from those. A
-loader may have drawn some batches ahead, so each rank also names the first step that it can still change, and the new
-division begins at the latest of these steps.
+A rank's *part* is the rows of a batch that it computes, and a row is a sample or a group of samples. To *draw* a batch
+is to decide the sizes of its parts. Despite their names, `first_step` and `first_open_step` are numbers of batches.
+
+Every few steps, the ranks gather their recent times in the background, which is called an *exchange*. All compute the
+same division from those times. A loader may have drawn some batches ahead, so each rank also names the first batch that
+it can still change, and the new division begins at the latest of these batches.
+
+A rank that is too slow for any part is no longer timed. It therefore gets a part now and then, which is a *retry*.
 """
 
 from __future__ import annotations
@@ -32,18 +37,19 @@ _MIN_GAIN = 1.03
 _MIN_SAVED_SECONDS = 0.005
 """The time that a new division must also save in a step."""
 _NUM_HURRIED_STEPS = 3
-"""The number of steps at the start of a job that each end with an exchange, for which the next draw waits."""
+"""The number of steps at the start of a job that each end with an exchange, for which the next batch waits."""
 _NUM_KEPT_DIVISIONS = 256
+"""The number of recent divisions that are kept, because `draw` may be asked for an earlier batch."""
 _MIN_NORMALISED_ROWS = 16
 """The fewest rows of a part under BatchNorm, unless equal parts are smaller too. Fewer harm the model."""
 _RETRY_SHARE = 0.02
-"""The share of the job's time that may be lost by timing a rank again that was too slow for any part."""
+"""The share of the job's time that the retries of one rank may cost."""
 
 
 class Speed(NamedTuple):
     """A linear model of the time of one rank's step.
 
-    A rank needs `fixed_seconds` + rows x `seconds_per_row` for a step. A row is a sample, or a group of them.
+    A rank needs `fixed_seconds` + rows x `seconds_per_row` for a step.
     """
 
     seconds_per_row: float = 1.0
@@ -75,7 +81,8 @@ def divide(num_rows: int, speeds: tuple[Speed, ...], min_rows: int = 1, least: i
     counts = _divide_greedily(num_rows, speeds, min_rows, min(least, num_rows // len(speeds)))
     if all(counts) or min_rows <= 1:
         return counts
-    # The faster ranks may have taken single rows until too few were left for a further rank's first part.
+    # Some rank is idle, perhaps only because faster ranks took single rows until fewer than `min_rows` were left. So
+    # try again, and begin by giving `min_rows` to each rank that could compute them before this division would end.
     seconds = seconds_of_step(counts, speeds)
     by_time = sorted((each.seconds_for(min_rows), rank) for rank, each in enumerate(speeds))
     max_num_parts = num_rows // min_rows
@@ -89,7 +96,10 @@ def divide(num_rows: int, speeds: tuple[Speed, ...], min_rows: int = 1, least: i
 
 
 def _divide_greedily(num_rows: int, speeds: tuple[Speed, ...], min_rows: int, least: int) -> tuple[int, ...]:
-    """Gives every rank `least` rows, and then each further row to the rank that would finish it first."""
+    """Gives every rank `least` rows, and then each further row to the rank that would finish it first.
+
+    A rank without rows gets `min_rows` at once, or stays idle if fewer are left.
+    """
     counts = [least] * len(speeds)
     num_left = num_rows - least * len(speeds)
     next_count = least + 1 if least else min_rows
@@ -117,6 +127,7 @@ def has_batch_statistics(model: nn.Module) -> bool:
 
 def fewest_rows(model: nn.Module, equal_rows: int) -> int:
     """Returns the size of the smallest part that a rank may get, where equal parts would have `equal_rows`."""
+    # BatchNorm cannot always compute its statistics from a single row.
     return max(min(equal_rows, _MIN_NORMALISED_ROWS), 2) if has_batch_statistics(model) else 1
 
 
@@ -126,7 +137,7 @@ class _Division(NamedTuple):
     first_step: int
     speeds: tuple[Speed, ...]
     retried: frozenset[int] = frozenset()
-    """The ranks that get a part of the first step, however slow they were."""
+    """The ranks that get a part of the batch `first_step` as a retry, however slow they were."""
 
 
 class _Report(NamedTuple):
@@ -140,6 +151,7 @@ class _Report(NamedTuple):
     first_open_step: float
     """The number of the first batch to which the rank can apply a new division."""
     loss_sum: float
+    """The sum of the rank's losses over its `loss_samples` samples since the last exchange."""
     loss_samples: float
     waiting_seconds: float
     """The mean time that the rank has waited in a step since the last exchange."""
@@ -157,7 +169,7 @@ class Shares:
     """Keeps track of the ranks' speeds, and divides each batch by them. Every rank has one instance.
 
     All ranks call `draw` for the same batches, and `end_step` after each step. Each gives its own times to `add_times`.
-    The parts stay equal unless the algorithm `follows_shares`.
+    The parts stay equal unless the algorithm allows unequal ones, as its `follows_shares` says.
 
     An instance alternates between two states:
 
@@ -204,6 +216,7 @@ class Shares:
         self._first_open_step = 0
         """The number of the first batch whose division the exchange in flight may change."""
         self._sent_at_step = 0
+        """The value of `num_steps` at which the last exchange started."""
         self._next_exchange = 1
         """The value of `num_steps` at which the next exchange starts."""
         self._interval = 1
@@ -226,7 +239,7 @@ class Shares:
         self._loss_sum = 0.0
         self._loss_samples = 0.0
         self.recent_loss = math.nan
-        """The mean of what all ranks gave to `add_loss` before the last exchange."""
+        """The mean loss of all ranks in the last completed exchange that had any, or NaN before that."""
         self._blocked_seconds = algorithm.stats.blocked_seconds
         """The total time that this rank had waited when the last exchange started."""
         self._latest_step: StepTime | None = None
@@ -235,19 +248,19 @@ class Shares:
         """The times of a step between two recent exchanges. After `end_step`, they are the same on all ranks."""
 
     def continue_with(self, algorithm: Algorithm) -> None:
-        """Takes an algorithm that may have replaced the earlier one. All ranks call it before the same draw."""
+        """Adopts an algorithm, which may replace an earlier one. All ranks call it before they draw the same batch."""
         self._algorithm = algorithm
-        settings = getattr(algorithm, "settings", None)
+        settings = getattr(algorithm, "settings", None)  # Only some algorithms have the options read below.
         workers = algorithm.worker_of_rank
         self._forced_speeds: tuple[Speed, ...] = ()
-        """Speeds that give all rows to the algorithm's `only_worker`, if it has one."""
+        """Speeds that give all rows to one worker if the option `only_worker` names one, and otherwise empty."""
         only_worker = getattr(settings, "only_worker", None)
         if only_worker is not None:
             only_worker = min(only_worker, max(workers))  # The run may have been resumed with fewer workers.
             self._forced_speeds = tuple(Speed(1.0 if each == only_worker else math.inf) for each in workers)
         self.follow_speeds = algorithm.follows_shares and len(workers) > 1 and only_worker is None
         """Whether the ranks exchange their speeds and divide by them."""
-        # An exchange may queue behind the algorithm's messages, and must arrive before a step needs it.
+        # An exchange may queue behind the algorithm's messages, which may be in flight for `delay_steps` steps.
         self._lag = 1 + int(getattr(settings, "delay_steps", 0))
         """The number of steps that an exchange is given to arrive."""
 
@@ -279,12 +292,15 @@ class Shares:
         return Speed(self._seconds / self._rows, self._fixed_seconds / self._steps)
 
     def change_unit(self, typical_rows: int) -> None:
-        """Counts the same typical batch as another number of rows, such as samples instead of micro-batches."""
+        """Changes what a row is, say from a micro-batch to a sample. The same batch now has `typical_rows` rows."""
         self._rows *= typical_rows / self.typical_rows
         self.typical_rows = typical_rows
 
     def begin_with(self, seconds_by_rank: Sequence[float]) -> None:
-        """Divides the first batches by the times in which the ranks would each compute a typical one."""
+        """Sets the first speeds from an estimate of each rank's time for a whole typical batch.
+
+        It does nothing if the ranks do not divide by speed, or if the estimates are missing or not all positive.
+        """
         if self.follow_speeds and min(seconds_by_rank, default=0.0) > 0:
             speeds = tuple(Speed(each / self.typical_rows) for each in seconds_by_rank)
             # The estimate counts as one timed step of one row.
@@ -294,7 +310,7 @@ class Shares:
             self._add_division(0, speeds)
 
     def draw(self, num_rows: int, step: int | None = None) -> tuple[int, ...]:
-        """Returns each rank's rows of a batch. It may wait until all ranks have ended this one's last step.
+        """Returns each rank's number of rows in a batch. It may wait for the exchange in flight, and so for all ranks.
 
         Args:
             step: The batch's number, if it is not the next. All ranks get the same result for the same number.
@@ -319,12 +335,18 @@ class Shares:
             counts[donor] -= counts[rank]
 
     def add_times(self, num_rows: float, seconds: float, fixed_seconds: float) -> None:
-        """Counts one of this rank's steps, without its waiting. That may happen some steps after `end_step`."""
+        """Updates this rank's speed with the times of one step. The call may come some steps late.
+
+        `seconds` is the time that grows with `num_rows`, and `fixed_seconds` is the time that does not. Neither
+        includes waiting for other ranks.
+        """
         if not num_rows:
             return
         self._num_timed += 1
         self._timed_at = self._ranks.clock.now()
-        if self._num_timed <= 2:  # The estimate of `begin_with` and the first step include a warm-up.
+        # The first step replaces the estimate of `begin_with`, and the second replaces the first. Both of the replaced
+        # times include a warm-up.
+        if self._num_timed <= 2:
             self._decay_times(0.0)
         self._rows += num_rows
         self._seconds += seconds
@@ -344,11 +366,12 @@ class Shares:
         self._fixed_seconds *= factor
 
     def end_step(self, after: Callable[[int, int], int] = add) -> None:
-        """Counts a step, and starts an exchange of speeds if one is due.
+        """Counts a step. If an exchange is due, it completes the previous one, which may wait, and starts the new one.
 
         Args:
-            after: Takes the number of the next batch and a number of steps, and returns the first batch of a step that
-                is so much later. It is needed if a step has several batches, or if `draw` is given their numbers.
+            after: `after(batch, n)` returns the number of the first batch of the step that is `n` steps after `batch`.
+                The default adds the two, which is wrong if a step has several batches. Pass it also if you give `draw`
+                the batches' numbers.
         """
         self.num_steps += 1
         if not self.follow_speeds or self.num_steps < self._next_exchange:
@@ -400,17 +423,20 @@ class Shares:
         is_cold = self._num_timed == 1 and not self._has_retried
         asks = is_cold or _RETRY_SHARE * (now - self._timed_at) >= delay
         if asks:
-            self._timed_at = now  # The retry may be many steps away.
+            self._timed_at = now  # The retry may be many steps away, and the rank should not keep asking.
         self._has_retried |= is_cold
         return asks
 
     def settle(self) -> None:
-        """Completes the exchange in flight, if there is one. Call it before the job ends."""
+        """Waits for the exchange in flight, if there is one, and applies its reports. Call it before the job ends.
+
+        The reports update `recent_loss`, the division of later batches, and the interval between exchanges.
+        """
         if (pending := self._pending) is None:
             return
         self._pending = None
         reports = self._wait_for_reports(pending)
-        self._interval = self._lag + 1
+        self._interval = self._lag + 1  # Even the shortest interval gives an exchange time to arrive.
         if num_samples := sum(each.loss_samples for each in reports):
             self.recent_loss = sum(each.loss_sum for each in reports) / num_samples
         if not any(each.is_timed for each in reports):
@@ -435,15 +461,17 @@ class Shares:
         num_ranks = self._ranks.size
         with Timed(algorithm.stats, "blocked_seconds", self._ranks.clock, algorithm.device_timer):
             self._wait(exchange)
+            # The average has divided each rank's line by the number of ranks.
             table = (num_ranks * exchange.wait()).view(num_ranks, -1).tolist()
         return [_Report(*line) for line in table]
 
     def _speeds_from(self, reports: Sequence[_Report]) -> tuple[Speed, ...]:
         """Returns the speed to assume for each rank. At least one rank must have been timed."""
-        # A rank that has had no part yet is taken for as slow as the slowest, until it has been timed.
+        # A rank that has had no part yet is assumed to be as slow as the slowest, until it has been timed.
         slowest = max(each.speed for each in reports if each.is_timed)
         speeds = [each.speed if each.is_timed else slowest for each in reports]
-        # The ranks of a host that is one worker all wait for their leader's update, so its longest fixed time counts.
+        # If a host's ranks form one worker, all wait while one of them updates the weights. Each of them therefore gets
+        # the longest fixed time among them.
         pairs = list(zip(self._algorithm.worker_of_rank, speeds, strict=True))
         fixed_seconds: dict[int, float] = {}
         for worker, speed in pairs:
@@ -463,4 +491,4 @@ class Shares:
             if self._divisions[-1].first_step == first_step:
                 self._divisions.pop()
             self._divisions.append(_Division(first_step, speeds if is_better else old_speeds, retried))
-        self._step_seconds = new_seconds
+        self._step_seconds = new_seconds  # This follows the new speeds even if the old division stays.
