@@ -6,13 +6,13 @@
 | `hooks` | Seeds, uploads, and the refusal of a script that would train alone |
 | `trainer` | Connects a Transformers `Trainer` when it starts to train |
 | `unaware_trainer` | Divides that trainer's batches and evaluations, while it sees only one process |
-| `library_losses` | The losses whose micro-batches are cut without a trial |
+| `library_losses` | The losses whose micro-batches are known to be safe to split between ranks |
 | `outputs` | Which process writes the trainer's files and reports |
 | `facts` | What the hosts compare before the first step |
-| `model_settings` | The part of those facts that is a model's configuration |
+| `model_settings` | Reads a model's configuration and its layers' attributes for that comparison |
 | `last_step` | Saves and restores the trainer's last complete step |
 | `earlier_states` | Which state the job may resume, and why not the others |
-| `state_file` | The file with that state, and its way to other hosts |
+| `state_file` | The file with that state, and how other hosts fetch it |
 | `lightning/` | The same for Lightning's `Trainer`, without restarts |
 """
 

@@ -23,6 +23,7 @@ from pushreduce.integrations.attached.state_file import Origin
 from pushreduce.settings.error_text import listed
 
 _MAX_LISTED = 3
+"""The largest number of changed facts that a message names."""
 
 
 class EarlierStates:
@@ -36,7 +37,9 @@ class EarlierStates:
         """The trainer's facts at the first call. The file names of all calls depend on them."""
 
     def choose(self, of_trainer: Facts, of_job: Facts) -> state_file.StateChoice:
-        """Returns the file of the next call, which may not exist yet.
+        """Returns the file of the next call, which may not exist yet, and counts that call.
+
+        Of the states with this job's facts, it chooses the one with the most steps.
 
         Args:
             of_trainer: The result of `facts.of_trainer`.
@@ -48,9 +51,9 @@ class EarlierStates:
         call = next(self._calls)
         self._of_first_trainer = self._of_first_trainer or of_trainer
         origin = Origin(self._assignment.command_id, call, dict(of_job), self._assignment.command_facts)
-        # Version 0.5.0 recorded no facts, and named its file with the stem alone.
-        of_script = {**self._of_first_trainer, job_facts.SCRIPT: of_job[job_facts.SCRIPT]}
-        stem = digest(ascii([of_script, of_trainer, call]).encode())
+        script_facts = {**self._of_first_trainer, job_facts.SCRIPT: of_job[job_facts.SCRIPT]}
+        stem = digest(ascii([script_facts, of_trainer, call]).encode())
+        # A file's name is the stem and a digest of its origin. Files of version 0.5.0 have only the stem, and no facts.
         usable = [each for each in sorted(self._folder.glob(f"{stem}*")) if not _changes(each, origin)]
         if not usable:
             path = self._folder / f"{stem}-{digest(ascii(origin).encode())}"
@@ -67,14 +70,15 @@ class EarlierStates:
     def _reasons(self, origin: Origin) -> Iterator[str]:
         """Yields a sentence for each state that the same command has left for this call, on why it is not used."""
         # A changed command may have got another folder, so the neighbouring folders are searched too.
-        for path in sorted(self._folder.parent.glob("*/[!.]*")):
+        for path in sorted(self._folder.parent.glob("*/[!.]*")):  # The pattern skips hidden files.
             with suppress(OSError, ValueError):  # What cannot be read cannot be traced to this command.
                 saved = state_file.origin_of(path)
+                # A state without an origin does not say which call it belongs to, so only the first call reports it.
                 if saved is None and path.parent == self._folder and origin.call == 0:
                     changed = "the script, its arguments, its model or its data"
                 elif saved is not None and (saved.command_id, saved.call) == (origin.command_id, origin.call):
-                    of_folder = job_facts.differing_subjects(saved.command_facts, origin.command_facts)
-                    subjects = [] if path.parent == self._folder else of_folder
+                    command_changes = job_facts.differing_subjects(saved.command_facts, origin.command_facts)
+                    subjects = [] if path.parent == self._folder else command_changes
                     changed = _in_words(subjects + _changes(path, origin))
                 else:
                     continue
@@ -88,7 +92,7 @@ def of_process() -> EarlierStates:
 
 
 def _changes(path: Path, origin: Origin) -> list[str]:
-    """Returns the names of the facts in which a saved state differs from this job. A state without facts has none."""
+    """Returns the names of the facts in which a saved state differs from this job, or [] if it recorded no facts."""
     saved = state_file.origin_of(path)
     return [] if saved is None else job_facts.differing_subjects(saved.facts, origin.facts)
 

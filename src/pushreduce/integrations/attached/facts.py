@@ -1,7 +1,8 @@
 """Describes a job in a few words and digests, which the hosts compare before they train.
 
 A *fact* is a name with a short text, such as "learning_rate" with "0.001". If two hosts differ in a fact, the error
-shows its name and both texts.
+shows its name and both texts. A model's *settings* are the entries of its configuration and its layers' classes and
+plain attributes, such as a dropout rate. Each of them is a fact.
 """
 
 from __future__ import annotations
@@ -36,38 +37,44 @@ _ARGUMENTS = (
     "logging_steps eval_strategy eval_steps save_strategy save_steps load_best_model_at_end "
     "optim_args lr_scheduler_kwargs neftune_noise_alpha train_sampling_strategy packing"
 ).split()
-_OF_ADAPTERS = ("lora_alpha", "lora_dropout", "use_rslora")
+"""The names of the training arguments that are compared."""
+_ADAPTER_OPTIONS = ("lora_alpha", "lora_dropout", "use_rslora")
 _MAX_ROWS = 10_000
 """The largest number of a table's rows that enter its digest."""
 _VALUES_PER_WEIGHT = 64
 """The number of a weight matrix's elements that enter the model's digest."""
 _MAX_SETTINGS = 2000
-"""The largest number of a model's settings that are compared, since the facts must fit into a host's status."""
+"""The largest number of a model's settings that are compared. All facts must fit into a host's status message."""
 
 _first_settings: WeakKeyDictionary[nn.Module, dict[str, str]] = WeakKeyDictionary()
 
 
 def of_model(model: nn.Module) -> dict[str, str]:
-    """Returns the precision and the settings of any model. Compare them with `compare`, and not for equality.
+    """Returns the facts of any model: its settings, and the dtypes of its floating-point parameters.
+
+    Compare two results with `compare` rather than `==`. Which settings exist depends on a host's libraries, so
+    `compare` ignores a setting that only one host has. It also only warns if Lightning's `hparams` differ.
 
     The settings are those at the first call for this model, because training may leave counters in its attributes.
     """
     if model not in _first_settings:
         _first_settings[model] = dict(itertools.islice(settings_of(model).items(), _MAX_SETTINGS))
-    found = {job_facts.MODEL_SETTING + name: text for name, text in _first_settings[model].items()}
+    settings = {job_facts.MODEL_SETTING + name: text for name, text in _first_settings[model].items()}
     dtypes = {
         str(each.dtype).removeprefix("torch.") for each in model.parameters() if each.is_floating_point()
     }
-    return found | {job_facts.PRECISION: " and ".join(sorted(dtypes))}
+    return settings | {job_facts.PRECISION: " and ".join(sorted(dtypes))}
 
 
 def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
     """Raises UsageError on all ranks if the facts of two differ. It is collective.
 
-    A difference in a fact that is marked as a hyperparameter gives only a warning.
+    A model's setting or a module of the script is ignored if only one of the two ranks has it. A difference in a
+    model's `hparams`, where Lightning keeps the script's options, gives only a warning.
 
     Args:
-        call: The script's call in which the ranks meet, for the message if one of them is elsewhere.
+        own: This rank's facts.
+        call: The name of the script's call, such as "train()". An error quotes it if some rank makes another call.
     """
     by_rank = coordinator_of(ranks).meet(call, dict(own))
     # Of all ranks with identical facts, only the first needs to be compared.
@@ -78,8 +85,8 @@ def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
         labels = _labels_of((first, second), ranks)
         if difference := job_facts.difference(by_rank[first], by_rank[second], labels):
             raise UsageError(difference)
-    names = (name for name in own if name.startswith(job_facts.HYPERPARAMETER))
-    differing = [name for name in names if len({each.get(name) for each in by_rank}) > 1]
+    hyperparameters = (name for name in own if name.startswith(job_facts.HYPERPARAMETER))
+    differing = [name for name in hyperparameters if len({each.get(name) for each in by_rank}) > 1]
     if differing and ranks.rank == 0:
         _warn_of_hyperparameters(
             listed((each.removeprefix(job_facts.HYPERPARAMETER) for each in differing), "and")
@@ -100,14 +107,14 @@ def compare_code_and_model(model: object, ranks: Communicator) -> None:
 
     If `model` is no module, only the code is compared. The optimizer refuses such an argument itself.
     """
-    of_arguments = of_model(model) if isinstance(model, nn.Module) else {}
-    compare(own_code.facts() | of_arguments, ranks, "DistributedOptimizer()")
+    model_facts = of_model(model) if isinstance(model, nn.Module) else {}
+    compare(own_code.facts() | model_facts, ranks, "DistributedOptimizer()")
 
 
 def _labels_of(pair: tuple[int, ...], ranks: Communicator) -> list[str]:
     """Returns the names of two ranks' hosts, or the ranks' numbers if those names do not tell them apart."""
     rendezvous = client().rendezvous if has_agent() else None
-    if rendezvous is not None and len(rendezvous.hosts) == ranks.size:
+    if rendezvous is not None and len(rendezvous.hosts) == ranks.size:  # Each host has one rank.
         hosts = [rendezvous.hosts[rank] for rank in pair]
         if hosts[0] != hosts[1]:
             return hosts
@@ -126,9 +133,9 @@ def of_trainer(trainer: Any) -> dict[str, str]:
     return {
         **_version_of_trl(trainer),
         **{name: str(getattr(value, "value", value)) for name, value in values.items()},
-        # Transformers' default depends on the version of torch.
+        # Whether Transformers' default optimizer is the fused one depends on the version of torch.
         "optim": str(getattr(trainer.args.optim, "value", trainer.args.optim)).removesuffix("_fused"),
-        **{name: str([getattr(each, name, None) for each in adapters]) for name in _OF_ADAPTERS},
+        **{name: str([getattr(each, name, None) for each in adapters]) for name in _ADAPTER_OPTIONS},
         job_facts.MODEL: describe_model(trainer.model),
         job_facts.TRAINING_SET: describe_data(trainer.train_dataset, read),
         job_facts.EVALUATION_SET: describe_data(trainer.eval_dataset, read),
@@ -158,28 +165,30 @@ def _arguments_in(args: Any) -> dict[str, Any]:
 def describe_model(model: nn.Module) -> str:
     """Returns a model's number of weights, its dtype, and a digest of its parameters.
 
-    The digest covers some of the weights' values only in a pretrained model. In any other model they may differ,
-    because all hosts start from the weights of the first.
+    The digest covers some of the weights' values only in a pretrained model. In any other model the values may
+    differ without harm, because all hosts start from the first host's weights.
     """
     parameters = list(model.parameters())
-    parts = [repr([(list(each.shape), each.dtype, each.requires_grad) for each in parameters]).encode()]
-    if getattr(model, "name_or_path", ""):
+    chunks = [repr([(list(each.shape), each.dtype, each.requires_grad) for each in parameters]).encode()]
+    if getattr(model, "name_or_path", ""):  # Transformers sets this when it loads a pretrained model.
         matrices = [
             each for each in parameters if each.dim() > 1 and each.is_floating_point() and is_plain(each)
         ]
         frozen = [each for each in matrices if not each.requires_grad]
-        candidates = frozen or matrices
+        candidates = frozen or matrices  # Beside frozen matrices, the trainable ones may be new adapters.
         # Only the first half counts. The last layers may be new, and their random values depend on the device.
         for each in candidates[: len(candidates) // 2]:
             sample = each.detach().flatten()[:_VALUES_PER_WEIGHT]
-            parts.append(sample.float().cpu().numpy().tobytes())
+            chunks.append(sample.float().cpu().numpy().tobytes())
     num_weights = sum(each.numel() for each in parameters)
     dtype = str(parameters[0].dtype).removeprefix("torch.")
-    return f"{num_weights:,} weights in {dtype} (digest {digest(b''.join(parts))[:8]})"
+    return f"{num_weights:,} weights in {dtype} (digest {digest(b''.join(chunks))[:8]})"
 
 
 def describe_data(dataset: Any, read: Callable[[Any], dict[str, str]]) -> str:
-    """Returns the length and a digest of a data set, or of each one in a dictionary. A stream is not read.
+    """Returns the length and a digest of a data set, or of each one in a dictionary.
+
+    A stream, which is a data set that is iterable or has no length, is not read.
 
     Args:
         read: Describes some samples of a data set. It is `describe_samples` or `describe_in_worker`.
@@ -208,7 +217,7 @@ def describe_in_worker(dataset: Any) -> dict[str, str]:
 
 
 def _digests_of_tokens(dataset: Any) -> list[str]:
-    """Returns a digest of each column of integers in a table of `datasets`, and none for any other data set.
+    """Returns a digest of each column of integers in a Hugging Face `Dataset`, or [] for any other data set.
 
     Such columns hold tokens and labels. They can be read far faster than samples, so that many more rows are covered.
     """

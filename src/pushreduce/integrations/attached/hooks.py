@@ -1,6 +1,7 @@
 """Prepares a process before its script starts.
 
-This module imports no large library. It registers patches that take effect when the script imports one.
+This module imports no large library. It registers patches that take effect when the script imports one. The *agent*
+is the process of `pushreduce run` that has started the script on this host, and `client()` is the connection to it.
 """
 
 from __future__ import annotations
@@ -131,8 +132,8 @@ class _LoneTraining:
     def _before_step(self, *_: object) -> None:
         """Checks before any optimizer's step that a `DistributedOptimizer` is open.
 
-        If none is, the script is ended. It gets only a warning if it has trained with the other hosts before.
-        `pushreduce train` needs none.
+        If none is open, it ends the script, or only warns if the script has trained with the other hosts before. It
+        also warns if no open optimizer has prepared a loader. `pushreduce train` needs no such optimizer.
         """
         if client().rendezvous is None:
             _refuse()

@@ -2,7 +2,7 @@
 
 A rank can be interrupted wherever it waits for others, but never inside an update. The weights and the optimizer's
 state therefore always belong to some complete step. That need not be the trainer's latest step: an algorithm with a
-forecast applies a step's gradient only during the next step.
+*forecast* takes a provisional step with the rank's own gradient, and applies the mean gradient during the next step.
 
 The rest of the state, such as the counters, the scheduler and the generators, is small. It is copied after every step,
 and such a copy is called a *note*. A save writes the weights and the optimizer's state with the note of their step. For
@@ -72,6 +72,7 @@ class LastStep:
     A method that takes `original` wraps a method of the trainer, which it receives in that argument.
 
     Args:
+        file: This host's file for the saved state.
         ignored_keys: The argument `ignore_keys_for_eval` of `train()`.
     """
 
@@ -128,26 +129,32 @@ class LastStep:
         Args:
             own_checkpoint: The script's `resume_from_checkpoint`. It is yielded instead if no host has a state, or if
                 it has the same step on all hosts and is newer than the state.
+
+        Raises:
+            UsageError: If no host has a state, and the hosts' checkpoints are from different steps.
         """
         trainer = self._trainer
-        step = state_file.fetch_newest(self._file, self._ranks)
-        own_step = 0
+        saved_step = state_file.fetch_newest(self._file, self._ranks)
+        checkpoint_step = 0
         if own_checkpoint:
-            own_step = TrainerState.load_from_json(f"{own_checkpoint}/{TRAINER_STATE_NAME}").global_step
-        own_steps = set(self._ranks.allgather(own_step))
-        if not step and len(own_steps) > 1:
+            checkpoint_state = TrainerState.load_from_json(f"{own_checkpoint}/{TRAINER_STATE_NAME}")
+            checkpoint_step = checkpoint_state.global_step
+        checkpoint_steps = set(self._ranks.allgather(checkpoint_step))
+        if not saved_step and len(checkpoint_steps) > 1:
             raise UsageError(
-                f"the script resumes from step {max(own_steps)} on one host and from step {min(own_steps)} on another: "
-                "copy the checkpoint to all hosts"
+                f"the script resumes from step {max(checkpoint_steps)} on one host and from step "
+                f"{min(checkpoint_steps)} on another: copy the checkpoint to all hosts"
             )
-        is_checkpoint_newer = own_steps == {own_step} and own_step > step
-        if not step or is_checkpoint_newer:
+        is_checkpoint_newer = checkpoint_steps == {checkpoint_step} and checkpoint_step > saved_step
+        if not saved_step or is_checkpoint_newer:
             yield own_checkpoint
             return
         self._restored = state_file.read(self._path)
         if self._ranks.local_rank == 0:
             action = (
-                "this call of train() is complete" if self._was_finished else f"resuming after step {step}"
+                "this call of train() is complete"
+                if self._was_finished
+                else f"resuming after step {saved_step}"
             )
             say(f"pushreduce: {action}. To start afresh, delete {self._path.parent} on all hosts")
         tensors = dict([*trainer.model.named_parameters(), *trainer.model.named_buffers()])
@@ -181,17 +188,18 @@ class LastStep:
 
     @property
     def _is_stream(self) -> bool:
-        """Whether the training data have no length.
+        """Whether the training data are a stream, which means that they have no length.
 
-        The whole part of the trainer's `epoch` then counts the completed epochs. Its fraction is the steps of the
-        present epoch over `max_steps`. With `max_steps=100`, an `epoch` of 2.3 means 30 steps into the third epoch.
+        The integer part of the trainer's `state.epoch` then counts the completed epochs. Each step of the present epoch
+        adds `1 / max_steps` to it. With `max_steps=100`, an `epoch` of 2.3 means 30 steps into the third epoch.
         """
+        # Transformers sets this number of epochs for data without a length, and stops at `max_steps` instead.
         return bool(self._trainer.state.num_train_epochs == sys.maxsize)
 
     def _position_in_data(self, found: DataPosition) -> DataPosition:
         """Returns where in the data the loop resumes, given the position that the trainer has found.
 
-        Only the position in a stream is corrected, which the trainer always takes to be in its first epoch.
+        Only the position in a stream is corrected, because the trainer assumes that a stream is in its first epoch.
         """
         if not self._is_stream:
             return found
@@ -212,7 +220,7 @@ class LastStep:
             vars(callback).update(attributes)
 
     def _catch_up(self) -> None:
-        """Makes the evaluations and checkpoints that were still due after the restored step."""
+        """Runs the evaluation, the checkpoint and `on_epoch_end`, if they were still due after the restored step."""
         trainer = self._trainer
         note = self._restored
         loss = torch.zeros((), device=trainer.args.device)
@@ -252,13 +260,18 @@ class LastStep:
             # A machine that shuts down sends SIGTERM to every process. Only the main thread can set a handler.
             if threading.current_thread() is threading.main_thread():
                 stop = Interruption(has_lost_rank=True, is_final=True)
-                before = signal.signal(signal.SIGTERM, lambda *_: client().interrupt(stop))
-                self._changes.callback(signal.signal, signal.SIGTERM, before)
+                previous_handler = signal.signal(signal.SIGTERM, lambda *_: client().interrupt(stop))
+                self._changes.callback(signal.signal, signal.SIGTERM, previous_handler)
             yield
+        # The training is complete, so an interruption now ends the process only if this host is leaving the job.
         client().stop_if_interrupted(only_for_good=True)
 
     def _begin(self, original: Callable[..., Any], *arguments: Any) -> Any:
-        """Wraps `on_train_begin`, to start counting updates and to catch up after a restart. It is collective."""
+        """Wraps `on_train_begin`, and starts counting the optimizer's updates. It is collective.
+
+        After a restart, it also continues the W&B run, does what was still due after the restored step, and makes the
+        loop skip its epochs if that step was the last.
+        """
         trainer = self._trainer
         self._first_step = trainer.state.global_step
         self._num_applied = self._first_step
@@ -273,7 +286,8 @@ class LastStep:
             self._catch_up()
         if trainer.control.should_training_stop:  # A restored step may have been the last.
             self._changes.enter_context(without_epochs(trainer))
-        if self._was_finished:  # A later `train()` may have replaced the checkpoints with its own.
+        if self._was_finished:
+            # The checkpoints may belong to a later `train()` by now, so none of them may be loaded or deleted.
             self._changes.enter_context(
                 overriding(trainer.args, load_best_model_at_end=False, save_total_limit=None)
             )
@@ -292,8 +306,9 @@ class LastStep:
     def _after_step(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
         """Wraps `_maybe_log_save_evaluate`, to note the step, report the progress, and save if that is due.
 
-        The step is noted twice. The first note serves an interruption during the evaluation or the checkpoint, and says
-        that they are still due. The second replaces it once they are done.
+        The step is noted twice. The first note says that the evaluation and the checkpoint are still due, in case the
+        rank is interrupted during them. The second replaces it once they are done. If an interruption has already
+        arrived, the process saves and ends right after the first note.
         """
         state = self._trainer.state
         self._take_note()
@@ -310,7 +325,10 @@ class LastStep:
             self._next_save_at = now + max(_SECONDS_BETWEEN_SAVES, saving_seconds / _MAX_SAVING_SHARE)
 
     def _before_best_model(self, _loss: torch.Tensor) -> None:
-        """Keeps the final step's note, and saves that step if the trainer is about to load its best model."""
+        """Keeps the final step's note for `finish`. It runs after the last epoch, and is collective.
+
+        If the trainer is about to load its best model, it first saves the final step, and then discards `_notes`.
+        """
         trainer = self._trainer
         client().tell(TimeLeft(0.0))
         with self._optimizer.consensus():
@@ -321,7 +339,11 @@ class LastStep:
             self._notes = {}
 
     def finish(self, result: TrainOutput) -> TrainOutput:
-        """Saves the loop's result, so that this call returns the same at once if the script is restarted later."""
+        """Saves the final state with the loop's result, and returns that result.
+
+        If an earlier run of the script has already completed this call of `train()`, it restores that run's
+        `TrainerState` and returns that run's result instead.
+        """
         trainer = self._trainer
         client().tell(TimeLeft(0.0))
         if self._was_finished:
@@ -346,13 +368,14 @@ class LastStep:
         step = state.global_step
         is_update_pending = algorithm.forecasts and algorithm.is_in_flight
         self._num_applied = step - 1 if is_update_pending else step
-        if step == self._first_step:
+        if step == self._first_step:  # This run has taken no step yet, so there is nothing new to save.
             return
         is_last_of_epoch = control.should_training_stop or float(state.epoch).is_integer()
         self._notes.pop(step - 2, None)
         self._notes[step] = {
             "trainer": {**vars(state), "log_history": list(state.log_history)},
             "control": {name: getattr(control, name) for name in _FLAGS},
+            # This says whether `on_epoch_end` is still due.
             "ends_epoch": is_last_of_epoch and step != self._last_step_of_epoch,
             "callbacks": [each.state().get("attributes", {}) for each in self._stateful_callbacks],
             "groups": [
@@ -389,7 +412,7 @@ class LastStep:
     def _has_current_state(self) -> bool:
         """Returns whether the state of this rank's optimizer is up to date.
 
-        With local steps, it is outdated on a host that has no share of the batches and only follows the others.
+        If each host takes its own steps, that state is outdated on a host that computes no rows of the batches.
         """
         algorithm = self._optimizer.algorithm
         source = self._optimizer.batches.source
@@ -408,6 +431,8 @@ class LastStep:
         if "metrics" not in inspect.signature(trainer.lr_scheduler.step).parameters:
             trainer.lr_scheduler.step()
         epochs_per_step = 1 / state.max_steps if self._is_stream else state.epoch / state.global_step
+        # `max` matters when a stream's epoch has just ended, because `state.epoch` is still fractional then.
+        # Rounding removes the floating-point error, so that `_take_note` sees an integer at the end of an epoch.
         state.epoch = round(max(state.epoch, self._epoch) + epochs_per_step, 9)
         state.global_step += 1
         DefaultFlowCallback().on_step_end(trainer.args, state, trainer.control)
@@ -418,19 +443,20 @@ class LastStep:
         """Returns all that is saved: the note, the trained weights, the buffers, and the optimizer's state."""
         model = self._trainer.model
         scaler = self._trainer.accelerator.scaler
-        of_optimizer = self._optimizer.consensus_state_dict()
-        of_optimizer[STATE_KEY] = for_other_hosts(of_optimizer[STATE_KEY])
+        optimizer_state = self._optimizer.consensus_state_dict()
+        # This entry is the algorithm's own state. A restarted job may have other hosts.
+        optimizer_state[STATE_KEY] = for_other_hosts(optimizer_state[STATE_KEY])
         # The scheduler may have moved on since the noted step, so the learning rates come from the note.
-        for group, noted in zip(of_optimizer["param_groups"], note["groups"], strict=True):
+        for group, noted in zip(optimizer_state["param_groups"], note["groups"], strict=True):
             group.update(noted)
         trained = {*self._optimizer.algorithm.parameters.parameters}
-        stored = model.state_dict().keys()
+        persistent_names = model.state_dict().keys()
         weights = {name: each for name, each in model.named_parameters() if each in trained}
-        buffers = {name: each for name, each in model.named_buffers() if name in stored}
+        buffers = {name: each for name, each in model.named_buffers() if name in persistent_names}
         return {
             **note,
             "weights": weights | buffers,
-            "optimizer": of_optimizer,
+            "optimizer": optimizer_state,
             "scaler": scaler and scaler.state_dict(),
             "wandb_run": self._wandb_run,
         }
@@ -440,7 +466,7 @@ class LastStep:
 def _continuing_wandb_run(run: str | None) -> Iterator[None]:
     """Returns a context in which the trainer continues the W&B run with this ID, instead of starting another."""
     wandb = sys.modules.get("wandb")
-    # W&B reads its variables only once, which `wandb.login()` may have done long ago.
+    # Setting WANDB_RUN_ID could be too late: W&B reads the environment only once, perhaps in `wandb.login()`.
     settings = wandb.setup().settings if wandb and run else None
     if settings is None or settings.run_id:
         yield

@@ -1,7 +1,9 @@
-"""Lists the losses of Transformers and TRL whose micro-batches are cut by rows without a trial.
+"""Lists the losses of Transformers and TRL for which a micro-batch is known to be safe to split between ranks.
 
-A trial computes a micro-batch both whole and in pieces, and compares the results. It cannot judge a model whose weights
-have 16 bits, as most language models do. The tests run the trial in float32 for every entry instead.
+To *cut* a micro-batch is to split its rows, which are its samples, into *pieces* that different ranks compute. A loss
+that is not listed here must first pass a *trial*, which computes a micro-batch both whole and in pieces, and compares
+the results. A trial cannot judge a model whose weights have 16 bits, as those of most language models do. The tests
+therefore run it in float32 for every entry of these lists.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ LANGUAGE_MODELS = (
     "OPTForCausalLM Phi3ForCausalLM PhiForCausalLM Qwen2ForCausalLM Qwen3ForCausalLM Qwen3MoeForCausalLM "
     "SmolLM3ForCausalLM Starcoder2ForCausalLM"
 ).split()
-"""The models whose loss under `Trainer` and `SFTTrainer` is a mean over the next labels, unless it balances experts."""
+"""The models whose loss under `Trainer` and `SFTTrainer` is the mean over the tokens that they must predict.
+
+A mixture of experts counts only without its auxiliary load-balancing loss, which `output_router_logits` turns on.
+"""
 DPO_LOSSES = (
     "sigmoid sigmoid_norm hinge ipo exo_pair nca_pair robust sppo_hard apo_zero apo_down discopop"
 ).split()
@@ -43,25 +48,36 @@ _TRL_WITH_KNOWN_METRICS = (1, 17)
 
 
 def layout_of(trainer: Any, inputs: Any) -> Layout:
-    """Returns the layout of a trainer's inputs. TRL 0.x keeps DPO's answers apart, and later ones concatenate them."""
-    is_paired = _derives_from(trainer, "DPOTrainer") and "chosen_input_ids" not in inputs
-    return Layout(num_blocks=2 if is_paired else 1)
+    """Returns how the rows are arranged in the tensors of a micro-batch.
+
+    From TRL 1.0 on, a tensor of DPO has two *blocks*: all chosen answers, and then all rejected ones. TRL 0.x has
+    separate tensors such as "chosen_input_ids", so there is one block, as for any other trainer.
+    """
+    has_two_blocks = _derives_from(trainer, "DPOTrainer") and "chosen_input_ids" not in inputs
+    return Layout(num_blocks=2 if has_two_blocks else 1)
 
 
 def known_cut(trainer: Any, inputs: Any) -> Cut | None:
-    """Returns how the trainer's loss is computed in pieces, or None if that loss is not listed."""
+    """Returns a `Cut` for the trainer's loss, or None if that loss is not listed and so needs a trial.
+
+    The `Cut` holds the layout of the inputs, and a `Reduction` for the gradient and for each logged metric, which says
+    how the pieces' values combine. A "sum" with a `Count` is a mean: each piece is weighted by its share of the count.
+    For example, pieces with 30 and 10 predicted tokens get the weights 0.75 and 0.25.
+    """
     if not (isinstance(inputs, Mapping) and _has_standard_loss(trainer) and _is_listed(trainer.model)):
         return None
     layout = layout_of(trainer, inputs)
     if _derives_from(trainer, "DPOTrainer"):
         return Cut(layout, MEAN_OVER_ROWS, _metrics_of_dpo()) if _has_listed_dpo_loss(trainer) else None
+    # The weights below come from "labels", but a model that gets "shift_labels" computes its loss from those instead.
     if "labels" not in inputs or "shift_labels" in inputs:
         return None
-    over_labels = Reduction("sum", Count("labels", "next labels"))
-    metrics = {NUM_TOKENS: Reduction("sum"), "mean_token_accuracy": over_labels}
+    # "next labels" counts the labels other than -100, without each row's first, which no earlier token predicts.
+    mean_over_tokens = Reduction("sum", Count("labels", "next labels"))
+    metrics = {NUM_TOKENS: Reduction("sum"), "mean_token_accuracy": mean_over_tokens}
     if _derives_from(trainer, "SFTTrainer") and _has_known_metrics():
-        metrics["entropy"] = over_labels
-    return Cut(layout, over_labels, metrics)
+        metrics["entropy"] = mean_over_tokens
+    return Cut(layout, mean_over_tokens, metrics)
 
 
 def _derives_from(trainer: Any, name: str) -> bool:
@@ -79,20 +95,23 @@ def _has_standard_loss(trainer: Any) -> bool:
 
 
 def _is_listed(model: nn.Module) -> bool:
-    """Returns whether the model is in `LANGUAGE_MODELS`, perhaps with adapters, and runs none of the script's code."""
+    """Returns whether the model is one of `LANGUAGE_MODELS`, perhaps with adapters, and has its usual loss.
+
+    A load-balancing loss, a learned prompt, batch normalisation, or any of the script's own code rules it out.
+    """
     base: Any = getattr(model, "get_base_model", lambda: model)()
     if type(base).__name__ not in LANGUAGE_MODELS or getattr(base.config, "output_router_logits", False):
         return False
     if any(each.is_prompt_learning for each in getattr(model, "peft_config", {}).values()):
         return False  # The virtual tokens of a learned prompt make each row's first label count too.
-    code = [base.loss_function]
+    functions = [base.loss_function]
     for each in model.modules():
-        code += [each.forward, *torch_private.forward_hooks_of(each)]
-    return all(map(_is_of_libraries, code)) and not has_batch_statistics(model)
+        functions += [each.forward, *torch_private.forward_hooks_of(each)]
+    return all(map(_is_of_libraries, functions)) and not has_batch_statistics(model)
 
 
 def _is_of_libraries(function: Any) -> bool:
-    """Returns whether a function and all that it wraps are the libraries' code.
+    """Returns whether a function and all that it wraps come from the packages in `_LIBRARIES`.
 
     The module's name comes from the function's globals, because `functools.wraps` overwrites `__module__`.
     """
@@ -114,10 +133,10 @@ def _has_listed_dpo_loss(trainer: Any) -> bool:
 
 def _metrics_of_dpo() -> dict[str, Reduction]:
     """Returns the reductions of the metrics that `DPOTrainer` logs, by their names."""
-    of_pairs = (
+    means_over_pairs = (
         "rewards/chosen rewards/rejected rewards/accuracies rewards/margins logps/chosen logps/rejected"
     )
-    metrics = {NUM_TOKENS: Reduction("sum"), **dict.fromkeys(of_pairs.split(), MEAN_OVER_ROWS)}
+    metrics = {NUM_TOKENS: Reduction("sum"), **dict.fromkeys(means_over_pairs.split(), MEAN_OVER_ROWS)}
     if _has_known_metrics():
         # These are means over the tokens of one block of answers, or of both blocks for None.
         chosen = 0
@@ -135,5 +154,6 @@ def _metrics_of_dpo() -> dict[str, Reduction]:
 
 
 def _has_known_metrics() -> bool:
+    """Returns whether the installed TRL averages its metrics per token in the way that this module assumes."""
     major, minor, *_ = release("trl").split(".")
     return (int(major), int(minor)) >= _TRL_WITH_KNOWN_METRICS

@@ -27,7 +27,7 @@ from pushreduce.communication.runtime.job.own_code import is_own_class
 _Settings = Iterator[tuple[str, str]]
 """Pairs of a setting's name and the text of its value."""
 
-_OF_HOST = re.compile(
+_HOST_SPECIFIC_NAME = re.compile(
     r"(^|_)(dirs?|directory|folder|path|file|root|workers|threads|devices?|gpus?|host|hostname|pid|rank|version|cache"
     r"|dtype|checkpointing|flash|inplace|timestamp)(_|$)|^(training|architectures|run_name|is_(main|master).*)$"
     r"|(^|_)(time|process|process_index)$"
@@ -36,14 +36,14 @@ _OF_HOST = re.compile(
 
 "rank" also matches the rank of a low-rank layer, but a difference in that shows in the weights' shapes.
 """
-_OF_SECRET = re.compile("token|key|secret|password|auth|credential")
+_SECRET_NAME = re.compile("token|key|secret|password|auth|credential")
 _PATH_OR_DEVICE = re.compile(r"[/\\]|^(cpu|cuda|mps)(:\d+)?$")
-_OF_VERSION = re.compile(r"(^|\.)(head_dim|tie_word_embeddings|[be]os_token_id)$|\.model_type$")
+_VERSION_SPECIFIC_NAME = re.compile(r"(^|\.)(head_dim|tie_word_embeddings|[be]os_token_id)$|\.model_type$")
 """Matches the entries that are left out because Transformers 4 and 5 fill them in differently.
 
 They either show in the weights' shapes, or do not affect the weights.
 """
-_OF_ADAPTERS = ("r", "lora_alpha", "lora_dropout", "use_rslora")
+_ADAPTER_OPTIONS = ("r", "lora_alpha", "lora_dropout", "use_rslora")
 _MAX_ENTRIES = 200
 """The size of the largest collection that is read. A larger one holds data, such as a vocabulary."""
 _MAX_DEPTH = 4
@@ -52,22 +52,25 @@ _MAX_TEXT_LENGTH = 80
 
 
 def settings_of(model: nn.Module) -> dict[str, str]:
-    """Returns the values by names such as `hidden_act` or `blocks.*.dropout.p`, in which `*` stands for any index."""
+    """Returns the text of each setting by its name, such as `hidden_act` or `blocks.*.dropout.p`.
+
+    A `*` stands for any index, so that one entry covers that setting in all repeated layers.
+    """
     of_configs: defaultdict[str, list[str]] = defaultdict(list)
     of_layers: defaultdict[str, list[str]] = defaultdict(list)
-    configured: list[
-        str
-    ] = []  # The prefixes of the layers with a configuration, which also covers their children.
-    local = rank_local_tensors(model)
+    # These are the layers with a configuration of Transformers, which also describes their children.
+    configured_prefixes: list[str] = []
+    rank_local = rank_local_tensors(model)
     for path, layer in model.named_modules():
         prefix = f"{path}." if path else ""
-        is_configured = prefix.startswith(tuple(configured))
+        is_configured = prefix.startswith(tuple(configured_prefixes))
         if not is_configured and _is_config(config := vars(layer).get("config")):
-            configured.append(prefix)
+            configured_prefixes.append(prefix)
             is_configured = True
             for name, text in _of_config(config, getattr(layer, "peft_config", {})):
                 of_configs[_without_indices(prefix) + name].append(text)
-        if not any(each in local for each in layer.parameters(recurse=False)):
+        # A layer is left out if it has parameters that the ranks do not synchronise.
+        if not any(each in rank_local for each in layer.parameters(recurse=False)):
             for name, text in _of_layer(layer, is_configured=is_configured):
                 of_layers[_without_indices(prefix) + name].append(text)
     return {name: _summary(texts) for name, texts in (of_configs | of_layers).items()}
@@ -99,24 +102,28 @@ def _of_config(config: Any, adapters: Mapping[str, Any]) -> _Settings:
         entries.setdefault("rope_parameters", rope)
     if entries.get("problem_type") is None:  # The first forward pass sets it.
         entries.pop("problem_type", None)
-    yield from ((name, text) for name, text in _of_entries(entries, depth=0) if not _OF_VERSION.search(name))
+    yield from (
+        (name, text)
+        for name, text in _of_entries(entries, depth=0)
+        if not _VERSION_SPECIFIC_NAME.search(name)
+    )
     for adapter in adapters.values():
-        yield from _of_entries({name: getattr(adapter, name, None) for name in _OF_ADAPTERS}, depth=0)
+        yield from _of_entries({name: getattr(adapter, name, None) for name in _ADAPTER_OPTIONS}, depth=0)
 
 
 def _of_layer(layer: nn.Module, *, is_configured: bool) -> _Settings:
     """Yields a layer's class and attributes, as far as they do not change with the version of a library."""
     kind = type(layer)
-    is_own = is_own_class(kind)
-    if is_own or kind.__module__.startswith("torch.nn."):
+    is_from_script = is_own_class(kind)
+    if is_from_script or kind.__module__.startswith("torch.nn."):
         yield "class", kind.__name__
-    elif is_configured:
+    elif is_configured:  # The configuration already describes this layer of a library.
         return
     attributes = dict(vars(layer))
     if "_hparams" in attributes:  # Lightning keeps the arguments of a module's constructor there.
         attributes["hparams"] = attributes["_hparams"]
     # Nested objects are read only in the script's own layers.
-    yield from _of_entries(attributes, depth=0 if is_own else _MAX_DEPTH)
+    yield from _of_entries(attributes, depth=0 if is_from_script else _MAX_DEPTH)
 
 
 def _of_entries(entries: Mapping[Any, Any], depth: int) -> _Settings:
@@ -127,9 +134,9 @@ def _of_entries(entries: Mapping[Any, Any], depth: int) -> _Settings:
     """
     for key, value in entries.items():
         name = str(key)
-        if name.startswith("_") or _OF_HOST.search(name.lower()):
+        if name.startswith("_") or _HOST_SPECIFIC_NAME.search(name.lower()):
             continue
-        if isinstance(value, str) and _OF_SECRET.search(name.lower()):
+        if isinstance(value, str) and _SECRET_NAME.search(name.lower()):
             continue
         if (text := _text_of(value)) is not None:
             yield name, text
@@ -140,7 +147,7 @@ def _of_entries(entries: Mapping[Any, Any], depth: int) -> _Settings:
 def _entries_in(value: object) -> Mapping[Any, Any]:
     """Returns the entries of a mapping, a `SimpleNamespace` or an object of the script's own classes.
 
-    Any other object has none. That includes the options from argparse, in which a difference gives only a warning.
+    Any other object has none. That includes argparse's `Namespace`: hosts whose options differ get only a warning.
     """
     if isinstance(value, Mapping):
         return value
@@ -154,7 +161,10 @@ def _entries_in(value: object) -> Mapping[Any, Any]:
 
 
 def _text_of(value: object) -> str | None:
-    """Returns the text of a plain value, or None for a path, a device, a time of day or any other object."""
+    """Returns the text of a plain value, or None for a path, a device, a timestamp or any other object.
+
+    A number counts as a timestamp if it is within a day of `time.time()`, and a text if it contains today's date.
+    """
     if isinstance(value, Enum):
         return _text_of(value.value)
     if isinstance(value, bool | None):

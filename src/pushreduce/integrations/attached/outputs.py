@@ -1,4 +1,4 @@
-"""Leaves a trainer's files to one process on each disk, and its reports to one in the job."""
+"""Decides which processes write a trainer's files, and which one reports to trackers such as W&B."""
 
 from __future__ import annotations
 
@@ -19,17 +19,18 @@ _LOCAL_REPORTERS = ("TensorBoardCallback", "CodeCarbonCallback")
 def share(trainer: Any, ranks: Communicator) -> None:
     """Makes one rank write to each output folder, and one rank in the job report to trackers such as W&B.
 
-    It is collective, and its changes outlast `train()`.
+    A rank that does not write waits in `save_model` until the files are there. This function is collective, and its
+    changes outlast `train()`.
     """
     writers = first_ranks_of(Path(trainer.args.output_dir).absolute(), ranks, [], _unwritable)
     if writers[ranks.rank] != ranks.rank:
         # A trainer writes files only as process 0, so its arguments get a copy of the state with another index.
         # Accelerate's own state must stay that of one process, or its loaders would wait for another's batches.
-        shared = trainer.args.distributed_state
-        own = object.__new__(type(shared))
-        vars(own).update(vars(shared), process_index=1, local_process_index=1)
-        trainer.args.distributed_state = own
-    if len(set(writers)) < ranks.size:
+        state = trainer.args.distributed_state
+        copied_state = object.__new__(type(state))
+        vars(copied_state).update(vars(state), process_index=1, local_process_index=1)
+        trainer.args.distributed_state = copied_state
+    if len(set(writers)) < ranks.size:  # Some ranks share a folder.
         stages_of(trainer).add("outputs", save_model=_Saves(ranks, writers).save)
     for callback in list(trainer.callback_handler.callbacks):
         kind = type(callback)
@@ -37,7 +38,8 @@ def share(trainer: Any, ranks: Communicator) -> None:
         if is_reporter and kind.__name__ not in _LOCAL_REPORTERS and not client().assignment.reports:
             trainer.remove_callback(callback)
             if (wandb := getattr(callback, "_wandb", None)) and wandb.run is None:
-                wandb.init(mode="disabled")  # The script may log to the run that the callback would start.
+                # The script may call `wandb.log`, which needs the run that the removed callback would have started.
+                wandb.init(mode="disabled")
 
 
 def _unwritable(error: OSError) -> UsageError:

@@ -1,7 +1,8 @@
-"""Stores a state without pickle, because it may come from another host, and brings the newest to all hosts.
+"""Writes and reads the file with a trainer's saved state, and copies the newest such file to all hosts.
 
-A file is a sequence of records, each with its length and checksum. The first is a header. A dictionary has a record
-with its keys and further ones for its values, so that only one tensor at a time is copied.
+A file uses no pickle, because it may come from another host. It is a sequence of records, each with its length and
+checksum. The first is a header. A dictionary has a record with its keys and further ones for its values, so that only
+one tensor at a time is copied.
 """
 
 from __future__ import annotations
@@ -30,9 +31,11 @@ class Origin(NamedTuple):
     """The job that has written a state."""
 
     command_id: str
+    """A digest of the script's command line."""
     call: int
     """The number of earlier calls of `train()` in the script."""
     facts: dict[str, str]
+    """Short texts that describe the job's code, model, arguments and data, by their names."""
     command_facts: dict[str, str]
     """The facts of the command, which determine the state's folder. They may differ in a state from another host."""
 
@@ -64,7 +67,7 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def step_of(path: Path) -> int:
-    """Returns the number of complete steps, or 0 without a file. The end of training counts as a further one."""
+    """Returns the number of steps in a file, or 0 if it is missing. The end of training counts as one more step."""
     return int(_header_of(path)["step"]) if path.exists() else 0
 
 
@@ -106,7 +109,10 @@ def _read(file: BinaryIO) -> Any:
 
 
 def fetch_newest(choice: StateChoice, ranks: Communicator) -> int:
-    """Gives every host the file with the most steps, and returns their number. It is collective."""
+    """Copies the file with the most steps to every host, and returns that number of steps, or 0 if none has a file.
+
+    It also prints the warning in `choice` that applies. It is collective.
+    """
     path = choice.path
     # The files' names are exchanged too, because they depend on the hosts' libraries, which may differ.
     by_rank = agree(ranks, lambda: (step_of(path), path.name))
@@ -116,7 +122,7 @@ def fetch_newest(choice: StateChoice, ranks: Communicator) -> int:
         _warn(choice, resumes=newest > 0)
     if min(steps) == newest:
         return newest
-    source = steps.index(newest)
+    source_rank = steps.index(newest)
     with closing(FileExchange(ranks.open_byte_channel(), path.parent)) as exchange:
         exchange.while_waiting = client().stop_if_interrupted
 
@@ -124,7 +130,7 @@ def fetch_newest(choice: StateChoice, ranks: Communicator) -> int:
             if ranks.local_rank == 0 and steps[ranks.rank] < newest:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 with atomic_file(path) as file:
-                    file.writelines(exchange.read(source, [names[source]]))
+                    file.writelines(exchange.read(source_rank, [names[source_rank]]))
 
         agree(ranks, fetch)
     return newest

@@ -1,7 +1,7 @@
 """Connects a Transformers `Trainer` to the other hosts when it starts to train.
 
-Until then it has loaded its model and data as on one machine, so no other host has had to wait for it. It never learns
-of the others, and so keeps its batch size, its schedule and its ways of saving.
+Until then, the script loads its model and data as on one machine, so no other host has to wait for it. The trainer
+never learns of the other hosts, and so keeps its batch size, its schedule and its ways of saving.
 """
 
 from __future__ import annotations
@@ -33,8 +33,11 @@ def install() -> None:
 
 
 def _train(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
-    """Wraps `Trainer.train`, so that its inner loop runs through `_train_together`."""
-    if process.is_initialised() and not client().is_attached:  # The script has its own lines for pushreduce.
+    """Wraps `Trainer.train`, so that its inner loop runs through `_train_together`.
+
+    A script that has called `pushreduce.init()` itself gets the unchanged method.
+    """
+    if process.is_initialised() and not client().is_attached:
         return original(self, *arguments, **keywords)
     shutdown.install_exception_hook(usage_errors_in_one_line=True)
     check_attributes(self)
@@ -44,7 +47,7 @@ def _train(original: Callable[..., Any], self: Any, *arguments: Any, **keywords:
 
 def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
     """Connects the hosts, restores their last saved step, and runs the trainer's loop with divided steps."""
-    # These import the trainer's module, whose own import has only just ended when this module is loaded.
+    # These imports are late because they need `transformers.trainer`, whose import is what loads this module.
     from pushreduce.integrations.attached.last_step import LastStep
     from pushreduce.integrations.attached.unaware_trainer import UnawareTrainer, check
 
@@ -67,22 +70,25 @@ def _connect(trainer: Any) -> tuple[Communicator, state_file.StateChoice]:
 
     It returns the ranks, and this host's state file for this call of `train()`.
     """
-    of_trainer = facts.of_trainer(trainer)
-    own = own_code.facts() | of_trainer | facts.of_model(trainer.model)
+    trainer_facts = facts.of_trainer(trainer)
+    all_facts = own_code.facts() | trainer_facts | facts.of_model(trainer.model)
     if not process.is_initialised():
-        client().facts.update(own)
+        client().facts.update(all_facts)
         client().is_attached = True
-        client().resumption = "on demand"
+        client().resumption = "on demand"  # The script can save its state whenever it is interrupted.
         process.init(worker="host", process_group=False)
     ranks = process.own_communicator()
-    facts.compare(own, ranks, "train()")
-    choice = build_on_all(ranks, lambda: earlier_states.of_process().choose(of_trainer, own))
+    facts.compare(all_facts, ranks, "train()")
+    choice = build_on_all(ranks, lambda: earlier_states.of_process().choose(trainer_facts, all_facts))
     return ranks, choice
 
 
 @contextmanager
 def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
-    """Returns a context in which the trainer has a `DistributedOptimizer`, and evaluates and saves the consensus."""
+    """Returns a context in which the trainer has a `DistributedOptimizer`. Afterwards it has the plain one again.
+
+    Inside it, the trainer evaluates and saves the consensus model, which is the same on all hosts.
+    """
     from pushreduce.engine.optimizer import DistributedOptimizer
     from pushreduce.integrations.accelerate import distributed_optimizer_in, with_own_data
     from pushreduce.integrations.transformers import PushReduceCallback, check_trainer
@@ -103,7 +109,7 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
         trainer.optimizer = optimizer
         return optimizer
 
-    with_own_data.add(trainer.accelerator)
+    with_own_data.add(trainer.accelerator)  # This tells the checks that it is meant to see only one process.
     check_trainer(trainer)
     callback = PushReduceCallback()
     callback.closes_optimizer = True
@@ -114,5 +120,6 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
     trainer.remove_callback(callback)
     if (closed := distributed_optimizer_in(trainer.optimizer)) is not None:
         trainer.optimizer = closed.wrapped
-        # A further `train()` would otherwise warn that the algorithm's state has been lost.
+        # This gives the plain optimizer a fresh state of the algorithm. Without one, a further `train()` would warn
+        # that the state has been lost.
         plain_optimizer.load_part(closed.wrapped, starting_afresh(closed.state_keeper.save(with_own=False)))

@@ -28,11 +28,11 @@ from pushreduce.integrations.transformers_trainer.pass_logs import metrics_in
 _GOLDEN_RATIO = 0.618034
 """The fractional part of the golden ratio. Its multiples modulo 1 spread evenly over [0, 1), however many are taken."""
 _LOSS = "the loss"
-"""The name of a pass's loss among the values of a trial."""
+"""The key of the loss among the values that a trial compares (see `UnawareTrainer`)."""
 
 
 def check(trainer: Any) -> None:
-    """Raises UsageError if the hosts cannot divide this trainer's steps without its knowledge."""
+    """Raises UsageError if this trainer's steps cannot be divided while it sees only its own process."""
     # TRL's online trainers have this method, such as GRPOTrainer.
     if hasattr(trainer, "_generate_and_score_completions"):
         raise UsageError(
@@ -62,7 +62,8 @@ class UnawareTrainer(DividedTrainer):
     The loss of such a trainer makes no collective calls. The ranks may therefore always compute unequal amounts, and a
     micro-batch may be cut into *pieces*, which are ranges of its rows. For example, two equally fast ranks divide 3
     micro-batches of 8 rows into 12 rows each. `CutRule` decides whether the loss allows that. If it does not know the
-    loss, it runs a *trial*, which computes one micro-batch both whole and in pieces.
+    loss, it runs a *trial*, which computes one micro-batch both whole and in pieces. A *pass* is the forward and
+    backward pass of some rows. The inherited `_source` assigns the rows to the ranks, and combines their gradients.
 
     A method that takes `original` wraps a method of the trainer, which it receives in that argument.
     """
@@ -105,21 +106,22 @@ class UnawareTrainer(DividedTrainer):
         losses = []
 
         def run_pass(
-            number: int, rows: Any, first_row: int = 0, share: float = 1.0
+            index: int, rows: Any, first_row: int = 0, share: float = 1.0
         ) -> tuple[Any, dict[str, Any]]:
-            """Runs some rows of micro-batch `number`, whose weight is `share`. Returns their loss and logs."""
-            micro_batch = micro_batches[number]
+            """Runs some rows of a micro-batch, and returns their loss and logs. `share` is their weight in its loss."""
+            micro_batch = micro_batches[index]
             if self._is_listed and micro_batch.num_items is not None:
-                # The piece's weight is then right whether or not the model divides by this number.
+                # Some models divide their summed loss by `num_items`, the step's number of labels. That would already
+                # weight the piece, so the number is scaled to keep `share` from counting twice.
                 micro_batch = micro_batch._replace(num_items=micro_batch.num_items * share)
-            is_last = number == len(micro_batches) - 1
-            seed = hash((number, first_row))
+            is_last = index == len(micro_batches) - 1
+            seed = hash((index, first_row))
             return self._run_pass(training_step, micro_batch, rows, seed, is_last=is_last)
 
-        def try_pass(number: int, rows: Any) -> dict[str, Any]:
+        def try_pass(index: int, rows: Any) -> dict[str, Any]:
             """Runs a pass of a trial, which logs nothing, and returns the values to compare."""
             with overriding(self, _log_others=lambda _: None):
-                loss, values = run_pass(number, rows)
+                loss, values = run_pass(index, rows)
             return {_LOSS: loss, **values}
 
         def run_piece(piece: Piece) -> None:
@@ -128,6 +130,7 @@ class UnawareTrainer(DividedTrainer):
             with weighing_gradients(trainer.model, weight):
                 loss, values = run_pass(piece.number, piece.inputs(), piece.rows.start, weight)
             self._logs.add(piece, values)
+            # A trial may have found that the returned losses combine in another way than the gradients.
             if piece.cut is not None and _LOSS in piece.cut.values:
                 weight = piece.weight_in(piece.cut.values[_LOSS])
             if weight:
@@ -140,7 +143,10 @@ class UnawareTrainer(DividedTrainer):
         return losses
 
     def _begin_rule(self, inputs: Any) -> CutRule:
-        """Returns the rule that cuts this trainer's micro-batches, given the inputs of the first one."""
+        """Returns the rule that cuts this trainer's micro-batches, given the inputs of the first one.
+
+        It also sets `_is_listed`, and tells the user if a custom `training_step` will see an incomplete gradient.
+        """
         trainer = self._trainer
         if clause := replaced_method_clause(trainer, "training_step"):
             self._source.note_difference(f"{clause}, which sees only one rank's part of each step's gradient")
@@ -151,7 +157,10 @@ class UnawareTrainer(DividedTrainer):
         )
 
     def _before_log(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
-        """Wraps `_maybe_log_save_evaluate`, so that the logged loss is the mean over all ranks."""
+        """Wraps `_maybe_log_save_evaluate`, so that the logged loss is the mean over all ranks.
+
+        If each rank's gradient norm covers only its own rows, the largest norm is logged.
+        """
         loss, grad_norm, *others = arguments
         # A trainer that sees several processes would average the loss itself, but this one sees only its own.
         if self._trainer.control.should_log:
@@ -160,7 +169,7 @@ class UnawareTrainer(DividedTrainer):
             losses, norms = zip(*by_rank, strict=True)
             loss.fill_(fmean(losses))
             if grad_norm is not None and not self._has_mean_gradient:
-                grad_norm = max(norms)  # A rank without a part has the norm 0.
+                grad_norm = max(norms)  # A rank that has computed no rows has the norm 0.
         super()._before_log(original, loss, grad_norm, *others, **keywords)
 
     # -- evaluations -----------------------------------------------------------------------------------------------
@@ -179,7 +188,7 @@ class UnawareTrainer(DividedTrainer):
             and not replaced_method_clause(trainer, "prediction_step", "get_eval_dataloader")
             and not isinstance(loader.dataset, IterableDataset)
         )
-        if self._source.worker.is_closed:
+        if self._source.worker.is_closed:  # The training has ended, so each rank evaluates by itself.
             return original(loader, *arguments, **keywords)
         if not is_divisible:
             output = original(loader, *arguments, **keywords)
@@ -201,12 +210,14 @@ class UnawareTrainer(DividedTrainer):
         return output
 
     def _gather_with_metrics(self, loss: float) -> list[float]:
-        """Returns all ranks' losses, and gives a trainer of TRL the metrics of all their batches."""
-        own = metrics_in(self._trainer, "eval")
-        by_rank = self._source.worker.coordinator.meet("the trainer's evaluation", [loss, dict(own or {})])
-        if own is not None:
-            own.clear()
+        """Returns all ranks' losses, and gives a trainer of TRL the metrics of all their batches. It is collective."""
+        trl_metrics = metrics_in(self._trainer, "eval")
+        by_rank = self._source.worker.coordinator.meet(
+            "the trainer's evaluation", [loss, dict(trl_metrics or {})]
+        )
+        if trl_metrics is not None:
+            trl_metrics.clear()
             for _, metrics in by_rank:
                 for name, values in metrics.items():
-                    own[name] += values
+                    trl_metrics[name] += values
         return [each for each, _ in by_rank]

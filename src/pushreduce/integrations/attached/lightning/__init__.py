@@ -8,7 +8,7 @@
 | `fit` | Keeps the hosts' data and decisions the same between the steps |
 | `steps` | Holds the micro-batches of a step until the last one has come |
 | `division` | Runs this rank's forward and backward passes of those micro-batches |
-| `records` | Takes what a pass logs and collects, and gives it to all ranks |
+| `records` | Records what a pass logs and collects, and replays it on all ranks |
 | `metric_states` | Takes what a pass adds to the metrics of torchmetrics, and adds it on all ranks |
 | `outlines` | Separates nested values into their shape and their numbers |
 | `files` | Which process writes checkpoints and logs |
@@ -41,7 +41,7 @@ def install() -> None:
 
 def _with_strategy(package: Package, original: Callable[..., None], self: Any, **keywords: Any) -> None:
     """Wraps `Trainer.__init__`, and replaces the script's strategy unless that is one of pushreduce's."""
-    # The script may be importing these modules itself when this one is loaded.
+    # These imports are late because this module may be loaded while the script is still importing those modules.
     from pushreduce.integrations.attached.lightning.strategy import strategy_for
     from pushreduce.integrations.lightning_consensus import ConsensusStrategy
 

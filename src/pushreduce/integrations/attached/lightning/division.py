@@ -1,7 +1,9 @@
 """Runs one rank's share of each step of a Lightning module, and reports what differs from one machine.
 
-A *piece* is some or all rows of a micro-batch, and a *pass* is its forward and backward pass. `CutRule` gives each rank
-its pieces. A *record* holds what a pass has logged, collected and returned.
+A *piece* is some or all rows of a micro-batch, and a *pass* is its forward and backward pass. `CutRule` decides whether
+micro-batches may be cut into smaller pieces, by *trials* that compute one both whole and cut. The *source* assigns the
+rows to the ranks by their speeds, and combines their gradients. A *record* holds what a pass has logged, has collected
+in the module's lists and metrics, and has returned.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ _READERS_OF_OUTPUTS = ("tuner.lr_finder", "callbacks.spike")
 """Lightning's own modules whose callbacks read the outputs of `training_step`."""
 _BETWEEN_PASSES = ("on_train_batch_start", "on_after_backward", "on_train_batch_end")
 """The hooks that one machine calls between the passes of a step."""
-_OF_GRADIENTS = ("on_before_optimizer_step", "configure_gradient_clipping")
+_READERS_OF_GRADIENTS = ("on_before_optimizer_step", "configure_gradient_clipping")
 """The hooks that expect the gradient of the whole step."""
 
 
@@ -50,7 +52,7 @@ class MicroBatch(NamedTuple):
 
     @contextmanager
     def as_current(self, epoch_loop: Any) -> Iterator[None]:
-        """Returns a context in which the script and `self.log` take this for Lightning's present batch."""
+        """Returns a context in which the script and `self.log` see this micro-batch as Lightning's present batch."""
         with (
             overriding(epoch_loop, batch_progress=self.progress),
             overriding(epoch_loop._results, batch=self.inputs, batch_size=None),
@@ -60,6 +62,10 @@ class MicroBatch(NamedTuple):
 
 class Division:
     """Computes one rank's share of the steps of one optimizer.
+
+    For example, a step has one micro-batch of 8 rows, and rank 0 is three times as fast as rank 1. They run
+    `training_step` on 6 rows and on 2. If the loss is a mean over the rows, their gradients get the weights 6/8 and
+    2/8. If their passes log the accuracies 0.5 and 1.0, both ranks end up logging 0.625, as one machine would.
 
     All ranks make these calls for each step:
 
@@ -79,12 +85,13 @@ class Division:
         self._module = trainer.lightning_module
         self.optimizer = optimizer
         self.source = optimizer.batches.divide_micro_batches(trainer.accumulate_grad_batches)
-        self.source.communicates = False
+        self.source.communicates = False  # The passes are taken to make no collective calls.
         self._num_job_steps = trainer.estimated_stepping_batches
         if math.isfinite(self._num_job_steps):
             self.source.expect_steps(self._num_job_steps)
         schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
         self._owners = [*trainer.callbacks, *schedulers]
+        """The objects besides the module whose attributes a pass might change."""
         self._begin_rule()
         self._side_effects = SideEffects(self._owners)
         self._recorder = Recorder(package, trainer)
@@ -119,13 +126,14 @@ class Division:
         else:
             return
         self.source.repeat_everywhere()
+        # This gives all ranks equal shares, and tells the algorithm `auto` that each of them computes a copy.
         self.source.set_least_rows(self.source.ranks.size, self.source.ranks.size)
         self.source.note_idle_ranks(cause, remedy)
 
     # -- a step ----------------------------------------------------------------------------------------------------
 
     def review(self, micro_batches: Sequence[MicroBatch]) -> None:
-        """Decides how the step is divided. Afterwards the source may say that every rank computes all of it."""
+        """Decides how the step is divided, and may set `source.is_repeated_everywhere`. It is collective."""
         inputs = [each.inputs for each in micro_batches]
         if self._accumulation != self._trainer.accumulate_grad_batches:
             self._begin_rule()
@@ -135,21 +143,23 @@ class Division:
         self._rule.review(
             inputs, partial(self._run_trial, micro_batches), begins_epoch=begins_epoch, is_last=is_last
         )
-        # Only one rank could compute anyway, and if all repeat its pass, all have what that keeps in the module.
+        # A single micro-batch that cannot be cut would occupy only one rank. If all ranks compute it instead, all of
+        # them have whatever its pass stores in the module.
         if self._rule.is_whole and self._accumulation == 1:
             self.source.repeat_everywhere()
 
     def compute(self, micro_batches: Sequence[MicroBatch]) -> list[Record | None]:
-        """Computes the step's gradient, and returns the record of each micro-batch, or None if nothing needs them."""
+        """Computes the step's gradient, and returns the result of `_records_of_step`. It is collective."""
         optimization = self._loop.automatic_optimization
         if zero_grad := optimization._make_zero_grad_fn(micro_batches[0].batch_idx, self.optimizer):
             zero_grad()
         scaler = getattr(self._trainer.precision_plugin, "scaler", None)
-        if scaler is not None:  # Its first call creates the scale, which a rank without a part needs too.
+        if scaler is not None:  # Its first call creates the scale, which a rank without pieces needs too.
             scaler.scale(torch.ones((), device=self._module.device))
             self.source.note_loss_scaling()
         inputs = [each.inputs for each in micro_batches]
         with self._side_effects.watching(self.source):
+            # The last argument makes the step's gradient the sum over the ranks, instead of their mean.
             self._rule.compute(inputs, partial(self._run_piece, micro_batches), self.source.ranks.size)
         self._note_hooks(len(micro_batches))
         self._has_unmerged = True
@@ -158,6 +168,8 @@ class Division:
 
     def _records_of_step(self, num_micro_batches: int, *, may_skip_step: bool) -> list[Record | None]:
         """Returns the merged record of each micro-batch, or None for each if this step needs no merge.
+
+        If it merges, it also delivers the late records of earlier steps.
 
         Args:
             may_skip_step: Whether the ranks need the last record to agree on skipping the step, as Lightning does
@@ -168,20 +180,20 @@ class Division:
         if not (self._has_logged or self._reads_outputs or is_due or may_skip_step):
             return [None] * num_micro_batches
         records = self._merge()
-        # Hosts whose batches have just begun to differ may leave a micro-batch out, but its hooks need outputs.
-        # The source reports that.
+        # If the hosts' batches have just begun to differ, which the source reports, a micro-batch may have no record.
+        # Its hooks still need outputs, so the latest record stands in.
         stand_in = records[max(records)]
-        origins = [MicroBatchId(self._num_steps, number) for number in range(num_micro_batches)]
-        present = [records.pop(each, stand_in) for each in origins]
+        ids = [MicroBatchId(self._num_steps, index) for index in range(num_micro_batches)]
+        records_of_step = [records.pop(each, stand_in) for each in ids]
         self._deliver_late(list(records.values()))
-        return list(present)
+        return list(records_of_step)
 
     def deliver(self, record: Record | None) -> dict[str, Any]:
         """Repeats what a micro-batch's pass has logged and collected, and returns the `outputs` for the hooks."""
         if record is None:
             return {}
         self._has_logged |= not is_empty(record)
-        with self._trainer.precision_plugin.train_step_context():  # It may set the type of a metric's value.
+        with self._trainer.precision_plugin.train_step_context():  # It may set the dtype of a logged value.
             return self._recorder.replay(record, self.source.note_difference)
 
     def deliver_late_records(self) -> None:
@@ -205,15 +217,15 @@ class Division:
     @property
     def _reads_outputs(self) -> bool:
         """Whether any hook may read what `training_step` returns."""
-        has_own = partial(self._package.has_own_hook, self._trainer)
-        return has_own("on_train_batch_end", _READERS_OF_OUTPUTS) or has_own("optimizer_step")
+        has_custom_hook = partial(self._package.has_own_hook, self._trainer)
+        return has_custom_hook("on_train_batch_end", _READERS_OF_OUTPUTS) or has_custom_hook("optimizer_step")
 
     # -- a pass ----------------------------------------------------------------------------------------------------
 
-    def _run_trial(self, micro_batches: Sequence[MicroBatch], number: int, inputs: Any) -> Record:
-        """Runs a pass with which the rule compares a micro-batch with its pieces, and returns its record."""
+    def _run_trial(self, micro_batches: Sequence[MicroBatch], index: int, inputs: Any) -> Record:
+        """Runs one pass of a trial on some or all rows of a micro-batch, and returns its record."""
         # The script may change its batch in place, and the step needs it again.
-        return self._run_pass(micro_batches[number], apply_to_collection(inputs, torch.Tensor, torch.clone))
+        return self._run_pass(micro_batches[index], apply_to_collection(inputs, torch.Tensor, torch.clone))
 
     def _run_piece(self, micro_batches: Sequence[MicroBatch], piece: Piece) -> None:
         """Adds a piece's weighted gradient to the step's, and keeps its record for the next merge."""
@@ -254,16 +266,16 @@ class Division:
 
     def _note_hooks(self, num_micro_batches: int) -> None:
         """Reports the script's hooks that run in another order, or see another gradient, than on one machine."""
-        has_own = partial(self._package.has_own_hook, self._trainer)
-        if num_micro_batches > 1 and (names := list(filter(has_own, _BETWEEN_PASSES))):
+        has_custom_hook = partial(self._package.has_own_hook, self._trainer)
+        if num_micro_batches > 1 and (names := list(filter(has_custom_hook, _BETWEEN_PASSES))):
             self.source.note_difference(
                 f"the calls of {listed(names, 'and')} do not alternate with all passes of a step, which matters only "
                 "if they read or change the weights or the gradients"
             )
         early = self.source.worker.early_average
-        if early is not None and early.is_averaged:
+        if early is not None and early.is_averaged:  # The hooks will see the gradient of the whole step.
             return
-        names = list(filter(has_own, _OF_GRADIENTS))
+        names = list(filter(has_custom_hook, _READERS_OF_GRADIENTS))
         if self._trainer.gradient_clip_val and self._trainer.gradient_clip_algorithm == "value":
             names.append("clipping by value")
         if names:

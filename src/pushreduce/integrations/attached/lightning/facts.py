@@ -1,4 +1,7 @@
-"""Compares the job of a Lightning `Trainer` between the hosts before the first step."""
+"""Compares the job of a Lightning `Trainer` between the hosts before the first step.
+
+The job is described by *facts*, each of which is a name with a short text, such as "max_epochs" with "3".
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,8 @@ _ARGUMENTS = (
     "gradient_clip_algorithm limit_train_batches limit_val_batches val_check_interval check_val_every_n_epoch "
     "num_sanity_val_steps log_every_n_steps reload_dataloaders_every_n_epochs"
 ).split()
-_OF_OPTIMIZERS = ("lr", "weight_decay", "momentum", "betas", "eps")
-_OF_MONITORS = (
+_OPTIMIZER_OPTIONS = ("lr", "weight_decay", "momentum", "betas", "eps")
+_MONITOR_OPTIONS = (
     "monitor",
     "mode",
     "patience",
@@ -36,7 +39,7 @@ def compare_set_up(trainer: Any, ranks: Communicator) -> None:
     """Raises UsageError on all ranks if their code, models or trainers differ. It is collective."""
     module = trainer.lightning_module
     monitors = [*trainer.early_stopping_callbacks, *trainer.checkpoint_callbacks]
-    own = {
+    facts = {
         **own_code.facts(),
         **of_model(module),
         job_facts.MODEL: describe_model(module),
@@ -44,11 +47,11 @@ def compare_set_up(trainer: Any, ranks: Communicator) -> None:
         **{
             f"{type(each).__name__}'s {name.lstrip('_')}": str(getattr(each, name))
             for each in monitors
-            for name in _OF_MONITORS
+            for name in _MONITOR_OPTIONS
             if hasattr(each, name)
         },
     }
-    compare(own, ranks, "fit()")
+    compare(facts, ranks, "fit()")
 
 
 def compare_training(trainer: Any, ranks: Communicator) -> None:
@@ -60,19 +63,19 @@ def compare_training(trainer: Any, ranks: Communicator) -> None:
     training = loop._combined_loader.flattened
     validation = getattr(loop.epoch_loop.val_loop._combined_loader, "flattened", [])
     groups = [group for each in trainer.optimizers for group in each.param_groups]
-    own = {
+    facts = {
         "the step of the checkpoint in ckpt_path": str(trainer.global_step),
         job_facts.TRAINING_SET: _describe_sets(training),
         job_facts.EVALUATION_SET: _describe_sets(validation),
         "the training loader's batch_size": str([getattr(each, "batch_size", None) for each in training]),
         "the number of batches in an epoch": str(trainer.num_training_batches),
-        **{f"the optimizer's {name}": _describe_setting(groups, name) for name in _OF_OPTIMIZERS},
+        **{f"the optimizer's {name}": _describe_setting(groups, name) for name in _OPTIMIZER_OPTIONS},
     }
-    compare(own, ranks, "the start of training")
+    compare(facts, ranks, "the start of training")
 
 
 def _describe_sets(loaders: list[Any]) -> str:
-    """Returns the lengths and digests of the loaders' data sets. A loader without one counts as a stream."""
+    """Returns the lengths and digests of the loaders' data sets. A loader without a data set counts as a stream."""
     described = []
     for each in loaders:
         read = describe_in_worker if getattr(each, "num_workers", 0) else describe_samples

@@ -38,7 +38,7 @@ def allow_muting_loggers(package: Package) -> None:
     logger therefore run with the rank set to 1.
     """
     rank_zero_only = package.module("utilities.rank_zero").rank_zero_only
-    rank_zero_only.rank = 0  # Lightning has taken it from variables such as Slurm's.
+    rank_zero_only.rank = 0  # Lightning may have read another rank from variables such as Slurm's.
 
     def quiet_if_muted(method: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(method)
@@ -67,7 +67,8 @@ def sharing_logs(package: Package, trainer: Any, ranks: Communicator) -> Iterato
     kinds = tuple(getattr(package.module("loggers"), name) for name in _FILE_LOGGERS)
     loggers = [each for each in trainer.loggers if isinstance(each, kinds)]
     if trainer.state.fn != "fit" and all(_IS_MUTED in vars(each) for each in loggers):
-        yield  # A test after the fit does not need the other hosts.
+        # An earlier call has chosen the writer of each logger, so a test after a fit need not wait for other hosts.
+        yield
         return
     # Reading `log_dir` fixes a logger's version number, which must happen before any rank creates a folder.
     folders = [each.log_dir for each in loggers]
@@ -117,7 +118,7 @@ def preparing_data_in_turn(trainer: Any, ranks: Communicator) -> AbstractContext
 
 
 def _is_writer(folder: Any, name: str, ranks: Communicator) -> bool:
-    """Returns whether this is the first rank with that file. It is collective, and each rank names its own."""
+    """Returns whether this is the first of the ranks whose `folder` and `name` are the same file. It is collective."""
     if _is_remote(folder):
         folder_id = digest(str(folder).encode())  # A URL may hold a password.
     else:
@@ -140,7 +141,7 @@ def _unwritable(error: OSError) -> UsageError:
 
 def _meet(ranks: Communicator, purpose: str, value: Any = None) -> list[Any]:
     """Waits until all ranks have made this call with the same purpose, and returns their values by rank."""
-    # The script may be importing the engine itself when this module is loaded.
+    # This import is late because this module may be loaded while the script is still importing the engine.
     from pushreduce.engine.collectives.coordinator import coordinator_of
 
     return coordinator_of(ranks).meet(purpose, value, detail=purpose)

@@ -41,12 +41,15 @@ class SharedFit:
     def share_generators(self) -> None:
         """Gives all ranks the global generators of rank 0, from which the loaders draw. It is collective."""
         seeds = self._package.module("utilities.seed")
-        own = seeds._collect_rng_states(include_cuda=False) if self._ranks.rank == 0 else None
-        states_by_rank = self._meet("the order of the data", own)
+        states = seeds._collect_rng_states(include_cuda=False) if self._ranks.rank == 0 else None
+        states_by_rank = self._meet("the order of the data", states)
         seeds._set_rng_states(states_by_rank[0])
 
     def decide(self, decision: bool) -> bool:
-        """Returns the decision of rank 0. It is collective, except inside a pass, which only some ranks run."""
+        """Returns the decision of rank 0. It is collective.
+
+        Inside a forward or backward pass, which only some ranks run, it returns this rank's own decision instead.
+        """
         if self._steps.is_in_pass:
             return decision
         decisions_by_rank = self._meet("a decision of the trainer", bool(decision))
@@ -96,18 +99,19 @@ class SharedFit:
                 strategy.end_training()
 
     def _share_monitored_values(self) -> None:
-        """Gives all ranks rank 0's values of the epoch, because another device may round differently.
+        """Gives all ranks rank 0's logged values of the epoch, because another device may round differently.
 
         If any rank wants to stop training, all do. It is collective.
         """
         trainer = self._trainer
         monitored = trainer.callback_metrics  # Reading this property computes the epoch's values.
         metrics = {key: each for key, each in trainer._results.valid_items() if each._computed is not None}
-        own = {key: each._computed for key, each in metrics.items()}
-        by_rank = self._meet("the logged values of an epoch", [own, trainer.should_stop])
+        own_values = {key: each._computed for key, each in metrics.items()}
+        by_rank = self._meet("the logged values of an epoch", [own_values, trainer.should_stop])
         values_by_rank, wishes_to_stop = zip(*by_rank, strict=True)
         trainer.should_stop = any(wishes_to_stop)
         of_rank_0 = values_by_rank[0]
-        for key in own.keys() & of_rank_0.keys():
-            metrics[key]._computed = of_rank_0[key].to(own[key].device)
+        for key in own_values.keys() & of_rank_0.keys():
+            metrics[key]._computed = of_rank_0[key].to(own_values[key].device)
+        # The callbacks read this dictionary, which still has this rank's own values.
         monitored.update(trainer._logger_connector.metrics["callback"])

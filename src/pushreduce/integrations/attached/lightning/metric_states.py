@@ -1,7 +1,8 @@
 """Gives the metrics of torchmetrics the updates of whole micro-batches, although a rank computes only some rows.
 
-A pass runs while each metric is `emptied`, so that `addition_to` can read what this pass alone has added. The ranks
-merge their additions, and each of them then calls `add` with the result.
+A *pass* is the forward and backward pass of a rank's rows. It runs while each metric is `emptied`, so that
+`addition_to` can read what this pass alone has added. The ranks merge their additions, and each of them then calls
+`add` with the result.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from pushreduce.integrations.overrides import overriding, wrapping
 
 
 def mergeable_metrics(model: nn.Module) -> dict[str, Any]:
-    """Returns the model's metrics whose state follows from those of their single updates, by their paths."""
+    """Returns the model's metrics whose states can be combined from separate updates, by their paths in the model."""
     return {
         path: each for path, each in model.named_modules() if isinstance(each, Metric) and _is_mergeable(each)
     }
@@ -88,7 +89,7 @@ def ungrouped(model: nn.Module) -> Iterator[None]:
 
 
 def addition_to(metric: Any) -> dict[str, Any]:
-    """Returns what a pass has done to an emptied metric."""
+    """Returns an emptied metric's state after a pass, its number of updates, and whether `forward` was called."""
     state = _state_of(metric)
     for name, value in state.items():
         if isinstance(value, list) and value and metric._reductions[name] is dim_zero_cat:
@@ -99,6 +100,7 @@ def addition_to(metric: Any) -> dict[str, Any]:
 @torch.no_grad()
 def add(metric: Any, addition: dict[str, Any]) -> None:
     """Adds a result of `addition_to` to a metric, as if the pass had updated that metric."""
+    # The metric first holds only the addition. `_reduce_states` then merges its earlier state back in.
     earlier = _state_of(metric)
     for name, value in addition["state"].items():
         setattr(metric, name, value)

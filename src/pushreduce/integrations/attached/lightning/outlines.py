@@ -1,8 +1,8 @@
-"""Separates nested values into an outline, which all pieces of a micro-batch share, and named arrays of numbers.
+"""Separates nested values into named arrays of numbers and an *outline*, which is everything but those numbers.
 
 For example, the value `{"loss": 0.5, "split": "train"}` with the name "out" has the outline `{"loss": _Leaf("out.loss",
-...), "split": "train"}`, and one array, "out.loss". The ranks merge the arrays of their pieces, and `filled` puts the
-results back into the outline.
+...), "split": "train"}`, and one array, "out.loss". Ranks that compute different rows of a micro-batch get the same
+outline. They merge their arrays, and `filled` puts the results back into the outline.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def outline_of(value: Any, name: str, arrays: dict[str, Any]) -> Any:
 
 
 def filled(outline: Any, arrays: Mapping[str, Any], devices: Mapping[str, torch.device]) -> Any:
-    """Returns the value with this outline and these arrays, whose tensors go to the devices with their names."""
+    """Returns the value that an outline and its arrays describe. `devices` has each tensor's device by its name."""
     if isinstance(outline, _Leaf):
         array = arrays[outline.name]
         if not outline.dtype.is_floating_point:  # Merging has turned integers into floats.

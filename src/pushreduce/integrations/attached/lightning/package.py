@@ -1,4 +1,4 @@
-"""Gives access to the package of Lightning that the script uses. The other one may not be installed."""
+"""Gives access to whichever of Lightning's two packages the script uses. The other one may not be installed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Package(NamedTuple):
         return import_module(f"{self.name}.{path}")
 
     def has_own_hook(self, trainer: Any, hook: str, also_of: Collection[str] = ()) -> bool:
-        """Returns whether the module or a callback has this hook from outside Lightning.
+        """Returns whether code outside Lightning defines this hook for the `LightningModule` or for a callback.
 
         Args:
             also_of: Lightning's own modules whose hooks count too, by paths such as "callbacks.spike".

@@ -64,7 +64,7 @@ class _Outline(NamedTuple):
     """The clauses that tell the user which effects of the pass could not be recorded."""
     outputs: dict[str, Any]
     settings: list[tuple[int, str, Any]]
-    """The entries of the optimizer's groups that the pass has assigned, each with the number of its group."""
+    """What the pass has assigned in the optimizer's groups, as the group's index, a key such as "lr", and its value."""
     has_loss: bool = False
     stops: bool = False
     """Whether the pass has set `trainer.should_stop`."""
@@ -88,7 +88,7 @@ class _ListEnd(NamedTuple):
 
 
 def is_empty(record: Record) -> bool:
-    """Returns whether the pass has left nothing but its outputs."""
+    """Returns whether the record has no effect to replay, apart from the outputs of `training_step`."""
     outline = record[_OUTLINE]
     return not any(
         [outline.logs, outline.metrics, outline.resets, outline.appended, outline.settings, outline.stops]
@@ -119,10 +119,11 @@ class Recorder:
             logs=[], metrics={}, resets=[], appended=[], differences=[], outputs={}, settings=[]
         )
         metrics = metric_states.mergeable_metrics(self._module)  # A hook may have replaced some.
-        groups = [dict(each) for each in self._groups]
+        groups_before = [dict(each) for each in self._groups]
         ends = {path: _ListEnd.of(each) for path, each in self._lists().items()}
         with ExitStack() as stack:
             stack.enter_context(overriding(self._results, log=partial(self._take_log, outline, arrays)))
+            # This keeps the value for now, and restores it if the pass changes it.
             stack.enter_context(overriding(self._trainer, should_stop=self._trainer.should_stop))
             was_stopping = self._trainer.should_stop
             stack.enter_context(_noting_direct_logs(self._trainer.loggers, outline.differences))
@@ -138,14 +139,14 @@ class Recorder:
                     outline.metrics[path] = outline_of(metric_states.addition_to(metric), path, arrays)
             stops = bool(self._trainer.should_stop) and not was_stopping
         self._take_appended(ends, outline, arrays)
-        self._take_settings(groups, outline, arrays)
+        self._take_settings(groups_before, outline, arrays)
         if with_outputs:
             _take_outputs(outputs, outline, arrays)
         self._devices.update({name: each.device for name, each in arrays.items()})
         return {**arrays, _OUTLINE: outline._replace(has_loss=bool(outputs), stops=stops)}
 
     def replay(self, record: Record, note_difference: Callable[[str], None]) -> dict[str, Any]:
-        """Leaves in the module and the trainer what the recorded pass did, and returns its outputs."""
+        """Applies a record's effects to the module and the trainer, and returns the outputs of its pass."""
         outline: _Outline = record[_OUTLINE]
         fill = partial(filled, arrays=record, devices=self._devices)
         for clause in outline.differences:
@@ -160,25 +161,27 @@ class Recorder:
                 (key,) = keys
                 container = container.setdefault(key, [])
             container.extend(fill(items))
-        for number, name, setting in outline.settings:
-            self._groups[number][name] = fill(setting)
+        for index, name, setting in outline.settings:
+            self._groups[index][name] = fill(setting)
         for log in outline.logs:
             path = log.options["metric_attribute"]
             value = self._module.get_submodule(path) if log.value is None else fill(log.value)
-            # Lightning compares these with the options of a later call that is not recorded.
+            # Lightning requires the same options in all calls for one name, including later ones that are not recorded.
             options = {**log.options, "sync_dist_fn": self._trainer.strategy.reduce}
             options["reduce_fx"] = _REDUCTIONS.get(options["reduce_fx"], options["reduce_fx"])
             self._results.log(log.hook, log.name, value, batch_size=fill(log.batch_size), **options)
         self._trainer.should_stop |= outline.stops
+        # The loss of 0 is a placeholder, which remains only if the outputs have not been recorded.
         return {"loss": torch.zeros(()), **fill(outline.outputs)} if outline.has_loss else {}
 
     def _take_log(
         self, outline: _Outline, arrays: dict[str, Any], hook: str, name: str, value: Any, **options: Any
     ) -> None:
         """Records a call of `self.log`. It replaces the method to which Lightning passes the checked value."""
-        del options["sync_dist_fn"], options["sync_dist_group"]
+        del options["sync_dist_fn"], options["sync_dist_group"]  # These cannot be sent to other ranks.
         reduction = options["reduce_fx"]
-        if not isinstance(reduction, str):  # Lightning refuses any other function when the call is replayed.
+        if not isinstance(reduction, str):
+            # A function is sent by its name. An unknown one becomes "custom", which Lightning refuses in `replay`.
             options["reduce_fx"] = next(
                 (key for key, each in _REDUCTIONS.items() if each is reduction), "custom"
             )
@@ -187,7 +190,8 @@ class Recorder:
         if size is not None:
             size = outline_of(size, f"the batch_size of {name}", arrays)
         elif is_tensor and options["on_epoch"] and reduction in ("mean", "avg", torch.mean):
-            size = self._batch_size_of(self._results.batch)  # That is the whole micro-batch.
+            # Lightning weights an epoch's mean by this size. `_results.batch` is the whole micro-batch in every pass.
+            size = self._batch_size_of(self._results.batch)
         value = outline_of(value, name, arrays) if is_tensor else None
         outline.logs.append(_Log(hook, name, value, size, options))
 
@@ -199,10 +203,10 @@ class Recorder:
         self, earlier: list[dict[str, Any]], outline: _Outline, arrays: dict[str, Any]
     ) -> None:
         """Records what the pass has assigned in the optimizer's groups, such as learning rates, and undoes it."""
-        for number, (group, before) in enumerate(zip(self._groups, earlier, strict=False)):
+        for index, (group, before) in enumerate(zip(self._groups, earlier, strict=False)):
             for name, value in before.items():
                 if group[name] is not value:
-                    outline.settings.append((number, name, outline_of(group[name], name, arrays)))
+                    outline.settings.append((index, name, outline_of(group[name], name, arrays)))
                     group[name] = value
 
     def _lists(self) -> dict[_Path, list[Any]]:
@@ -220,10 +224,8 @@ class Recorder:
         A list stays as it is, and is reported, if it has changed in another way or its new items cannot be recorded.
         """
         for path, items in self._lists().items():
-            if (
-                path not in ends and len(path) == 1
-            ):  # The pass has assigned this attribute, and not appended to it.
-                continue
+            if path not in ends and len(path) == 1:
+                continue  # The pass has created this attribute, rather than appended to an existing list.
             name = ".".join(map(str, path))
             end = ends.get(path, _ListEnd.of([]))
             clause = f"the values in {type(self._module).__name__}.{name} come from each host's own passes"

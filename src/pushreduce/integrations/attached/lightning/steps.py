@@ -1,8 +1,9 @@
 """Changes Lightning's loop so that the ranks can divide the micro-batches of each step.
 
 Every rank draws all micro-batches. Lightning hands them over one at a time, so they are held until the last one of the
-step has come. Each rank then computes its pieces, and all get what the passes have logged. Only then do the held
-micro-batches reach `on_train_batch_end`. If the work cannot be divided, every rank runs Lightning's own loop.
+step has come. Each rank then runs the forward and backward *passes* of its rows, and all get what those have logged.
+Only then do the held micro-batches reach `on_train_batch_end`. If the work cannot be divided, every rank runs
+Lightning's own loop. A `Division`'s `source` assigns the rows to the ranks, and combines their gradients.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class DividedSteps:
     def installed(self) -> Iterator[None]:
         """Returns the context in which the trainer's loops run."""
         with ExitStack() as stack:
-            if self._trainer.optimizers[0].batches.is_announced:
+            if self._trainer.optimizers[0].batches.is_announced:  # It is False in a job with a single rank.
                 call = self._package.module("trainer.call")
                 stack.enter_context(wrapping(call, _call_callback_hooks=self._call_hook))
                 stack.enter_context(wrapping(call, _call_lightning_module_hook=self._call_hook))
@@ -100,19 +101,23 @@ class DividedSteps:
     # -- divided steps ---------------------------------------------------------------------------------------------
 
     def _run(self, original: Callable[..., Any], optimizer: Any, batch_idx: int, arguments: Any) -> Any:
-        """Takes one micro-batch of automatic optimization, and returns the `outputs` for the hooks."""
+        """Wraps Lightning's automatic optimization of one micro-batch, and returns the `outputs` for the hooks.
+
+        It holds the micro-batch, or takes a divided step if that is the step's last one. If the steps cannot be
+        divided, it runs Lightning's own code instead.
+        """
         division = self._current_division()
         if not division.source.is_repeated_everywhere:
-            own = MicroBatch(arguments, batch_idx, deepcopy(self._loop.batch_progress))
+            micro_batch = MicroBatch(arguments, batch_idx, deepcopy(self._loop.batch_progress))
             if self._loop._should_accumulate():
-                self._held.append(own)
+                self._held.append(micro_batch)
                 self._skips_batch_end = True
                 return {}
-            division.review([*self._held, own])
+            division.review([*self._held, micro_batch])
             if not division.source.is_repeated_everywhere:
-                return self._step(division, own)
+                return self._step(division, micro_batch)
             self._run_held_everywhere()
-        with optimizer.no_sync():
+        with optimizer.no_sync():  # `_optimizer_step` combines the ranks' gradients.
             return original(optimizer, batch_idx, arguments)
 
     def _step(self, division: Division, last: MicroBatch) -> dict[str, Any]:
@@ -131,6 +136,7 @@ class DividedSteps:
             # With None, Lightning's `GradScaler` skips the step, which it must do on all ranks or on none.
             if last_record is not None:
                 return outputs.get("loss")
+            # The records were not merged in this step, so the loss is unknown, and 0 stands in for it.
             return torch.zeros(()) if division.source.worker.gradients else None
 
         self._optimization._optimizer_step(last.batch_idx, closure)
@@ -147,7 +153,7 @@ class DividedSteps:
     # -- steps that every rank computes ----------------------------------------------------------------------------
 
     def _run_held_everywhere(self) -> None:
-        """Computes all held micro-batches on every rank, with Lightning's own code. It is collective."""
+        """Delivers any logs that are pending, and computes all held micro-batches on every rank. It is collective."""
         if self._division is None:
             return
         self._division.deliver_late_records()

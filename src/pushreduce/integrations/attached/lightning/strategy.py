@@ -58,7 +58,8 @@ class UnawareStrategy(ConsensusStrategy):
     def running(self, trainer: Any) -> Iterator[None]:
         """Returns the context of one call of `fit`, `validate`, `test` or `predict`.
 
-        The first call connects the hosts. Inside the context, one process writes to each folder of logs.
+        The first call connects the hosts. Inside the context, one process writes to each folder of logs. In the first
+        call and in every fit, the ranks also take turns to run `prepare_data`.
         """
         is_fit = trainer.state.fn == "fit"
         is_first = not process.is_initialised()
@@ -66,7 +67,8 @@ class UnawareStrategy(ConsensusStrategy):
             client().is_attached = True
         if is_first:
             process.init(worker="host", process_group=False)
-        if not client().is_attached:  # The script knows of the ranks, and only some of them may be here.
+        if not client().is_attached:
+            # The script has called `pushreduce.init()` itself and not yet `fit`, so perhaps only some ranks are here.
             yield
             return
         ranks = process.own_communicator()
@@ -114,7 +116,10 @@ class UnawareStrategy(ConsensusStrategy):
         return super()._wrap(optimizer)
 
     def end_epoch(self) -> None:
-        """Gives the script's hooks at the end of an epoch the consensus model."""
+        """Waits for all ranks at the end of an epoch. It is collective.
+
+        If a hook may read the weights then, the ranks switch to the consensus model, which is the same on all hosts.
+        """
         trainer = self.lightning_module.trainer
         may_read = self._package.has_own_hook(trainer, "on_train_epoch_end", ["callbacks.weight_averaging"])
         self._meetings.end_epoch(wants_consensus=may_read)
@@ -128,7 +133,8 @@ class UnawareStrategy(ConsensusStrategy):
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Returns rank 0's value for a Boolean during a fit, and otherwise this rank's own.
 
-        Lightning broadcasts decisions by the clock, which all ranks must share, and paths, which each host keeps.
+        Lightning broadcasts two kinds of value. Decisions that depend on the clock must be the same on all ranks,
+        whereas each host keeps its own paths.
         """
         return self._decide(obj) if isinstance(obj, bool) else obj
 
@@ -157,7 +163,8 @@ class UnawareStrategy(ConsensusStrategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Writes a checkpoint. During a fit, it is collective, and one of the ranks that share the file writes it."""
-        if self._meetings.others_ended:  # The file would hold this rank's model instead of the consensus.
+        # If other ranks have finished training, the file would hold this rank's model instead of the consensus model.
+        if self._meetings.others_ended:
             return
         ranks = process.own_communicator() if self._is_fitting and not self._has_failed else None
         with files.writing_once(filepath, ranks) as self._has_saved:

@@ -1,4 +1,7 @@
-"""Attaches pushreduce to a process. Commands such as `trl sft` train in a child, which no wrapper would reach."""
+"""Attaches pushreduce to a process. Python imports a module with this name at the start of every process.
+
+A wrapper around the script would not suffice, because commands such as `trl sft` train in a child process.
+"""
 
 import os
 import sys
@@ -15,7 +18,7 @@ def _run_hidden_module() -> None:
 
 
 class _RefusalOfTorch:
-    """An import hook that ends a process without pushreduce when it imports `torch.optim`.
+    """An import hook that ends the process when it imports `torch.optim`. It is used where pushreduce is not installed.
 
     A helper program may run in another Python environment, but a training script would train alone there.
     """
@@ -28,7 +31,7 @@ class _RefusalOfTorch:
             sys.exit(2)
 
 
-if __name__ == "sitecustomize":
+if __name__ == "sitecustomize":  # An import under the full name in the package has no effect.
     if find_spec("pushreduce") is None:
         sys.meta_path.insert(0, _RefusalOfTorch())
     else:
