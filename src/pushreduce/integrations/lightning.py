@@ -246,9 +246,8 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         self._divided = DividedFit(trainer, self._gather)
         if (loaded := trainer.fit_loop._combined_loader) is None:
             return
-        if (
-            not self._arguments
-        ):  # Then `_distribute_loader` did not know that it must make a `TrainingLoader`.
+        # Without arguments, `_distribute_loader` did not know that it must make a `TrainingLoader`.
+        if not self._arguments:
             raise UsageError(
                 "the training data was loaded before the strategy knew of divide_batches=True: move that to "
                 "PushReduceStrategy, and return the plain optimizer from configure_optimizers"

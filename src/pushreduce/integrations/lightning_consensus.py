@@ -145,7 +145,7 @@ class ConsensusStrategy(_Strategy):
         model: nn.Module = self.lightning_module
         if not self._is_fitting or self._meetings.is_in_consensus:
             return model.state_dict()
-        if self._meetings.meet("checkpoint") is None:  # Another rank has finished, so return our own weights.
+        if self._meetings.meet("checkpoint") is None:  # Another rank has finished training.
             return model.state_dict()
         self._meetings.enter_consensus()
         try:

@@ -210,8 +210,8 @@ class PushReduceCallback(transformers.TrainerCallback):
     def attach(self, trainer: Trainer) -> None:
         """Connects the callback to a trainer. `train()` calls this method for you.
 
-        It wraps those methods of the trainer for which no callback event comes early enough.
-        If the trainer sees all ranks, this callback also moves to the front of its callbacks.
+        It wraps those methods of the trainer for which no callback event comes early enough. If the trainer sees all
+        ranks, this callback also moves to the front of its callbacks.
         """
         self._run = None
         if trainer is self._trainer:

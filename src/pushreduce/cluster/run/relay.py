@@ -24,7 +24,7 @@ _STDERR = 2
 _CHUNK_BYTES = 1 << 16
 _WINDOW_SIZE_BYTES = 8
 _SECONDS_TO_DRAIN = 1.0
-"""The longest wait for a relay to end. It lives on while a child of the script runs, as to upload the model."""
+"""The longest wait for a relay to end. It lives on while a child of the script runs, such as an upload."""
 
 
 class Outputs:

@@ -125,8 +125,8 @@ def proposal(own: HostStatus, others: Collection[HostStatus], min_hosts: int) ->
     """Returns the worker group that a ready host proposes, or () while it has to wait.
 
     The first round needs all active hosts, and at least `min_hosts`. A later round needs those that have trained, and
-    takes in ready newcomers too if the script can save its state on demand for them.
-    All members must have the same facts.
+    takes in ready newcomers too if the script can save its state on demand for them. All members must have the same
+    facts.
     """
     hosts = active([own, *others])
     is_first_round = not has_begun(hosts)

@@ -277,9 +277,8 @@ class Script:
         script's results, such as its model.
         """
         for rank in self._ranks:
-            exit_code = rank.process.poll()
-            is_running = exit_code is None
-            if is_running or exit_code != 0:
+            has_succeeded = rank.process.poll() == 0
+            if not has_succeeded:
                 with suppress(ProcessLookupError):
                     os.killpg(rank.process.pid, signal.SIGKILL)
                 rank.process.wait()

@@ -95,9 +95,8 @@ class SharedPlateau(_Wrapper):
         self._rows_at_call = self._own_rows()
         reports = self._coordinator.meet("ReduceLROnPlateau.step()", own_report)
         mean = sum(value * rows for value, rows in reports) / sum(rows for _, rows in reports)
-        are_equal = (
-            len({value for value, _ in reports}) == 1
-        )  # The mean would only add a rounding error then.
+        # The mean of equal values would only add a rounding error.
+        are_equal = len({value for value, _ in reports}) == 1
         self._scheduler.step(metrics if are_equal else mean, *arguments, **keywords)
 
 

@@ -114,7 +114,7 @@ def compare_code_and_model(model: object, ranks: Communicator) -> None:
 def _labels_of(pair: tuple[int, ...], ranks: Communicator) -> list[str]:
     """Returns the names of two ranks' hosts, or the ranks' numbers if those names do not tell them apart."""
     rendezvous = client().rendezvous if has_agent() else None
-    if rendezvous is not None and len(rendezvous.hosts) == ranks.size:  # Each host has one rank.
+    if rendezvous is not None and len(rendezvous.hosts) == ranks.size:  # `ranks` has the whole job.
         hosts = [rendezvous.hosts[rank] for rank in pair]
         if hosts[0] != hosts[1]:
             return hosts
