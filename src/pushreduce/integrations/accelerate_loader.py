@@ -113,6 +113,7 @@ class AcceleratedLoader:
             local: torch.Tensor = torch.atleast_1d(tensor.detach())
             has_whole_batch = part.num_rows == part.rows_of_batch
             has_entry_per_row = tensor.shape[:1] == (part.num_rows,)
+            # `num_copies` ranks compute these same rows. Gathering an entry for each row would repeat all of them.
             if has_whole_batch and (part.num_copies == 1 or has_entry_per_row):
                 return local
             return torch.cat(gather(coordinator, "accelerator.gather()", local))

@@ -316,7 +316,7 @@ class _Run:
         self._trainer = trainer
         self.optimizer = optimizer
         self._holders_of_averages = [trainer, *trainer.callback_handler.callbacks]
-        """The objects that may keep averages of the weights, which `consensus()` must know of."""
+        """The objects that may keep running averages of the weights (EMA), which `consensus()` must know of."""
         self.meetings = Meetings(optimizer.communicator, [optimizer], self._holders_of_averages)
         self.has_own_data = isinstance(trainer.args, TrainingArguments)
         self._has_ended = False
@@ -348,7 +348,7 @@ class _Run:
     # -- when the trainer sees all ranks ---------------------------------------------------------------------------
 
     def in_consensus(self, call: Callable[[], Any], *, is_needed: bool = True) -> Any:
-        """Runs `call` with the consensus model, or with the present weights if `is_needed` is False."""
+        """Runs `call` with the consensus model, which is collective. If `is_needed` is False, it only runs `call`."""
         context: AbstractContextManager[None] = (
             self.optimizer.consensus(*self._holders_of_averages) if is_needed else nullcontext()
         )

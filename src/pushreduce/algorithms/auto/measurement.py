@@ -220,8 +220,12 @@ def measure_arithmetic(
 ) -> float:
     """Returns the slowest rank's time per element to compress a fragment and take its outer step. It is collective.
 
+    The outer step applies the workers' mean change to the fragment.
+
     Args:
-        state_device: where the messages are stored. The arithmetic runs on `device` in any case.
+        num_elements: the number of weights that the ranks synchronise. Only a sample of limited size is timed.
+        candidate: the settings whose compression and outer step are imitated.
+        state_device: where the algorithm's state and messages are stored. The arithmetic runs on `device` in any case.
     """
     size = min(num_elements, _MAX_ELEMENTS_ON_CPU if state_device.type == "cpu" else _MAX_ELEMENTS)
     shape = (math.ceil(size / _SAMPLE_COLUMNS), _SAMPLE_COLUMNS)

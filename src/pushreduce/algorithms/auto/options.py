@@ -217,18 +217,20 @@ def _whole_batches(facts: Facts, job: Job) -> Option | None:
     """
     if not (job.may_take_own_pace and facts.can_compare_hosts):
         return None
-    seconds = facts.batch.by_rank
+    by_rank = facts.batch.by_rank  # This is each rank's time for a whole batch.
     # This is the speed of all ranks together over that of the fastest. Times of 1 s and 2 s give 1.5.
-    total_speed = sum(min(seconds) / each for each in seconds)
-    are_busy = min(seconds) / total_speed >= _MIN_USEFUL_SHARE * facts.batch.divided
+    total_speed = sum(min(by_rank) / each for each in by_rank)
+    # The ranks are busy with parts if whole batches would not come much faster than divided ones.
+    are_busy = min(by_rank) / total_speed >= _MIN_USEFUL_SHARE * facts.batch.divided
     if are_busy or job.num_steps / total_speed < _MIN_OWN_STEPS:
         return None
-    option = _with_own_batches(replace(facts, seconds_by_rank=seconds, pace="own"), may_all_reduce=False)
+    option = _with_own_batches(replace(facts, seconds_by_rank=by_rank, pace="own"), may_all_reduce=False)
     return option._replace(
         kind=OptionKind.WHOLE_BATCHES,
         # The overhead is taken to slow all ranks down by the same factor as the slowest.
-        seconds=min(seconds) * option.seconds / max(seconds) / total_speed,
-        # A batch that is k times as large is assumed to save the square root of k in steps.
+        seconds=min(by_rank) * option.seconds / max(by_rank) / total_speed,
+        # The ranks act like one batch that is k = `total_speed` times as large. That is assumed to divide the steps
+        # by only the square root of k, so the job needs the square root of k times as many batches.
         price=option.price * math.sqrt(total_speed),
     )
 

@@ -197,6 +197,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
             has_batch = bool(self._open) or self._draw(queue, epoch)
             if not has_batch and self._worker.live and self._epochs:
                 self._draw(queue, self._epochs - 1)
+            # `_load_open` may stop early, because it cannot wait for a lost host's units while it holds others.
             while self._open or self._draw(queue, epoch):
                 held: list[Assigned] = []
                 yield from self._load_open(queue, epoch, held)
@@ -235,7 +236,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
             yield batch
 
     def _draw(self, queue: QueuedBatches, epoch: int) -> bool:
-        """Opens this rank's next micro-batch of an epoch, and returns whether there was one."""
+        """Opens this rank's next micro-batch unless it lies beyond `epoch`, and returns whether there was one."""
         if (assigned := queue.draw(epoch, holds_units=bool(self._open))) is not None:
             self._open.append(assigned)
         return assigned is not None

@@ -2,7 +2,8 @@
 
 A *state* is a saved step from which a job can resume. It records the *facts* of its job, which describe the code, the
 model, the arguments and the data. A state with other facts than the present job is not used. It stays on the disk, so
-that the user can undo the change and resume it.
+that the user can undo the change and resume it. A state's *origin* holds those facts, and says which command and which
+call of `train()` have saved it.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class EarlierStates:
 
     def _reasons(self, origin: Origin) -> Iterator[str]:
         """Yields a sentence for each state that the same command has left for this call, on why it is not used."""
-        # A changed command may have got another folder, so the neighbouring folders are searched too.
+        # The same command line gets another folder if its seed, a configuration file or the program's path changes.
+        # The neighbouring folders are therefore searched too.
         for path in sorted(self._folder.parent.glob("*/[!.]*")):  # The pattern skips hidden files.
             with suppress(OSError, ValueError):  # What cannot be read cannot be traced to this command.
                 saved = state_file.origin_of(path)

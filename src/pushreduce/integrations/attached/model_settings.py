@@ -58,7 +58,7 @@ def settings_of(model: nn.Module) -> dict[str, str]:
     """
     of_configs: defaultdict[str, list[str]] = defaultdict(list)
     of_layers: defaultdict[str, list[str]] = defaultdict(list)
-    # These are the layers with a configuration of Transformers, which also describes their children.
+    # These are the paths of the layers that have a Transformers configuration, which also describes their children.
     configured_prefixes: list[str] = []
     rank_local = rank_local_tensors(model)
     for path, layer in model.named_modules():

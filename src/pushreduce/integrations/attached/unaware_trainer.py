@@ -120,7 +120,7 @@ class UnawareTrainer(DividedTrainer):
 
         def try_pass(index: int, rows: Any) -> dict[str, Any]:
             """Runs a pass of a trial, which logs nothing, and returns the values to compare."""
-            with overriding(self, _log_others=lambda _: None):
+            with overriding(self, _log_unmergeable=lambda _: None):
                 loss, values = run_pass(index, rows)
             return {_LOSS: loss, **values}
 

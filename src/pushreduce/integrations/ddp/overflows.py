@@ -73,21 +73,24 @@ class SharedOverflows(BatchSource):
         Nothing needs hiding if the algorithm averages the gradients during `backward()`, as DDP does.
         """
         worker = self._worker
-        if not worker.syncs_after_backward:
+        if not worker.syncs_after_backward:  # The pass only accumulates, as under `no_sync()`.
             return
         was_spoilt = self._is_spoilt
-        if was_spoilt:  # The script may have clipped before it skipped.
+        if was_spoilt:
+            # The script has skipped the step after that pass. Clipping is only recorded for the coming step, so any
+            # that the script has asked for must not carry over to this one.
             worker.clipping_limit = None
             self._num_passes = 0
         self._num_passes += 1
         self._is_spoilt = self._num_passes_to_spoil > 0
-        is_like_ddp = worker.early_average is not None and worker.early_average.averages_early
+        averages_in_backward = worker.early_average is not None and worker.early_average.averages_early
         if self._is_spoilt:
             self._num_passes_to_spoil -= 1
             torch_private.foreach_mul_(worker.gradients, math.nan)
-        elif not is_like_ddp and not worker.algorithm.updater.gradients_are_finite():
+        elif not averages_in_backward and not worker.algorithm.updater.gradients_are_finite():
             torch_private.foreach_zero_(worker.gradients)
-            # Our own NaN may still be there, since a GAN clears a network's gradients only before its own pass.
+            # After a spoilt pass, the NaN may be the one that this method wrote, which is no new overflow. A GAN, for
+            # example, clears a network's gradients only before that network's next pass.
             if not was_spoilt:
                 self._has_overflowed = True
                 self._is_step_lost = True

@@ -490,7 +490,7 @@ class DividedTrainer:
         with (
             self._as_in_one_process(micro_batch),
             self._effects.seeded(trainer.args.device, trainer.args.seed, trainer.state.global_step, seed),
-            holding_back(trainer, self._log_others) as values,
+            holding_back(trainer, self._log_unmergeable) as values,
         ):
             loss = training_step(inputs, micro_batch.num_items)
         if NUM_TOKENS in values and not self._has_local_metrics:
@@ -518,7 +518,7 @@ class DividedTrainer:
 
     # -- logging ---------------------------------------------------------------------------------------------------
 
-    def _log_others(self, logs: dict[str, Any]) -> None:
+    def _log_unmergeable(self, logs: dict[str, Any]) -> None:
         """Logs those values of a pass that the ranks cannot merge, such as images."""
         self._logs.log_own(logs)
 

@@ -70,17 +70,20 @@ def _name_of_table(trainer: Any) -> str:
 
 
 @contextmanager
-def holding_back(trainer: Any, log_others: Callable[[dict[str, Any]], object]) -> Iterator[dict[str, Any]]:
-    """Returns a context in which a pass logs nothing. At its end, the yielded dictionary has the values by name.
+def holding_back(
+    trainer: Any, log_unmergeable: Callable[[dict[str, Any]], object]
+) -> Iterator[dict[str, Any]]:
+    """Returns a context in which a pass logs nothing. At its end, the yielded dictionary has the pass's values.
 
     Args:
-        log_others: The function that gets what the script has logged besides numbers and text, such as images.
+        log_unmergeable: The function that gets what the script has logged besides numbers and text, such as images.
     """
     values: dict[str, Any] = {}
     calls: list[Mapping[str, Any]] = []
     lists = metrics_in(trainer, "train")
     earlier = dict(lists or {})
     with ExitStack() as stack:
+        # This intercepts `trainer.log`. The first argument would continue the call, so ignoring it holds the log back.
         stack.enter_context(
             stages_of(trainer).serving("logs", log=lambda _, logs, *__, **___: calls.append(logs))
         )
@@ -103,7 +106,7 @@ def holding_back(trainer: Any, log_others: Callable[[dict[str, Any]], object]) -
                 suffix = _AS_INTEGER if isinstance(each, int) else ""
                 values[f"{name}{_LOG_CALL_SEPARATOR}{number}{suffix}"] = each
         if others := {name: each for name, each in logs.items() if not _can_be_merged(each)}:
-            log_others(others)
+            log_unmergeable(others)
 
 
 def _can_be_merged(value: Any) -> bool:

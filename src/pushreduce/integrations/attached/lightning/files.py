@@ -32,10 +32,10 @@ _IS_MUTED = "_pushreduce_is_muted"
 
 
 def allow_muting_loggers(package: Package) -> None:
-    """Patches Lightning's loggers so that they can be muted, and mutes the trackers unless this process reports.
+    """Patches Lightning's loggers so that they can be muted, and mutes trackers such as W&B in all processes but one.
 
-    Lightning's loggers write only on rank 0, but here every process sees itself as rank 0. The methods of a muted
-    logger therefore run with the rank set to 1.
+    Lightning's loggers write only on rank 0, but under `pushreduce run` every process sees itself as rank 0. The
+    methods of a muted logger therefore run with the rank set to 1.
     """
     rank_zero_only = package.module("utilities.rank_zero").rank_zero_only
     rank_zero_only.rank = 0  # Lightning may have read another rank from variables such as Slurm's.
