@@ -31,5 +31,5 @@ def adapters_in(folder: Path, subfolder: str = "out") -> torch.Tensor:
 
 def printed_speed_up(lines: list[tuple[float, str]]) -> float | None:
     """Returns the speed-up that `auto` has predicted in a host's lines, if any."""
-    found = re.search(r"the job trains ([\d.]+) times", "".join(line for _, line in lines))
+    found = re.search(r"the job should train ([\d.]+) times", "".join(line for _, line in lines))
     return float(found[1]) if found else None

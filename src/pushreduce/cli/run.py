@@ -215,6 +215,12 @@ def _as_hosts_find_it(script: str) -> str:
 
 def _run_under_launcher(arguments: argparse.Namespace) -> NoReturn:
     if this_launch().variable is None:
+        script_options = [word.partition("=")[0] for word in arguments.script]
+        if misplaced := next((each for each in script_options if each in ("--hosts", "--ssh")), None):
+            raise UsageError(
+                f"{misplaced} follows the script, and so counts as the script's own option: put the options of run "
+                f"first, as in `pushreduce run {misplaced} node0,node1 train.py`"
+            )
         raise UsageError(
             "--hosts is missing: name the machines, as in `pushreduce run --hosts node0,node1 train.py`, "
             "or start them all from here with --ssh"

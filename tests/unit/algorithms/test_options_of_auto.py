@@ -112,7 +112,7 @@ def test_only_a_named_outer_step_moves_farther():
 
 def test_the_promise_for_a_short_job_includes_its_start_and_its_last_drain():
     given = facts(4.2, job=Job(16, 100), start_up_seconds=24.0)
-    assert "the job trains 1.60 times as fast" in reason_for(best_option(given), given)
+    assert "the job should train 1.60 times as fast" in reason_for(best_option(given), given)
 
 
 @pytest.mark.parametrize(("sending_rows", "bits"), [(0, 4), (2, 8), (8, 16)])
@@ -158,4 +158,4 @@ def test_the_first_line_has_at_most_30_words_and_the_second_the_options(job, lin
 def test_the_promise_includes_uneven_parts_and_trials():
     # 100 steps take 110 s instead of 100, the last average 1 s, and the trials 14 s. One machine needs 200 s.
     given = facts(4.2, job=Job(16, 100, imbalance=1.1, trial_batches=7))
-    assert "the job trains 1.60 times as fast" in reason_for(best_option(given), given)
+    assert "the job should train 1.60 times as fast" in reason_for(best_option(given), given)

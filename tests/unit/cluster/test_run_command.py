@@ -54,6 +54,8 @@ def test_a_mistake_in_the_list_of_hosts_is_named(words, cause, monkeypatch, caps
     ("words", "is_launched", "cause"),
     [
         ("--ddp a.py", False, "--hosts is missing"),
+        ("a.py --ddp --hosts node0,node1", False, "--hosts follows the script"),
+        ("a.py --ssh=node0", False, "--ssh follows the script"),
         ("a.py", True, "add --ddp, or start it once on each machine with --hosts"),
         ("--ddp --processes 2 a.py", True, "--processes needs --hosts"),
         ("--ddp --hosts node0 --seed 1 a.py", False, "remove --seed"),

@@ -242,7 +242,7 @@ def test_auto_sends_as_many_bits_as_the_link_allows_and_predicts_the_speed_up(
     assert train_simulated(settings_of(options, tmp_path, "1 3"), cluster) == 0
     log, summary = ((tmp_path / "run" / name).read_text() for name in ("log.txt", "summary.json"))
     assert f"auto chose `{choice}" in log
-    predicted = float(log.partition("and the job trains ")[2].split()[0])
+    predicted = float(log.partition("and the job should train ")[2].split()[0])
     times = json.loads(summary)
     assert 60 / (times["wall_seconds"] + times["whole_job"]["measurement"]["seconds"]) == pytest.approx(
         predicted, rel=0.06

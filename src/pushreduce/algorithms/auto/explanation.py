@@ -125,7 +125,7 @@ def _promise(option: Option, facts: Facts) -> str:
     if math.isinf(job.num_steps):
         return f", with steps {_speed_up(option, facts):.2f} times as fast as on the fastest host alone"
     speed_up = job.num_steps * facts.batch.alone / _seconds_of_job(option, facts, job)
-    return f", and the job trains {speed_up:.2f} times as fast as on the fastest host alone"
+    return f", and the job should train {speed_up:.2f} times as fast as on the fastest host alone"
 
 
 def _seconds_of_job(option: Option, facts: Facts, job: Job) -> float:

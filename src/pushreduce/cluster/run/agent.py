@@ -662,7 +662,7 @@ class Agent:
         if self._missing_voters:
             self._say(self._finished_apart(lacks_upload=lacks_upload))
         elif not self._own.reports:
-            self._say(f"finished. The job's reports are on {rendezvous.labels_of(group)[0]}")
+            self._say(f"finished. Any uploads and online logs are left to {rendezvous.labels_of(group)[0]}")
         for others in self._ticks():
             if self._signals or all(each.group != group for each in rendezvous.active(others.values())):
                 break

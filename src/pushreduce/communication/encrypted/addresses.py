@@ -77,7 +77,7 @@ def read_secret() -> bytes:
     secret = os.environ.get(SECRET_VARIABLE, "").lstrip("\ufeff").strip()
     if len(secret) < _MIN_SECRET_LENGTH:
         raise UsageError(
-            f"hosts that join a job need its secret: set {SECRET_VARIABLE} on all of them to the same text of at least "
+            f"the hosts of a job need a secret: set {SECRET_VARIABLE} on all of them to the same text of at least "
             f"{_MIN_SECRET_LENGTH} characters, such as the output of `openssl rand -hex 16`"
         )
     return os.fsencode(secret)

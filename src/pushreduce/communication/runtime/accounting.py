@@ -62,7 +62,8 @@ class Costs(dict[Phase, Cost]):
     def lines(self, width: int = TITLE_WIDTH) -> list[str]:
         """Returns the table's lines, whose first column has this width."""
         rows = [("the whole job", self.total), *((f"  {_TITLES[name]}", each) for name, each in self.items())]
-        has_bytes = self.total.bytes_sent > 0
+        # Messages through shared memory are not counted, so a column of zeros would suggest that none were sent.
+        has_bytes = round(self.total.bytes_sent / 1e6, 1) > 0
         return [f"{'':<{width}}  {'seconds':>9}" + (f" {'MB sent':>9}" if has_bytes else "")] + [
             f"{title:<{width}}  {cost.seconds:>9.1f}"
             + (f" {cost.bytes_sent / 1e6:>9.1f}" if has_bytes else "")

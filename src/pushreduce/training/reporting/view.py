@@ -184,7 +184,10 @@ class ProgressBar:
         self._now = now
         self._begun = self._shown = now()
         self._shown_samples = initial_samples
-        self._loss, self._blocked_share = _Smoothed(), _Smoothed()
+        self._loss = _Smoothed()
+        # A mean of the steps' own shares would understate rare long waits, so both times are smoothed.
+        self._step_seconds = _Smoothed()
+        self._blocked_seconds = _Smoothed()
         self._headline: float | None = None
         self._run_metadata, self._unit = run_metadata, f" {run_metadata.sample_noun}"
         self._bar: tqdm | None = None
@@ -203,8 +206,8 @@ class ProgressBar:
         self._samples = min(record["samples"], self._total)
         if record.get("follows_gap"):
             self._count_rate_from_here()
-        seconds = sum(record[part] for part in _PARTS)
-        self._blocked_share.add(record["blocked_seconds"] / seconds if seconds else 0.0)
+        self._step_seconds.add(sum(record[part] for part in _PARTS))
+        self._blocked_seconds.add(record["blocked_seconds"])
         if record["loss"] is not None:
             self._loss.add(record["loss"])
         if self._due():
@@ -268,5 +271,7 @@ class ProgressBar:
         if self._headline is not None:
             headline = self._run_metadata.headline
             parts.append(f"{headline.title} {headline.show(self._headline)}")
-        parts.append(f"blocked {100 * self._blocked_share.value:.0f} %")
+        seconds = self._step_seconds.value
+        blocked_share = self._blocked_seconds.value / seconds if seconds else 0.0
+        parts.append(f"blocked {100 * blocked_share:.0f} %")
         return ", ".join(parts)

@@ -67,6 +67,15 @@ def test_smoothing_starts_from_the_first_steps_and_then_forgets_them() -> None:
     assert float(text.splitlines()[-1].split("loss ")[1].split(",")[0]) < 0.02
 
 
+def test_a_rare_long_wait_counts_with_its_length() -> None:
+    stream = io.StringIO()
+    bar = ProgressBar(128 * 10, DECLARED, stream=stream, now=lambda: 0.0)
+    for step in range(1, 11):  # The steps work for 0.8 s in total, and one of them waits as long.
+        bar.step(step_record(step, 0.25) | {"blocked_seconds": 0.8 if step == 5 else 0.0})
+    bar.close()
+    assert "blocked 50 %" in stream.getvalue()
+
+
 def test_the_time_left_of_a_resumed_run_does_not_count_what_was_done_before() -> None:
     lines = show_run(io.StringIO(), num_steps=2000, initial_steps=1000, seconds_per_step=0.1).splitlines()
     three_quarters = next(line for line in lines if line.startswith(" 75%"))

@@ -11,7 +11,7 @@ import pytest
 import torch
 from small_loop import SETTINGS, build
 
-from pushreduce.communication.runtime.accounting import Account, account_of
+from pushreduce.communication.runtime.accounting import Account, Costs, account_of
 from pushreduce.communication.runtime.waiting import WallClock
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.automatic_choice import AutomaticChoice
@@ -36,16 +36,21 @@ def test_bytes_are_booked_to_the_phase_that_sent_them(num_hosts):
             server.accept()[0] as receiver,
         ):
             account.begin("training")
-            transfer(sender, receiver, 30_000)
+            transfer(sender, receiver, 60_000)
             account.bytes_copied = lambda: 10_000
             with account.during("evaluation"):
                 transfer(sender, receiver, 5_000)
         costs = account.costs()
-    expected = {"training": 20_000, "checkpoints": 10_000, "evaluation": 5_000}
+    expected = {"training": 50_000, "checkpoints": 10_000, "evaluation": 5_000}
     del costs["start_up"]  # An earlier test may have left a connection of this process open.
     sent = {phase: cost.bytes_sent for phase, cost in costs.items() if cost.bytes_sent}
     assert sent == (pytest.approx(expected, abs=2) if num_hosts == 1 else {})
     assert ("MB sent" in str(costs)) == (num_hosts == 1)
+
+
+def test_the_table_has_no_column_of_bytes_that_would_show_only_zeros():
+    costs = Costs.from_json({"start_up": {"seconds": 1.0, "bytes_sent": 4_000}})
+    assert "MB sent" not in str(costs)
 
 
 @pytest.mark.parametrize(("slowness", "expected"), [(1.0, 2.0), (4.0, 0.5)])
