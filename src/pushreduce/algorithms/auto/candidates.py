@@ -26,7 +26,7 @@ _SHORT_PERIODS = (2, 3)
 _MIN_FRAGMENTS = 3
 """The fewest fragments, if the period allows that many. The one in flight takes three times its size in memory."""
 SCALED = "scaled"
-"""The default outer step, which lengthens the mean change to that of one optimizer with all batches."""
+"""The default outer step of `auto`, which lengthens the mean change to that of one optimizer with all batches."""
 WHITENED = "whitened"
 """The outer step that makes the large singular values of each matrix's change about equal."""
 NESTEROV = "nesterov"

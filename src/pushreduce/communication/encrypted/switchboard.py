@@ -39,7 +39,7 @@ class Switchboard:
         self.attempt_id = secrets.token_hex(6)
         """A random ID of this start of the script, so that its ranks get no messages for an earlier one."""
         self.workers: Sequence[RankAddress] = ()
-        """The workers of the whole worker group, in the order of their ranks."""
+        """The addresses of all ranks of the worker group, in rank order."""
         self.inbox: deque[tuple[int, FromRank]] = deque()
         """The ranks' messages to the agent, with their local ranks."""
         self._network = network

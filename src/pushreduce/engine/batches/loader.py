@@ -86,7 +86,7 @@ class PreparedLoader(ABC):
     def _load(self, indices: Callable[[], Iterator[list[Any]]]) -> Iterator[Any]:
         """Starts to load the batches with these indices, in the way of the script's loader and with its processes.
 
-        It also salts the GPU's generator, and the generators of whichever processes load the samples.
+        Unless the salt is 0, it also salts the GPU's generator, and those of whichever processes load the samples.
         """
         self._salt_gpu()
         if self._salt:

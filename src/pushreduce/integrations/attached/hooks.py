@@ -132,8 +132,8 @@ class _LoneTraining:
     def _before_step(self, *_: object) -> None:
         """Checks before any optimizer's step that a `DistributedOptimizer` is open.
 
-        If none is open, it ends the script, or only warns if the script has trained with the other hosts before. It
-        also warns if no open optimizer has prepared a loader. `pushreduce train` needs no such optimizer.
+        If none is open, it ends the script, or only warns if the script has trained with the other hosts before. With
+        several ranks, it also warns if no open optimizer gives them their batches. `pushreduce train` needs none.
         """
         if client().rendezvous is None:
             _refuse()

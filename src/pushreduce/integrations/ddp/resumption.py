@@ -27,15 +27,15 @@ class ResumePoint(NamedTuple):
         return ResumePoint(self.num_loads + 1, num_steps, file)
 
 
-def refuse_differing(origins: Sequence[ResumePoint]) -> None:
+def refuse_differing(resume_points: Sequence[ResumePoint]) -> None:
     """Raises UsageError unless all ranks' resume points have the same step count and the same number of loads."""
-    progress = [(each.num_steps, each.num_loads) for each in origins]
+    progress = [(each.num_steps, each.num_loads) for each in resume_points]
     ahead = progress.index(max(progress))
     behind = progress.index(min(progress))
     if ahead == behind:
         return
-    checkpoint = origins[ahead].file or "a checkpoint"
-    other = "from an earlier one" if origins[behind].num_steps else "not"
+    checkpoint = resume_points[ahead].file or "a checkpoint"
+    other = "from an earlier one" if resume_points[behind].num_steps else "not"
     raise UsageError(
         f"rank {ahead} has resumed from {checkpoint}, but rank {behind} has {other}, because the hosts share no disk: "
         "copy that checkpoint to all hosts, or remove it to start afresh"

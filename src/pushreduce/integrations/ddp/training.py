@@ -270,7 +270,7 @@ class Training:
         if not all(each.algorithm.holds_shared_weights for each in running):
             _say_once(
                 "during training, rank 0 evaluates and saves its own weights. After the last step, their distance from "
-                f"the ranks' shared weights was {max(distances):.1%} of their change in training"
+                f"the ranks' shared weights was {max(distances):.1%} of how far the shared weights have moved"
             )
 
     def _finish_at_exit(self) -> None:
