@@ -1,4 +1,4 @@
-"""Trains the counterpart of the LASGD paper's table 1, and prints it beside the paper's.
+"""Trains a counterpart of the LASGD paper's table 1 with 9 epochs, and prints it beside the paper's.
 
     python -m experiments.lasgd_paper.table_1 --quick    one seed, in about 15 minutes on two cores
     python -m experiments.lasgd_paper.table_1            five seeds, which take five times as long

@@ -2,15 +2,16 @@
 
     python -m experiments.lasgd_paper.accuracy.analyse
 
-From results.csv it writes table_1.md, and answers.md with the losses of accuracy on 32 nodes, also into README.md.
-From longer/results.csv it writes the table of the project's README.
-From curves.csv it draws figure_paper.png. `python -m experiments.lasgd_paper.table_1` computes such results.
+From longer/results.csv it writes the accuracies after 90 epochs, and what each method loses against SGD-AR.
+From results.csv it writes the table after 9 epochs, and from curves.csv it draws figure_paper.png.
+It also copies the tables into the pages that show them. README.md has the commands that compute the results.
 """
 
 from __future__ import annotations
 
 import statistics
 from collections import defaultdict
+from collections.abc import Collection
 from pathlib import Path
 
 import matplotlib
@@ -55,8 +56,8 @@ def main() -> None:
     report(FOLDER)
     longer = read_results(FOLDER / "longer")
     write_table(FOLDER / "longer" / "table_1.md", accuracies(longer))
-    write_table(FOLDER / "answers.md", answers(read_results(FOLDER), longer))
-    print((FOLDER / "answers.md").read_text())
+    write_table(FOLDER / "longer" / "losses.md", losses(longer))
+    print((FOLDER / "longer" / "table_1.md").read_text())
 
 
 def report(folder: Path) -> None:
@@ -89,28 +90,32 @@ def table_1(results: Results) -> str:
 
 
 def accuracies(results: Results) -> str:
-    """Returns the Markdown table of top-1 accuracies, with the paper's in brackets. It has only complete rows."""
+    """Returns the Markdown table of the mean top-1 accuracies, with the paper's in brackets."""
     lines = []
     for nodes in NODES:
-        cells = [
-            f"{statistics.mean(top1.values()):.1f} ({PAPER[nodes, method].top1_percent})"
-            for method, variant in VARIANT_OF_METHOD.items()
-            if (top1 := by_seed(results, nodes, variant, "top1_percent"))
-        ]
-        if len(cells) == len(VARIANT_OF_METHOD):
-            lines.append([nodes, *cells])
+        cells = []
+        for method, variant in VARIANT_OF_METHOD.items():
+            top1 = by_seed(results, nodes, variant, "top1_percent").values()
+            cells.append(f"{_mean_or_dash(top1, '.1f')} ({PAPER[nodes, method].top1_percent})")
+        lines.append([nodes, *cells])
     return markdown_table(["Nodes", *VARIANT_OF_METHOD], lines)
 
 
-def answers(short: Results, longer: Results) -> str:
-    """Returns the Markdown table of each variant's top-1 accuracy minus SGD-AR's, on 32 nodes."""
-    of_paper = {variant: papers_difference(32, method) for method, variant in VARIANT_OF_METHOD.items()}
+def losses(results: Results) -> str:
+    """Returns the Markdown table of each method's top-1 accuracy minus SGD-AR's, with the paper's in brackets."""
+    methods = [each for each in VARIANT_OF_METHOD if each != BASELINE]
     lines = []
-    for variant in sorted({variant for _, variant, _ in short} - {BASELINE}):
-        series = [differences(results, 32, variant) for results in (short, longer)]
-        cells = [f"{format_interval(each, 1)}, n = {len(each)}" if each else "-" for each in series]
-        lines.append([variant, *cells, of_paper.get(variant, "-")])
-    return markdown_table(["Top-1 minus SGD-AR's on 32 nodes", "9 epochs", "90 epochs", "Paper"], lines)
+    for nodes in NODES:
+        cells = []
+        for method in methods:
+            paired = differences(results, nodes, VARIANT_OF_METHOD[method])
+            cells.append(f"{_mean_or_dash(paired, '+.1f')} ({papers_difference(nodes, method)})")
+        lines.append([nodes, *cells])
+    return markdown_table(["Nodes", *(f"{each} minus {BASELINE}" for each in methods)], lines)
+
+
+def _mean_or_dash(values: Collection[float], number_format: str) -> str:
+    return format(statistics.mean(values), number_format) if values else "-"
 
 
 def by_seed(results: Results, nodes: int, variant: str, column: str) -> dict[int, float]:
