@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import logging
 import sys
-import tarfile
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from stored import RELEASES
+from stored import RELEASES, unpack
 
 sys.path.append(str(Path(__file__).parents[1] / "end_to_end"))
 
@@ -18,12 +17,11 @@ sys.path.append(str(Path(__file__).parents[1] / "end_to_end"))
 def runs_of(tmp_path: Path) -> Callable[[str], Path]:
     """Returns a function that unpacks the runs of a release into a new folder."""
 
-    def unpack(release: str) -> Path:
-        with tarfile.open(RELEASES / release / "runs.tar.xz") as archive:
-            archive.extractall(tmp_path / release, filter="data")
+    def unpack_runs(release: str) -> Path:
+        unpack(RELEASES / release / "runs.tar.xz", tmp_path / release)
         return tmp_path / release
 
-    return unpack
+    return unpack_runs
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tarfile
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,14 @@ RELEASE_NAMES = ["fa42fe1", "0a30a58", "a5a8bcc", "6c0e95e", "7f06147", "3aec090
 def interface_of(release: str) -> dict[str, Any]:
     """Returns the scripts with their flags, the documented commands, the stored runs and the output keys."""
     return json.loads((RELEASES / release / "interface.json").read_text())
+
+
+def unpack(archive: Path, folder: Path) -> None:
+    """Extracts one of the archives of a release into `folder`."""
+    with tarfile.open(archive) as opened:
+        # Newer Pythons warn unless a filter is chosen. Those before 3.10.12 and 3.11.4, such as Debian 12's, have none.
+        opened.extraction_filter = getattr(tarfile, "data_filter", None)
+        opened.extractall(folder)
 
 
 def oldest_of_each(cases: Iterable[tuple[str, str]]) -> list[str]:

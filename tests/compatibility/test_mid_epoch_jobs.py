@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import tarfile
 from pathlib import Path
 
 import pytest
 import torch
 from mid_epoch_jobs import NAMES, assert_same_result, resume
 from slow_cases import slow_except
-from stored import RELEASES
+from stored import RELEASES, unpack
 
 
 @pytest.mark.parametrize(
@@ -21,7 +20,6 @@ from stored import RELEASES
 def test_a_job_resumes_with_the_remaining_samples(
     stored: Path, name: str, tmp_path: Path, monkeypatch
 ) -> None:
-    with tarfile.open(stored) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(stored, tmp_path)
     monkeypatch.chdir(tmp_path)
     assert_same_result(name, resume(stored.parent, name), torch.load("resumed.pt")[name])

@@ -6,7 +6,6 @@ They have `join`, their own pace, FSDP2, offloading, whitening or QLoRA. `stoppe
 from __future__ import annotations
 
 import runpy
-import tarfile
 from dataclasses import replace
 from pathlib import Path
 from unittest import mock
@@ -30,7 +29,7 @@ from stopped_jobs import (
     resume_states_on_real_hosts,
     slow_cluster,
 )
-from stored import RELEASE_NAMES, RELEASES
+from stored import RELEASE_NAMES, RELEASES, unpack
 
 from pushreduce.algorithms.auto.joining_choice import first_choice
 
@@ -86,8 +85,7 @@ class Stored:
 @pytest.fixture(params=[FIRST, *map(slow, LATER)])
 def stored(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stored:
     """Unpacks a release's jobs into the working directory."""
-    with tarfile.open(RELEASES / request.param / "stopped_jobs.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(RELEASES / request.param / "stopped_jobs.tar.xz", tmp_path)
     monkeypatch.chdir(tmp_path)
     return Stored(RELEASES / request.param)
 

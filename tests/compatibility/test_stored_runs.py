@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,7 @@ import torch
 import yaml
 from launch import ROOT, TRAIN, launched, python, run, run_command
 from slow_cases import slow, slow_except
-from stored import RELEASE_NAMES, RELEASES, interface_of, oldest_of_each, on_private_disks
+from stored import RELEASE_NAMES, RELEASES, interface_of, oldest_of_each, on_private_disks, unpack
 
 from pushreduce.cli import compare, replay
 from pushreduce.settings.format_version import FORMAT
@@ -87,8 +86,7 @@ def test_a_run_of_the_first_release_resumes_on_real_ranks(runs_of, tmp_path: Pat
     "stored", sorted(RELEASES.glob("*/private_disks.tar.xz")), ids=lambda path: path.parent.name
 )
 def test_a_lora_run_on_private_disks_resumes_as_it_did_in_its_own_release(stored, lost, tmp_path) -> None:
-    with tarfile.open(stored) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(stored, tmp_path)
     if lost:
         shutil.rmtree(tmp_path / lost)
     program = on_private_disks(python(str(TRAIN), "--resume", "--epochs", "2"))

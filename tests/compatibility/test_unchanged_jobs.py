@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import tarfile
 from pathlib import Path
 
 import pytest
 import torch
-from stored import RELEASES
+from stored import RELEASES, unpack
 from unchanged_jobs import CASES, assert_same_result, resume
 
 from pushreduce.integrations.attached import state_file
@@ -17,8 +16,7 @@ every_case = pytest.mark.parametrize("case", CASES)
 
 @pytest.fixture(params=sorted(RELEASES.glob("*/unchanged_jobs.tar.xz")), ids=lambda path: path.parent.name)
 def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    with tarfile.open(request.param) as archive:
-        archive.extractall(tmp_path / "stored", filter="data")
+    unpack(request.param, tmp_path / "stored")
     return tmp_path / "stored"
 
 
