@@ -76,14 +76,25 @@ def write_corpus(packages: Path, directory: Path) -> None:
 
 
 def unpack(deb: Path, folder: Path) -> None:
-    """Extracts the catalogues, help pages and licence of a package into `folder`, at the package's own paths."""
+    """Extracts the catalogues, help pages and licence of a package into `folder`, at the package's own paths.
+
+    Raises:
+        ValueError: if one of those paths leads out of `folder`.
+    """
     with (
         subprocess.Popen(["dpkg-deb", "--fsys-tarfile", deb], stdout=subprocess.PIPE) as process,
         tarfile.open(fileobj=process.stdout, mode="r|") as archive,
     ):
         for member in archive:
-            if member.isfile() and _WANTED.search(member.name):
-                archive.extract(member, folder, filter="data")
+            content = archive.extractfile(member) if member.isfile() else None
+            if content is None or not _WANTED.search(member.name):
+                continue
+            # `extract` cannot check the path itself on Debian 12, whose Python has no filters for archives.
+            target = (folder / member.name).resolve()
+            if not target.is_relative_to(folder.resolve()):
+                raise ValueError(f"{deb} has the file {member.name} outside its own tree: download it again")
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.write_bytes(content.read())
 
 
 def messages(folder: Path) -> Iterator[tuple[str, str]]:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import io
+import shutil
+import tarfile
 from pathlib import Path
 
 import polib
@@ -9,7 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from experiments.harness.corpora.gettext_corpus import SPLITS, messages, sentences, unseen
+from experiments.harness.corpora.gettext_corpus import SPLITS, messages, sentences, unpack, unseen
+
+needs_dpkg = pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="not installed: dpkg")
 
 
 @pytest.mark.parametrize(
@@ -95,3 +100,43 @@ def test_no_sentence_is_in_two_splits(pairs: list[list[tuple[str, str]]]) -> Non
         assert set(split) <= set(given_pairs)
         assert len({source.casefold().rstrip("! 2") for source, _ in split}) == len(split)
     assert len(splits["train"]) == len({source.casefold().rstrip("! 2") for source, _ in pairs[0]})
+
+
+def tar_of(files: dict[str, bytes]) -> bytes:
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w", format=tarfile.GNU_FORMAT) as archive:
+        for name, content in files.items():
+            member = tarfile.TarInfo(name)
+            member.size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+    return packed.getvalue()
+
+
+def write_package(path: Path, files: dict[str, bytes]) -> None:
+    """Writes a Debian package, which is an `ar` archive of three members."""
+    members = {"debian-binary": b"2.0\n", "control.tar": tar_of({}), "data.tar": tar_of(files)}
+    with path.open("wb") as package:
+        package.write(b"!<arch>\n")
+        for name, content in members.items():
+            header = f"{name:16}{0:<12}{0:<6}{0:<6}{100644:<8}{len(content):<10}`\n"
+            package.write(header.encode())
+            package.write(content)
+
+
+@needs_dpkg
+def test_only_the_wanted_files_of_a_package_are_unpacked(tmp_path: Path) -> None:
+    wanted = {"usr/share/locale/de/LC_MESSAGES/a.mo": b"German", "usr/share/doc/a/copyright": b"GPL"}
+    others = {"usr/share/locale/fr/LC_MESSAGES/a.mo": b"French", "usr/bin/a": b"program"}
+    write_package(tmp_path / "a.deb", {f"./{name}": content for name, content in (wanted | others).items()})
+    folder = tmp_path / "unpacked"
+    unpack(tmp_path / "a.deb", folder)
+    files = [path for path in folder.rglob("*") if path.is_file()]
+    assert {str(path.relative_to(folder)): path.read_bytes() for path in files} == wanted
+
+
+@needs_dpkg
+def test_a_package_cannot_write_outside_its_folder(tmp_path: Path) -> None:
+    write_package(tmp_path / "a.deb", {"../copyright": b"GPL"})
+    with pytest.raises(ValueError, match="outside its own tree"):
+        unpack(tmp_path / "a.deb", tmp_path / "unpacked")
+    assert not (tmp_path / "copyright").exists()
