@@ -92,7 +92,10 @@ def unpack(deb: Path, folder: Path) -> None:
             # `extract` cannot check the path itself on Debian 12, whose Python has no filters for archives.
             target = (folder / member.name).resolve()
             if not target.is_relative_to(folder.resolve()):
-                raise ValueError(f"{deb} has the file {member.name} outside its own tree: download it again")
+                raise ValueError(
+                    f"{deb.name} has the file {member.name} outside its own tree: "
+                    "remove the package from scripts/get_gettext_corpus.sh"
+                )
             target.parent.mkdir(parents=True, exist_ok=True)
             target.write_bytes(content.read())
 
