@@ -11,14 +11,15 @@ from __future__ import annotations
 
 import statistics
 from collections import defaultdict
-from collections.abc import Collection
 from pathlib import Path
 
 import matplotlib
 import numpy as np
 
+from experiments.harness.checkout import ROOT
 from experiments.harness.experiment import read_results
 from experiments.harness.experiment_runs import Run
+from experiments.harness.readme_tables import insert_table
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.lasgd_paper.accuracy.hours import predicted_hours
 from experiments.lasgd_paper.times import paper
@@ -55,9 +56,14 @@ Results = dict[tuple[str, str, int], dict[str, str]]
 def main() -> None:
     report(FOLDER)
     longer = read_results(FOLDER / "longer")
-    write_table(FOLDER / "longer" / "table_1.md", accuracies(longer))
-    write_table(FOLDER / "longer" / "losses.md", losses(longer))
-    print((FOLDER / "longer" / "table_1.md").read_text())
+    accuracies_file = FOLDER / "longer" / "table_1.md"
+    losses_file = FOLDER / "longer" / "losses.md"
+    accuracies_file.write_text(accuracies(longer))
+    losses_file.write_text(losses(longer))
+    insert_table(FOLDER / "README.md", accuracies_file)
+    insert_table(FOLDER / "README.md", losses_file)
+    insert_table(ROOT / "README.md", accuracies_file)
+    print(accuracies_file.read_text())
 
 
 def report(folder: Path) -> None:
@@ -96,7 +102,7 @@ def accuracies(results: Results) -> str:
         cells = []
         for method, variant in VARIANT_OF_METHOD.items():
             top1 = by_seed(results, nodes, variant, "top1_percent").values()
-            cells.append(f"{_mean_or_dash(top1, '.1f')} ({PAPER[nodes, method].top1_percent})")
+            cells.append(f"{statistics.mean(top1):.1f} ({PAPER[nodes, method].top1_percent})")
         lines.append([nodes, *cells])
     return markdown_table(["Nodes", *VARIANT_OF_METHOD], lines)
 
@@ -109,13 +115,9 @@ def losses(results: Results) -> str:
         cells = []
         for method in methods:
             paired = differences(results, nodes, VARIANT_OF_METHOD[method])
-            cells.append(f"{_mean_or_dash(paired, '+.1f')} ({papers_difference(nodes, method)})")
+            cells.append(f"{statistics.mean(paired):+.1f} ({papers_difference(nodes, method)})")
         lines.append([nodes, *cells])
     return markdown_table(["Nodes", *(f"{each} minus {BASELINE}" for each in methods)], lines)
-
-
-def _mean_or_dash(values: Collection[float], number_format: str) -> str:
-    return format(statistics.mean(values), number_format) if values else "-"
 
 
 def by_seed(results: Results, nodes: int, variant: str, column: str) -> dict[int, float]:

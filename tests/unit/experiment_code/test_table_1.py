@@ -22,14 +22,15 @@ def test_differences_are_paired_by_seed_and_stand_beside_the_papers(monkeypatch)
     assert "| 16 | SGP | 2 | 81.0 | 75.5 | -1.0 [-1.0, -1.0] | -0.6 | 2.0 | 1.50 | 3.15 |" in lines
 
 
-def test_the_tables_of_90_epochs_have_the_papers_figures_and_mark_missing_runs():
+def test_the_tables_of_90_epochs_have_our_figures_beside_the_papers():
+    top1_of_variant = {"SGD-AR": 88.0, "SGP, authors": 88.2, "LASGD": 87.9, "WLASGD": 87.5}
     results = {
-        ("16 nodes", "SGD-AR", 0): {"top1_percent": 88.0},
-        ("16 nodes", "SGP, authors", 0): {"top1_percent": 88.2},
-        ("16 nodes", "WLASGD", 0): {"top1_percent": 87.5},
+        (f"{nodes} nodes", variant, 0): {"top1_percent": top1}
+        for nodes in analyse.NODES
+        for variant, top1 in top1_of_variant.items()
     }
-    assert "| 16 | 88.0 (76.1) | 88.2 (75.5) | - (75.8) | 87.5 (75.1) |" in analyse.accuracies(results)
-    assert "| 16 | +0.2 (-0.6) | - (-0.3) | -0.5 (-1.0) |" in analyse.losses(results)
+    assert "| 16 | 88.0 (76.1) | 88.2 (75.5) | 87.9 (75.8) | 87.5 (75.1) |" in analyse.accuracies(results)
+    assert "| 16 | +0.2 (-0.6) | -0.1 (-0.3) | -0.5 (-1.0) |" in analyse.losses(results)
 
 
 @pytest.mark.slow
