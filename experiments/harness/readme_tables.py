@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
+
+from experiments.harness.checkout import EXPERIMENTS, ROOT
 
 
 def documents(root: Path) -> list[Path]:
     """Returns the pages that describe the whole project: README.md and docs/*.md of the checkout `root`."""
     return [root / "README.md", *sorted((root / "docs").glob("*.md"))]
+
+
+def copy_tables() -> None:
+    """Copies each table into the pages that mark it with `<!-- table: FILE -->`."""
+    for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *EXPERIMENTS.rglob("*.md")):
+        for name in re.findall(r"^<!-- table: (\S+) -->$", page.read_text(), flags=re.MULTILINE):
+            insert_table(page, (page.parent / name).resolve())
 
 
 def insert_table(readme: Path, source: Path) -> None:

@@ -14,11 +14,10 @@ import argparse
 import contextlib
 import importlib
 import io
-import re
 
 from experiments.harness import experiment
-from experiments.harness.checkout import EXPERIMENTS, ROOT
-from experiments.harness.readme_tables import insert_table
+from experiments.harness.checkout import EXPERIMENTS
+from experiments.harness.readme_tables import copy_tables
 from experiments.harness.tables import algorithm_table
 from experiments.lasgd_paper.accuracy import analyse
 from experiments.lasgd_paper.times import reduced_scale
@@ -68,13 +67,6 @@ def regenerate() -> None:
     task_suite.write_report(EXPERIMENTS / "slow_links" / "task_suite")
     same_job.write_report(EXPERIMENTS / "slow_links" / "task_suite")
     time_to_loss.write_report(EXPERIMENTS / "slow_links" / "time_to_loss")
-
-
-def copy_tables() -> None:
-    """Copies each table into the pages that mark it with `<!-- table: FILE -->`."""
-    for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *EXPERIMENTS.rglob("*.md")):
-        for name in re.findall(r"^<!-- table: (\S+) -->$", page.read_text(), flags=re.MULTILINE):
-            insert_table(page, (page.parent / name).resolve())
 
 
 def main() -> None:

@@ -16,10 +16,9 @@ from pathlib import Path
 import matplotlib
 import numpy as np
 
-from experiments.harness.checkout import ROOT
 from experiments.harness.experiment import read_results
 from experiments.harness.experiment_runs import Run
-from experiments.harness.readme_tables import insert_table
+from experiments.harness.readme_tables import copy_tables
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.lasgd_paper.accuracy.hours import predicted_hours
 from experiments.lasgd_paper.times import paper
@@ -57,12 +56,9 @@ def main() -> None:
     report(FOLDER)
     longer = read_results(FOLDER / "longer")
     accuracies_file = FOLDER / "longer" / "table_1.md"
-    losses_file = FOLDER / "longer" / "losses.md"
     accuracies_file.write_text(accuracies(longer))
-    losses_file.write_text(losses(longer))
-    insert_table(FOLDER / "README.md", accuracies_file)
-    insert_table(FOLDER / "README.md", losses_file)
-    insert_table(ROOT / "README.md", accuracies_file)
+    (FOLDER / "longer" / "losses.md").write_text(losses(longer))
+    copy_tables()
     print(accuracies_file.read_text())
 
 
