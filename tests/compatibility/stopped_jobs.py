@@ -16,7 +16,6 @@ import os
 import runpy
 import shutil
 import signal
-import socket
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -32,6 +31,7 @@ TESTS = Path(__file__).resolve().parents[1]
 sys.path += [str(TESTS.parent), str(TESTS / "end_to_end"), str(TESTS / "unit" / "support")]
 
 from launch import launched, python, run_command, start_command  # noqa: E402
+from ports import reserve_port  # noqa: E402
 
 SOURCE = Path(pushreduce.__file__).parents[1]
 """Real ranks import the same tree as this process."""
@@ -161,9 +161,7 @@ def on_real_joining_hosts(*commands: Sequence[str], exit_code: int = 0) -> list[
         "PUSHREDUCE_SECRET": "a secret for tests",
         "PUSHREDUCE_BACKEND": "torch",
     }
-    with contextlib.ExitStack() as stack:
-        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in commands]
-        listed = ",".join(f"localhost:{each.getsockname()[1]}" for each in servers)
+    listed = ",".join(f"localhost:{reserve_port()}" for _ in commands)
     with contextlib.ExitStack() as stack:
         jobs = []
         for index, command in enumerate(commands):

@@ -10,7 +10,6 @@ import hashlib
 import json
 import shutil
 import signal
-import socket
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -19,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from stopped_jobs import SOURCE, start_command
+from stopped_jobs import SOURCE, reserve_port, start_command
 
 HERE = Path(__file__).resolve().parent
 SCRIPT, SIBLING, ARGUMENTS_FILE = "unchanged_trainer.py", "unchanged_rows.py", "arguments.json"
@@ -75,9 +74,7 @@ def released_folder(disk: Path, case: str) -> Path:
 @contextmanager
 def running(case: str, work: Path) -> Iterator[list[Any]]:
     """Starts the command on both hosts, whose disks are in `work`, and yields their jobs."""
-    with ExitStack() as stack:
-        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in HOSTS]
-        ports = [str(each.getsockname()[1]) for each in servers]
+    ports = [str(reserve_port()) for _ in HOSTS]
     listed = ",".join(f"127.0.0.1:{each}" for each in ports)
     command = [sys.executable, "-m", "pushreduce", "run", "--hosts", listed, *CASES[case].of_run.split()]
     variables = {

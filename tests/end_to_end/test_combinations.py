@@ -2,12 +2,12 @@
 
 import json
 import re
-import socket
 from contextlib import ExitStack
 from itertools import combinations
 
 import pytest
 from launch import ROOT, launched, python, start_command
+from ports import reserve_port
 from test_sharding import ENVIRONMENT, PROGRAMS, command_on, succeed
 
 ROWS = {
@@ -78,10 +78,8 @@ def test_the_cells_with_fixed_hosts(source, tmp_path):
 @pytest.mark.parametrize("source", ["prepare", "sampler"])
 def test_the_cells_with_hosts_that_come_and_go(source, tmp_path):
     cells, jobs = cells_that_join(True), {}
-    with ExitStack() as stack:
-        for title, (options, _) in cells.items():
-            servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)]
-            jobs[title] = options | {"join": [f"localhost:{each.getsockname()[1]}" for each in servers]}
+    for title, (options, _) in cells.items():
+        jobs[title] = options | {"join": [f"localhost:{reserve_port()}" for _ in range(2)]}
     (tmp_path / "jobs.json").write_text(json.dumps(jobs))
     variables = ENVIRONMENT | {"PUSHREDUCE_SECRET": "a secret for tests"}
     with ExitStack() as stack:

@@ -4,7 +4,6 @@ import json
 import os
 import re
 import signal
-import socket
 import sys
 from contextlib import ExitStack
 from textwrap import indent
@@ -12,6 +11,7 @@ from textwrap import indent
 import pytest
 import torch
 from launch import ROOT, TRAIN, launched, python, start_command
+from ports import reserve_port
 from slow_cases import slow
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -26,8 +26,7 @@ ENDLESS = "--epochs", "1000"
 class Hosts:
     def __init__(self, folder, stack):
         self.folder, self._stack, self._num_started = folder, stack, 0
-        with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
-            self.listed = ",".join(f"localhost:{each.getsockname()[1]}" for each in (a, b))
+        self.listed = ",".join(f"localhost:{reserve_port()}" for _ in range(2))
 
     def start(self, command, **variables):
         self._num_started += 1

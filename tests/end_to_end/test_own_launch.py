@@ -2,8 +2,9 @@
 
 import pytest
 from launch import run_command
+from ports import reserve_port
 from slow_cases import slow
-from test_torch_backend import assert_one_model, by_hand, free_port, script
+from test_torch_backend import assert_one_model, by_hand, script
 
 SPAWN = """
 def work(index):
@@ -53,7 +54,7 @@ def test_init_must_follow_the_scripts_own_group(tmp_path, is_too_early):
 if {is_too_early}:
     pushreduce.init(process_group=False, backend="torch")
 sys.argv += ["--world-size", "2", "--rank", os.environ["NUMBER"]]
-torch.distributed.init_process_group("gloo", "tcp://127.0.0.1:{free_port()}", rank=int(sys.argv[-1]), world_size=2)
+torch.distributed.init_process_group("gloo", "tcp://127.0.0.1:{reserve_port()}", rank=int(sys.argv[-1]), world_size=2)
 pushreduce.init()
 train()
 """

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 from launch import Job, python, run_command
+from ports import reserve_port
 from safetensors.torch import load_file
-from test_torch_backend import free_port
 from tiny_pretrained import save_chats, save_model, save_rows
 
 from pushreduce.integrations.attached import state_file
@@ -49,7 +49,7 @@ for upload in (
 class Hosts:
     def __init__(self, folder):
         self._folder = folder
-        self._list = ",".join(f"127.0.0.1:{free_port()}" for _ in range(2))
+        self._list = ",".join(f"127.0.0.1:{reserve_port()}" for _ in range(2))
         self.jobs = []
 
     def disk(self, host):

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import json
 import re
-import socket
 from contextlib import ExitStack
 
 import pytest
 from launch import ROOT, TRAIN, launched, python, run, run_command, start_command
+from ports import reserve_port
 from slow_cases import slow_except
 
 LOOP = """
@@ -31,11 +31,6 @@ def train(algorithm="lasgd"):
 """
 
 
-def free_port() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return str(listener.getsockname()[1])
-
-
 def script(tmp_path, body):
     (tmp_path / "script.py").write_text(LOOP + body)
     return python("script.py")
@@ -50,7 +45,7 @@ def assert_one_model(output, num_ranks=2):
 def by_hand(tmp_path, program, variables_of, num_ranks=2):
     """Starts each rank as a process of its own, with the variables that a launcher would set."""
     with ExitStack() as stack:
-        common = {"MASTER_PORT": free_port()}
+        common = {"MASTER_PORT": str(reserve_port())}
         jobs = [
             stack.enter_context(
                 start_command(
@@ -143,7 +138,9 @@ if pushreduce.rank() == 1 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
     os.kill(os.getpid(), 9)
 train()
 """
-    torchrun = f"torchrun --nproc-per-node 2 --max-restarts 1 --master-port {free_port()} --no-python".split()
+    torchrun = (
+        f"torchrun --nproc-per-node 2 --max-restarts 1 --master-port {reserve_port()} --no-python".split()
+    )
     finished = run_command([*torchrun, *script(tmp_path, body)], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert_one_model(finished.output)

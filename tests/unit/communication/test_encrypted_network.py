@@ -8,16 +8,12 @@ from contextlib import ExitStack, suppress
 
 import psutil
 import pytest
+from ports import reserve_port
 
 from pushreduce.communication.encrypted import neighbours, network, streams
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 
 SECRET, JOB = "a secret for tests", {"the setting": "a value that nobody may read"}
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
 
 
 def until(condition, host):
@@ -66,7 +62,7 @@ def assert_exchange(hosts, meshes, extra=b""):
 
 
 def test_hosts_that_only_call_outwards_reach_each_other_through_a_third(start, only_outwards):
-    relay, *others = hosts = [start([port]) for port in [free_port()] * 3]
+    relay, *others = hosts = [start([port]) for port in [reserve_port()] * 3]
     assert_exchange(hosts, mesh_of(hosts), os.urandom(3 << 20))
     assert [list(each.statuses()) for each in others] == [[relay.name, each.name] for each in others[::-1]]
     meshes = mesh_of(others, "without the relay")
@@ -78,7 +74,7 @@ def test_hosts_that_only_call_outwards_reach_each_other_through_a_third(start, o
 
 
 def test_hosts_that_can_call_each_other_outlast_the_one_that_is_listed(start):
-    listed, *others = [start([port]) for port in [free_port()] * 3]
+    listed, *others = [start([port]) for port in [reserve_port()] * 3]
     until(lambda: all(len(each._neighbours.heard()) == 2 for each in others), others[0])
     meshes = mesh_of(others)
     listed.close()
@@ -87,7 +83,7 @@ def test_hosts_that_can_call_each_other_outlast_the_one_that_is_listed(start):
 
 
 def test_a_mesh_fails_on_all_hosts_when_a_link_of_a_detour_is_replaced(start, only_outwards):
-    relay, *others = [start([port]) for port in [free_port()] * 3]
+    relay, *others = [start([port]) for port in [reserve_port()] * 3]
     meshes = mesh_of(others)
     link = relay._neighbours.link_to(others[0].name)
     streams.event_loop().call_soon_threadsafe(link.has_ended.set)
@@ -124,10 +120,10 @@ class MappedPort:
 
 
 def test_a_host_behind_a_mapped_port_learns_its_entry_and_nothing_is_readable(start, monkeypatch):
-    monkeypatch.setenv("PUSHREDUCE_PORT", str(inner := free_port()))
+    monkeypatch.setenv("PUSHREDUCE_PORT", str(inner := reserve_port()))
     mapped = MappedPort(inner)
     hosts = [start([mapped.port])]
-    monkeypatch.setenv("PUSHREDUCE_PORT", str(free_port()))
+    monkeypatch.setenv("PUSHREDUCE_PORT", str(reserve_port()))
     hosts.append(start([mapped.port]))
     assert_exchange(hosts, mesh_of(hosts), weights := b"the weights of a model" * 1000)
     until(lambda: hosts[0].entry, hosts[0])
@@ -148,7 +144,7 @@ def test_a_host_behind_a_mapped_port_learns_its_entry_and_nothing_is_readable(st
     ],
 )
 def test_the_odd_one_out_gives_up_and_never_the_others(start, odd, message):
-    ports = [free_port() for _ in range(3)]
+    ports = [reserve_port() for _ in range(3)]
     first, second = start(ports, **odd), start(ports)
     until(lambda: message in second.difference and message in first.difference, second)
     assert second.difference.isprintable()
@@ -162,7 +158,7 @@ def test_the_odd_one_out_gives_up_and_never_the_others(start, odd, message):
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded")
 def test_a_forked_process_holds_none_of_the_connections(start):
-    hosts = [start([port]) for port in [free_port()] * 2]
+    hosts = [start([port]) for port in [reserve_port()] * 2]
     meshes = mesh_of(hosts)
     if not (child := os.fork()):
         ends = (end for each in psutil.Process().net_connections() for end in (each.laddr, each.raddr) if end)
@@ -172,7 +168,7 @@ def test_a_forked_process_holds_none_of_the_connections(start):
 
 
 def test_a_value_that_only_one_host_has_is_no_difference(start):
-    port = free_port()
+    port = reserve_port()
     hosts = [start([port]), start([port], job={**JOB, "an argument of a newer torch": "False"})]
     assert_exchange(hosts, mesh_of(hosts))
 
@@ -182,7 +178,7 @@ def test_a_caller_without_a_certificate_gets_no_answer(start):
 
     from pushreduce.communication.encrypted.certificates import HOST_NAME, certificates_for
 
-    host = start([port := free_port()])
+    host = start([port := reserve_port()])
     trusting = grpc.ssl_channel_credentials(certificates_for(SECRET.encode()).authority)
     options = [("grpc.ssl_target_name_override", HOST_NAME), ("grpc.enable_http_proxy", 0)]
     hello = neighbours.encode(neighbours.replace(host._neighbours.own, name="0"))
@@ -197,7 +193,7 @@ def test_a_caller_without_a_certificate_gets_no_answer(start):
     ("lane", "data"), [("rounds", b"\xc1"), ("control", bytes((1 << 20) + 1))], ids=["bad", "long"]
 )
 def test_a_host_that_sends_nonsense_is_left_out_and_the_others_go_on(start, lane, data):
-    *hosts, bad = [start([port]) for port in [free_port()] * 3]
+    *hosts, bad = [start([port]) for port in [reserve_port()] * 3]
     until(
         lambda: all(bad._neighbours.link_to(each.name) and bad.name in each.statuses() for each in hosts), bad
     )
@@ -209,15 +205,15 @@ def test_a_host_that_sends_nonsense_is_left_out_and_the_others_go_on(start, lane
 
 
 def test_a_host_is_found_at_the_second_address_of_its_name(start, monkeypatch):
-    first = start([port := free_port()])
+    first = start([port := reserve_port()])
     monkeypatch.setattr(neighbours.addresses, "resolve_all", lambda _: ["127.0.0.2", "127.0.0.1"])
-    monkeypatch.setenv("PUSHREDUCE_PORT", str(free_port()))
+    monkeypatch.setenv("PUSHREDUCE_PORT", str(reserve_port()))
     hosts = [first, start([port])]
     assert_exchange(hosts, mesh_of(hosts))
 
 
 def test_a_host_that_is_silent_for_four_seconds_stays(start):
-    hosts = [start([port]) for port in [free_port()] * 2]
+    hosts = [start([port]) for port in [reserve_port()] * 2]
     mesh_of(hosts)
 
     async def is_kept_after(seconds):

@@ -2,11 +2,11 @@
 
 import copy
 import itertools
-import socket
 from functools import partial
 
 import pytest
 import torch
+from ports import reserve_port
 from small_loop import build
 from torch import nn
 
@@ -388,8 +388,7 @@ def test_a_late_host_takes_over_the_outer_step_of_the_job(on_hosts, outers, caps
 def test_a_notebooks_cell_can_be_run_again(monkeypatch, epochs):
     monkeypatch.setattr("pushreduce.engine.joining.is_notebook", lambda: True)
     monkeypatch.setenv("PUSHREDUCE_SECRET", "a secret for tests")
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        listed = f"localhost:{server.getsockname()[1]}"
+    listed = f"localhost:{reserve_port()}"
 
     def cell(communicator):
         model, optimizer = wrap(communicator, join=listed)
