@@ -224,7 +224,7 @@ def test_all_ranks_learn_of_a_failure(monkeypatch) -> None:
     ],
 )
 def test_a_feature_fails_if_either_rank_has_a_wrong_result(monkeypatch, second, verdict) -> None:
-    def run_ranks(feature, device, folder):
+    def run_ranks(feature, device, folder, ports):
         first = {"change": [3, 4], "reference": [3, 4], "has_learnt": True, "seconds": 3, "plain_seconds": 2}
         for rank, results in enumerate((first, first | second)):
             (folder / f"{rank}.json").write_text(json.dumps(results))

@@ -4,9 +4,10 @@ import socket
 
 
 def reserve_port() -> int:
-    """Returns a port that a server can listen on, and that Linux gives to nobody else while this process lives.
+    """Returns a port for a server, which Linux assigns to no other IPv4 socket while this process lives.
 
-    The server must set SO_REUSEADDR, as torch's store, gRPC and `socket.create_server` do.
+    The server must set SO_REUSEADDR, as torch's store, gRPC and `socket.create_server` do. This function does not
+    use the self-test's, because the compatibility jobs also run with the source of old releases.
     """
     holder = socket.socket()
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

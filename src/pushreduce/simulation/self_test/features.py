@@ -11,7 +11,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -60,8 +61,8 @@ def check_feature(feature: Feature, device: torch.device) -> Result:
         return Result("skipped", f"it needs {NUM_RANKS} GPUs")
     if feature.compiles and not shutil.which(os.environ.get("CXX", "g++")):
         return Result("skipped", "torch.compile needs a C++ compiler")
-    with tempfile.TemporaryDirectory(prefix="pushreduce-") as name:
-        if problem := _run_ranks(feature, device, folder := Path(name)):
+    with tempfile.TemporaryDirectory(prefix="pushreduce-") as name, _reserved_ports() as ports:
+        if problem := _run_ranks(feature, device, folder := Path(name), ports):
             return Result("FAILED", problem)
         ranks = [json.loads((folder / f"{rank}.json").read_text()) for rank in range(NUM_RANKS)]
     reference = torch.tensor(ranks[0]["reference"], dtype=torch.float64)
@@ -78,11 +79,20 @@ def check_feature(feature: Feature, device: torch.device) -> Result:
     return Result("ok" if difference <= _MAX_DIFFERENCE else "FAILED", detail)  # NaN fails.
 
 
-def _run_ranks(feature: Feature, device: torch.device, folder: Path) -> str:
-    """Returns "" once both ranks have written their results, or else what went wrong."""
+@contextmanager
+def _reserved_ports() -> Iterator[list[int]]:
+    """Yields a port for each rank, on which the rank can listen and which Linux assigns to no other program."""
     with ExitStack() as stack:
-        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(NUM_RANKS)]
-        ports = [each.getsockname()[1] for each in servers]
+        holders = [stack.enter_context(socket.socket()) for _ in range(NUM_RANKS)]
+        for holder in holders:
+            # A socket that does not listen shares its port with a server that also sets this option.
+            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            holder.bind(("", 0))
+        yield [holder.getsockname()[1] for holder in holders]
+
+
+def _run_ranks(feature: Feature, device: torch.device, folder: Path, ports: list[int]) -> str:
+    """Returns "" once both ranks have written their results, or else what went wrong."""
     paths = [str(Path(__file__).parents[3]), *filter(None, [os.environ.get("PYTHONPATH")])]
     variables = {name: each for name, each in os.environ.items() if not name.startswith(_OF_LAUNCHERS)}
     variables |= {"PUSHREDUCE_BACKEND": "torch", "PYTHONPATH": os.pathsep.join(paths)}
