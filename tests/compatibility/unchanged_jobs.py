@@ -166,8 +166,11 @@ def resume(stored: Path, case: str, work: Path) -> dict[str, Any]:
 def assert_same_result(case: str, result: dict[str, Any], expected: dict[str, Any]) -> None:
     assert result["taken"] == expected["taken"]
     assert result["steps"] == expected["steps"] == NUM_STEPS
-    if case != "auto":  # Its choices depend on the times that it measures.
-        torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=1e-5)
+    if case == "auto":  # Its choices depend on the times that it measures.
+        return
+    # A stalled host gets no rows and so makes no forecast. Its next rows then move the result by up to about 2e-5.
+    tolerance = 1e-4 if case == "forecast" else 1e-5
+    torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=tolerance)
 
 
 def start_and_resume(stored: Path) -> dict[str, Any]:
