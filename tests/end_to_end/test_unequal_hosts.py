@@ -1,5 +1,6 @@
 """Runs what docs/unequal_hosts.md describes on real ranks."""
 
+import re
 from itertools import product
 
 import numpy as np
@@ -22,14 +23,18 @@ def test_the_example_uses_every_sample_once_per_epoch(keyword, choice, launcher,
     script = (ROOT / "examples" / "plain_loop.py").read_text().replace('"auto",', f'"auto", {keyword}')
     checks = """
 assert optimizer.global_samples == EPOCHS * len(data)
-assert scheduler.get_last_lr()[0] < 0.01
 assert accuracy > 0.85
+os.write(1, f"last rate {scheduler.get_last_lr()[0]:f}\\n".encode())
 """
     (tmp_path / "script.py").write_text(script + checks)
     command = launched(2, python("script.py"), launcher)
     finished = run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
     assert finished.exit_code == 0, finished.output
     assert choice in finished.output
+    lower, higher = sorted(map(float, re.findall(r"last rate ([\d.]+)", finished.output)))
+    assert lower < 0.01
+    # At its own pace, a rank may run out of batches early, and its scheduler stays where the job was then.
+    assert keyword or higher == lower
 
 
 BARRIER = """
