@@ -25,7 +25,11 @@ class Held(NamedTuple):
 
 
 def one_by_one(parts: Iterator[tuple[BatchPart, Any]]) -> Iterator[tuple[BatchPart, Held]]:
-    """Wraps each batch in a `Held`, without loading ahead."""
+    """Wraps each batch in a `Held`, without loading ahead.
+
+    Like `looking_ahead`, it is meant for the loader's `iterate`, which passes `(part, data)` pairs through it
+    and then yields only the second item of each pair.
+    """
     return ((part, Held(batch, part)) for part, batch in parts)
 
 

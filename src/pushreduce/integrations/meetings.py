@@ -3,6 +3,9 @@
 A trainer decides from its own counters when to evaluate, save and stop. Before each of these actions, the ranks meet
 here and exchange the action that they are about to take. If the actions differ, the ranks raise an error instead of
 deadlocking. If one rank has finished training, the others learn that and stop too.
+
+During training, each rank's model may hold different weights. The *consensus model* is the same on all ranks.
+Its trained weights are the mean of theirs, and its buffers are pooled or copied from one rank.
 """
 
 from __future__ import annotations
@@ -51,13 +54,14 @@ class Meetings:
       others agree on a purpose with `needs_all=False`, those exchange their values, and the rest keep waiting.
     - In any other case, all ranks raise an error.
 
-    The model holds the worker's own weights, except between `enter_consensus` and `leave_consensus` or `keep`. It then
-    holds the consensus model, which is the same on all ranks.
+    The model holds this rank's own weights, except between `enter_consensus` and `leave_consensus` or `keep`.
+    It then holds the consensus model.
 
     Args:
         communicator: Connects the ranks that meet.
-        optimizers: The trainer's optimizers, in the same order on all ranks.
-        callbacks: The trainer's callbacks, which may keep averages of the weights.
+        optimizers: The optimizers of the trainer's model, in the same order on all ranks.
+        callbacks: The trainer's callbacks. If they keep averages of the weights (EMA, SWA), all ranks get the
+            averages of rank 0 whenever the consensus model is loaded.
     """
 
     def __init__(
@@ -70,7 +74,7 @@ class Meetings:
         self._optimizers = optimizers
         self._callbacks = callbacks
         self._consensus: ExitStack | None = None
-        """The optimizers' open `consensus()` contexts, or None while the model holds the worker's own weights."""
+        """The optimizers' open `consensus()` contexts, or None while this rank's own weights are loaded."""
         self.others_ended = False
         """Whether another rank has finished training. If so, this rank must stop, and `meet` returns at once."""
 
@@ -87,12 +91,13 @@ class Meetings:
             The values in rank order, or None if another rank has finished training.
 
         Raises:
-            RuntimeError: On all ranks, if their purposes differ in a way that would cause a deadlock.
+            CoordinationError: On all ranks, if their purposes differ in a way that would cause a deadlock.
         """
         if self.others_ended:
             return None
         while True:
             own_call = (purpose, needs_all, value)
+            # This is an all-gather. Its name is the same for every purpose, so that purposes may differ.
             gathered = coordinator_of(self.communicator).meet("a trainer's call", own_call, detail=purpose)
             calls = [_MeetCall(*each) for each in gathered]
             purposes = [call.purpose for call in calls]
@@ -103,6 +108,7 @@ class Meetings:
                 return None
             active = [call for call in calls if call.purpose not in _WAITING_PURPOSES]
             active_purposes = {call.purpose for call in active}
+            # The ranks that are not waiting can go on only if they agree, and can do without the others.
             if len(active_purposes) != 1 or any(call.needs_all for call in active):
                 raise _different_points(purposes)
             if purpose not in _WAITING_PURPOSES:
@@ -114,35 +120,49 @@ class Meetings:
 
         Args:
             wants_consensus: Whether this rank's hooks at the end of the epoch may need the consensus model. If any rank
-                passes True, all ranks load that model, unless every optimizer runs all-reduce SGD (`EarlyAverage`).
+                passes True, all ranks load that model, unless every optimizer runs all-reduce SGD, under
+                which the ranks have the same weights anyway.
         """
         wishes = self.meet(_END_OF_EPOCH, wants_consensus)
         if wishes is None or not any(wishes):
             return
-        if not all(isinstance(each.algorithm, EarlyAverage) for each in self._optimizers):
+        all_run_allreduce = all(isinstance(each.algorithm, EarlyAverage) for each in self._optimizers)
+        if not all_run_allreduce:
             self._enter_consensus_for_hooks()
 
     def _enter_consensus_for_hooks(self) -> None:
-        """Loads the consensus model for a script's hooks, which may not expect it.
+        """Loads the consensus model for the script's hooks at the end of an epoch. It is collective.
 
-        Buffers outside the state dictionary, such as counters, keep this rank's values. If the script calls an
-        optimizer's `step()` or `finish()`, the optimizer first restores the worker's own weights.
+        A validation or a checkpoint needs the same model on all ranks, so `enter_consensus` is enough there.
+        These hooks have not asked for that model, and may do other work. Two things therefore differ:
+
+        - Non-persistent buffers keep this rank's values, because a hook may read its own counters from them.
+          `enter_consensus` alone would give them the values of rank 0.
+        - A hook may go on training, which must continue from this rank's own weights. An optimizer's `step()`
+          and `finish()` are therefore made to restore those weights first.
         """
+        # The strategy gives every optimizer that it wraps the whole module, so the first stands for all.
         model = self._optimizers[0].algorithm.model
         saved_names = model.state_dict().keys()
         unsaved = [(each, each.clone()) for name, each in model.named_buffers() if name not in saved_names]
         self.enter_consensus()
         for buffer, own_values in unsaved:
-            if is_plain(buffer) and not buffer.equal(own_values):
-                buffer.data.copy_(own_values)
+            # Only dense tensors of torch's own class are replaced by rank 0's. Others, such as sparse and
+            # meta tensors, need no repair and may not support `equal`.
+            was_replaced = is_plain(buffer) and not buffer.equal(own_values)
+            if was_replaced:
+                buffer.data.copy_(own_values)  # With `.data`, autograd neither records nor refuses the write.
         assert self._consensus is not None
-        for each in self._optimizers:
-            each.leave_trainers_consensus = self.leave_consensus
-            self._consensus.callback(setattr, each, "leave_trainers_consensus", lambda: None)
+        for optimizer in self._optimizers:
+            # `step()` and `finish()` begin by calling this attribute, which by default does nothing.
+            optimizer.leave_trainers_consensus = self.leave_consensus
+            # The exit stack puts that default back when the consensus model is left.
+            self._consensus.callback(setattr, optimizer, "leave_trainers_consensus", lambda: None)
 
     def end(self) -> None:
         """Tells the ranks that are still training to stop, and waits until all ranks have called this method."""
         self.others_ended = False  # Otherwise `meet` would return at once.
+        # Each None answers one call of the ranks that have not ended yet.
         while self.meet(_END) is None:
             pass
 
@@ -160,7 +180,7 @@ class Meetings:
             self._consensus.enter_context(optimizer.consensus(*self._callbacks))
 
     def leave_consensus(self) -> None:
-        """Restores the worker's own model if the consensus model is in place. It does not communicate."""
+        """Restores this rank's own model if the consensus model is in place. It does not communicate."""
         if self._consensus is not None:
             contexts = self._consensus
             self._consensus = None
@@ -173,8 +193,9 @@ class Meetings:
         If training continues, the optimizers' algorithms restart from them.
         """
         with without_autograd():
-            # Leaving the context would restore the worker's own weights, so the current ones are copied first. It does
-            # not change a frozen base model, which may be too large to copy.
+            # Leaving the context would restore this rank's own weights, so the current ones are copied first.
+            # It changes only buffers and the parameters that are trainable or that an algorithm synchronises.
+            # A frozen base model, which may be too large to copy, is therefore left out.
             synced = {
                 each for optimizer in self._optimizers for each in optimizer.algorithm.parameters.parameters
             }
@@ -182,15 +203,16 @@ class Meetings:
             tensors = [*changing, *model.buffers()]
             kept = [each.detach().clone() for each in tensors]
             for optimizer in self._optimizers:
-                optimizer.reset()
+                optimizer.reset()  # The algorithm restarts only at the next step, from the weights set below.
             self.leave_consensus()
             for tensor, value in zip(tensors, kept, strict=True):
                 tensor.copy_(value)
             local = rank_local_tensors(model)  # Each rank keeps its own values of these tensors.
             named = [*model.named_parameters(), *model.named_buffers()]
+            # The ranks compare checksums, so that only the tensors that differ between them are sent.
             to_send = differing(self.communicator, {name: each for name, each in named if each not in local})
             broadcast_tensors(self.communicator, list(to_send.values()), "kept")
-            share_extra_state(model, self.communicator)
+            share_extra_state(model, self.communicator)  # This sends rank 0's `get_extra_state()` values.
 
 
 def _different_points(purposes: Sequence[str]) -> CoordinationError:

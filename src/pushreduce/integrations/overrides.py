@@ -18,7 +18,7 @@ def overriding(owner: object, **values: object) -> Iterator[None]:
         for name, value in values.items():
             if name in vars(owner):
                 stack.callback(setattr, owner, name, vars(owner)[name])
-            else:
+            else:  # Deleting the object's attribute uncovers that of its class again, if there is one.
                 stack.callback(delattr, owner, name)
             setattr(owner, name, value)
         yield

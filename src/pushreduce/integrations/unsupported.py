@@ -11,7 +11,8 @@ def refuse_in_trainer(worker: GuardedWorker) -> None:
 
     Lightning, Transformers and Accelerate assume that all ranks are alike, and known from the start.
     """
-    if worker.live is not None:
+    hosts_may_join = worker.live is not None
+    if hosts_may_join:
         raise UsageError(
             "Lightning, Transformers and Accelerate would give all hosts that join the same batches: write the loop "
             "yourself with optimizer.prepare(), or remove join"
