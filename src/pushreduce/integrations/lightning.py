@@ -5,6 +5,7 @@ calls, and makes it validate and save the consensus model. Without another launc
 per device. Libraries such as torchmetrics use the process group of `pushreduce.init()`.
 
 The *consensus model* is the one that is the same on all ranks, usually the mean of their models.
+If the ranks *divide* each batch, all draw the same batches, and each computes a *part* of the rows.
 """
 
 from __future__ import annotations
@@ -103,7 +104,9 @@ def _has_launcher() -> bool:
     if has_agent():  # The launcher is `pushreduce run`.
         return True
     job = this_launch()
-    return job.num_ranks > 1 or is_torchrun() or job.variable not in (None, SIZE_OF_SRUN, SIZE_OF_TORCHRUN)
+    # `variable` names the environment variable that gave the number of ranks, and is None if none did.
+    has_other_launcher = job.variable not in (None, SIZE_OF_SRUN, SIZE_OF_TORCHRUN)
+    return job.num_ranks > 1 or is_torchrun() or has_other_launcher
 
 
 def _is_subgroup(group: Any) -> bool:
@@ -140,6 +143,11 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
             `DistributedOptimizer`.
     """
 
+    # `ConsensusStrategy` provides these attributes:
+    # - `_worker` and `_arguments` are the constructor's `worker` and `arguments`.
+    # - `_running` lists the `DistributedOptimizer`s of the current fit.
+    # - `_meetings` makes the ranks wait for each other, and knows whether one has finished training.
+    # - `_is_fitting` is True during a fit, and `_has_failed` is True once the trainer has seen an exception.
     model: Any
     optimizers: list[Any]
 
@@ -153,6 +161,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         if _has_launcher():
             self._connect()
         else:
+            # The trainer may still start further ranks, so connecting waits until it is needed.
             process.init_when_needed(worker)
 
     def _connect(self) -> None:
@@ -167,6 +176,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         """
         num_devices = len(self.parallel_devices or [None])
         if not _has_launcher() and num_devices * self.num_nodes > 1:
+            # New ranks cannot be added to a connected process, and need a script file to run.
             if process.is_initialised() or not hasattr(sys.modules["__main__"], "__file__"):
                 warnings.warn(
                     f"the Trainer has {num_devices * self.num_nodes} devices, but only one process will train, because "
@@ -218,9 +228,10 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         divides_batches = self._divided is not None or self._arguments.get("divide_batches")
         if mode != RunningStage.TRAINING or not divides_batches:
             connector = trainer._data_connector
+            # The class still has Lightning's method, which `setup_environment` has hidden on the object.
             return type(connector)._prepare_dataloader(connector, dataloader, shuffle, mode)
         loader = TrainingLoader(dataloader, trainer)
-        if self._divided is not None:
+        if self._divided is not None:  # Otherwise there is no optimizer yet, and `_divide_batches` does this.
             loader.prepare_with(self._only_optimizer)
         return loader
 
@@ -233,8 +244,9 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         if not self._is_fitting:  # The optimizers of an earlier fit are closed.
             return
         self._running = []
-        self.follow_optimizers(trainer)
-        if any(each.batches.is_announced for each in self._running):  # divide_batches=True
+        self.follow_optimizers(trainer)  # This wraps the optimizers, and lists them in `_running`.
+        was_given_divide_batches = any(each.batches.is_announced for each in self._running)
+        if was_given_divide_batches:
             self._divide_batches(trainer)
         # With a process group, Lightning would broadcast a signal flag before every batch, for which all ranks wait.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
@@ -242,17 +254,22 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
             trainer.callbacks.insert(0, _FirstCallback())
 
     def _divide_batches(self, trainer: Any) -> None:
-        """Makes this fit divide each batch, and gives the optimizer to the training loader if that exists already."""
+        """Makes this fit divide each batch, and gives the optimizer to the training loader if that exists already.
+
+        Lightning loads the data this early if, for example, `configure_optimizers` asks for the number of
+        steps. UsageError is raised if the strategy did not know then that the batches would be divided.
+        """
         self._divided = DividedFit(trainer, self._gather)
         if (loaded := trainer.fit_loop._combined_loader) is None:
             return
-        # Without arguments, `_distribute_loader` did not know that it must make a `TrainingLoader`.
+        # If the strategy has no arguments, `divide_batches` comes from the script's own optimizer, so
+        # `_distribute_loader` did not know that it must make a `TrainingLoader`.
         if not self._arguments:
             raise UsageError(
                 "the training data was loaded before the strategy knew of divide_batches=True: move that to "
                 "PushReduceStrategy, and return the plain optimizer from configure_optimizers"
             )
-        loader = loaded.flattened[0]
+        loader = loaded.flattened[0]  # A `TrainingLoader` refuses to be read if there are others beside it.
         loader.prepare_with(self._only_optimizer)
 
     @property
@@ -261,12 +278,16 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         return self._running[0]
 
     def batch_to_device(self, *arguments: Any, **keywords: Any) -> Any:
+        """Moves a batch to the device. With divided batches, it first reports the batch to `DividedFit`."""
         if self._divided is not None:
             self._divided.begin_batch()
         return super().batch_to_device(*arguments, **keywords)
 
     def training_step(self, *arguments: Any, **keywords: Any) -> Any:
-        """Runs the module's `training_step`. With divided batches, it passes a None on to `DividedFit` as `SKIPPED`."""
+        """Runs the module's `training_step`. With divided batches, it passes a None on to `DividedFit` as `SKIPPED`.
+
+        Under automatic optimization, Lightning would refuse a None on several ranks.
+        """
         output = super().training_step(*arguments, **keywords)
         may_skip = self._divided is not None and self.lightning_module.automatic_optimization
         return SKIPPED if output is None and may_skip else output
@@ -282,9 +303,14 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
     # -- collective calls ------------------------------------------------------------------------------------------
 
     def _gather(self, purpose: str, value: Any = None, *, needs_all: bool = True) -> list[Any]:
-        """Returns the ranks' values in rank order. The arguments are those of `Meetings.meet`.
+        """Waits for the other ranks, and returns the ranks' values in rank order.
 
         If another rank has finished training, it tells the trainer to stop, and returns `[value]`.
+
+        Args:
+            purpose: The name of the call. If the ranks make conflicting calls, all raise an error.
+            value: This rank's value.
+            needs_all: If it is False, ranks that have no batch to compute are left out of the result.
         """
         values = self._meetings.meet(purpose, value, needs_all=needs_all)
         if values is None:
@@ -304,6 +330,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         self._gather(f"barrier {name}")
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Returns the object of rank `src`, or this rank's own if another rank has finished training."""
         values = self._gather("broadcast", obj if self.global_rank == src else None)
         return obj if self._meetings.others_ended else values[src]
 
@@ -311,6 +338,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         """Returns the mean, sum, maximum or minimum of a tensor or a number over the ranks.
 
         As under DDP's strategy, a tensor is also overwritten with the result, and stays in its autograd graph.
+        Ranks that have no batch to compute are left out. A `reduce_op` of None also means the mean.
         """
         if _is_subgroup(group):
             return DDPStrategy.reduce(self, tensor, group, reduce_op)
@@ -334,6 +362,8 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
             case other:
                 raise ValueError(f"PushReduceStrategy cannot reduce by {other}: use mean, sum, max or min")
         if isinstance(tensor, torch.Tensor):
+            # A tensor from inference mode can be written only in that mode. `.data` hides the write from
+            # autograd, so that the tensor keeps its graph.
             with torch.inference_mode(own.is_inference()):
                 own.data.copy_(result)
         return own if own.requires_grad else result.to(self.root_device)
@@ -346,6 +376,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         return True in values
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
+        """Returns the ranks' tensors, stacked in rank order. With `sync_grads`, it is differentiable."""
         if _is_subgroup(group):
             return super().all_gather(tensor, group, sync_grads)
         if sync_grads:
@@ -362,6 +393,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
             super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
 
     def teardown(self) -> None:
+        """Undoes the conversion for `sync_batchnorm=True` and the changes for divided batches, if any."""
         if self._is_fitting and not self._has_failed and self._layer_sync is not None:
             self.model = self._layer_sync.revert(self.model)
         if self._divided is not None:

@@ -48,7 +48,11 @@ class ConsensusStrategy(_Strategy):
 
     @cached_property
     def _meetings(self) -> Meetings:
-        """The object through which the ranks wait for each other. `follow_optimizers` replaces it for a fit."""
+        """The object through which the ranks wait for each other, and load and leave the consensus model.
+
+        Its `meet` returns None if another rank has finished training. `follow_optimizers` replaces the object
+        for a fit. This default is made on first use, because the ranks may not be connected any earlier.
+        """
         return Meetings(process.own_communicator())
 
     # -- the optimizers ------------------------------------------------------------------------------------------------
@@ -65,18 +69,23 @@ class ConsensusStrategy(_Strategy):
             return
         for each in self._running:
             if each not in self.optimizers and not each.is_closed:
-                each.finish()
-                move_to_consensus(each.algorithm)  # A new optimizer would keep only the progress of rank 0.
+                each.finish()  # This completes the communication that is in flight.
+                # A new optimizer starts from the weights of rank 0. Those become the mean of all ranks'
+                # weights first, so that the progress of the other ranks is not lost.
+                move_to_consensus(each.algorithm)
                 each.close()
         self._running = [each if each in self._running else self._wrap(each) for each in self.optimizers]
         for each in self._running:
-            refuse_in_trainer(each.state_keeper.worker)
-        self.optimizers = list(self._running)
+            refuse_in_trainer(each.state_keeper.worker)  # It raises for a sharded model, and for `join`.
+        self.optimizers = list(self._running)  # A copy lets the comparison above see a hook's edits in place.
         self._meetings = Meetings(process.own_communicator(), self._running, trainer.callbacks)
         self._let_lightning_unscale()
 
     def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
-        """Returns a `DistributedOptimizer` around the optimizer, or the optimizer itself if it is one already."""
+        """Returns a `DistributedOptimizer` around the optimizer, or the optimizer itself if it is one already.
+
+        In the latter case, it raises UsageError if the strategy has arguments, which would be ignored.
+        """
         if isinstance(optimizer, DistributedOptimizer):
             if self._arguments:
                 raise UsageError(
@@ -107,6 +116,7 @@ class ConsensusStrategy(_Strategy):
         def step(optimizer: Any, *arguments: Any, **keywords: Any) -> Any:
             optimizer.trainer_unscales = False
             try:
+                # The class still has the original method, which this function hides on the object.
                 return type(scaler).step(scaler, optimizer, *arguments, **keywords)
             finally:
                 optimizer.trainer_unscales = True
@@ -138,17 +148,19 @@ class ConsensusStrategy(_Strategy):
         """Ends training, and leaves the same final model on all ranks."""
         # A callback may have made a collective call on one rank only. This call also ends that rank's wait.
         self.end_training()
+        # All ranks keep the weights that rank 0 holds at this point, instead of getting their own back.
         self._meetings.keep(self.lightning_module)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Returns the state dictionary of the consensus model. During training, all ranks must call it."""
         model: nn.Module = self.lightning_module
-        if not self._is_fitting or self._meetings.is_in_consensus:
+        if not self._is_fitting or self._meetings.is_in_consensus:  # No other weights need to be loaded.
             return model.state_dict()
         if self._meetings.meet("checkpoint") is None:  # Another rank has finished training.
             return model.state_dict()
         self._meetings.enter_consensus()
         try:
+            # The values are copied, because leaving the consensus model overwrites them in place.
             return {
                 name: each.clone() if isinstance(each, torch.Tensor) else copy.deepcopy(each)
                 for name, each in model.state_dict().items()
@@ -157,7 +169,10 @@ class ConsensusStrategy(_Strategy):
             self._meetings.leave_consensus()
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
-        """Returns the optimizer's state for a checkpoint of the consensus model."""
+        """Returns the optimizer's state for a checkpoint of the consensus model.
+
+        It leaves out the algorithm's state that belongs to this rank alone, since all ranks load the result.
+        """
         inner = getattr(optimizer, "_optimizer", optimizer)  # Removes Lightning's wrapper.
         # A hook may have just replaced the optimizer by a plain one.
         return inner.consensus_state_dict() if isinstance(inner, DistributedOptimizer) else inner.state_dict()
@@ -168,10 +183,12 @@ class ConsensusStrategy(_Strategy):
         self._has_failed = True
 
     def teardown(self) -> None:
-        # After a failure, the other ranks would not join close().
+        """Closes the optimizers of a fit, which is collective, unless the fit has failed."""
+        # After a failure, the other ranks would not take part in `close()`.
         if self._is_fitting and not self._has_failed:
             for optimizer in self._running:
                 optimizer.close()
         self._is_fitting = False
-        self._meetings = Meetings(process.own_communicator())  # No messages are in flight at this point.
+        # Later runs must not use this fit's optimizers. No messages are in flight at this point.
+        self._meetings = Meetings(process.own_communicator())
         super().teardown()

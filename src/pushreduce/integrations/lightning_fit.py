@@ -29,7 +29,8 @@ class DividedFit:
 
     Args:
         trainer: Lightning's trainer.
-        gather: Takes a purpose and this rank's value, and returns the values of all ranks.
+        gather: Takes the name of a collective call and this rank's value, and returns the values of all
+            ranks. With `needs_all=False`, it leaves out ranks that wait at `END_OF_STEP` or have no batch.
     """
 
     def __init__(self, trainer: Any, gather: Callable[..., list[Any]]) -> None:
@@ -53,7 +54,9 @@ class DividedFit:
 
         The strategy calls it whenever a batch moves to the device. Calls from validation or a script's hook do nothing.
         """
+        # Lightning keeps the name of the hook that it is running in `_current_fx_name`.
         if self._trainer.training and self._trainer.lightning_module._current_fx_name == "batch_to_device":
+            # This is the fit's only loader, a `TrainingLoader`. It sets Lightning's flag for the last batch.
             (loader,) = self._trainer.fit_loop._combined_loader.flattened
             self._metrics.part = loader.begin_batch()
 
@@ -76,7 +79,8 @@ class DividedFit:
         elif isinstance(output, Mapping) and all(
             output.get(key) is not None for key in ("loss", "num_samples")
         ):
-            # The mark tells the optimizer how to weight this rank's gradient.
+            # The mark leaves the value as it is. It tells the optimizer how many samples the loss averages,
+            # from which the optimizer finds the weight of this rank's gradient.
             output = {**output, "loss": mark_loss(output["loss"], output["num_samples"])}
         if self._may_log or self._has_logged:
             # A rank that has returned early waits here while the others reduce their metrics without it.
@@ -85,12 +89,14 @@ class DividedFit:
             self._may_log = any(have_logged) or all(have_skipped)
             self._has_logged = False
         result = ClosureResult.from_training_step_output(output, normalize)
-        if any(isinstance(each, _LRCallback) for each in self._trainer.callbacks):
+        is_in_lr_find = any(isinstance(each, _LRCallback) for each in self._trainer.callbacks)
+        if is_in_lr_find:
             result.loss = self._loss_of_batch(result.loss)  # The suggested learning rate depends on it.
         return result
 
     def _loss_of_batch(self, loss: Any) -> Any:
         """Returns the mean of the ranks' losses, weighted by rows, or None if `loss` is None. It is collective."""
+        # A rank without a loss must still take part, so it sends the weight 0.
         loss_and_rows = [0.0, 0] if loss is None else [float(loss), self._metrics.part.num_rows]
         mean = weighted_mean(self._gather("the loss of lr_find", loss_and_rows))
         return None if loss is None else loss.new_tensor(mean)
@@ -98,4 +104,5 @@ class DividedFit:
     def close(self) -> None:
         """Restores Lightning's own handling of metrics and of the results of `training_step`."""
         self._metrics.close()
+        # Deleting the object's attribute uncovers that of its class, which is `ClosureResult`.
         del self._trainer.fit_loop.epoch_loop.automatic_optimization.output_result_cls

@@ -33,9 +33,11 @@ class TrainingLoader:
                 f"divide_batches=True divides the batches of a DataLoader, but the training data is a "
                 f"{type(loader).__name__}: use a DataLoader, or remove divide_batches"
             )
+        # Lightning seeds the workers of a `DataLoader` in this way, under `seed_everything(workers=True)`.
         _auto_add_worker_init_fn(loader, trainer.global_rank)
         self._fit_loop = trainer.fit_loop
-        self.original: DataLoader[Any] = _unsharded(loader, self._fit_loop.epoch_progress.current.processed)
+        num_finished_epochs = self._fit_loop.epoch_progress.current.processed
+        self.original: DataLoader[Any] = _unsharded(loader, num_finished_epochs)
         """The loader of whole batches."""
         self._prepared: Any = None
         """The result of `optimizer.prepare`, or None before `prepare_with`."""
@@ -51,8 +53,9 @@ class TrainingLoader:
         loader = self.original
         if not loader.num_workers:
             # `__iter__` draws the seed from the script's generator, so the loader must not draw it there again.
-            loader = changed(loader, generator=torch.Generator())
+            loader = changed(loader, generator=torch.Generator())  # `changed` returns a modified copy.
         self._prepared = optimizer.prepare(loader)
+        # Lightning saves the position of a loader that has these methods, so other loaders must not get them.
         if hasattr(loader, "state_dict"):
             self.state_dict = self._prepared.state_dict
             self.load_state_dict = self._prepared.load_state_dict
@@ -65,7 +68,7 @@ class TrainingLoader:
             # how later epochs are shuffled, so the same draw is needed here to keep the order of one machine.
             torch.empty((), dtype=torch.int64).random_(generator=self.original.generator)
         if self._must_find_end:
-            self._fit_loop._data_fetcher.prefetch_batches = 0
+            self._fit_loop._data_fetcher.prefetch_batches = 0  # This stops Lightning from reading ahead.
         self._is_iteration_deferred = self._prepared is None
         return self._batches(None if self._is_iteration_deferred else self._begin())
 
@@ -76,10 +79,14 @@ class TrainingLoader:
         Lightning would read ahead to find that batch, and `_latest` would then not be the batch that it trains on.
         """
         can_read_ahead = hasattr(self._fit_loop._data_fetcher, "prefetch_batches")
+        # `limits` holds the number of batches of each loader, which is infinite if it is unknown.
         return can_read_ahead and self._fit_loop._combined_loader.limits == [math.inf]
 
     def _begin(self) -> Iterator[Held]:
-        """Begins an iteration over the prepared loader."""
+        """Begins an iteration over the prepared loader, which yields a `Held` for each batch.
+
+        If `_must_find_end`, it loads one batch ahead in order to set `is_last`, which otherwise stays False.
+        """
         return iter(self._prepared.iterate(looking_ahead if self._must_find_end else one_by_one))
 
     def _batches(self, begun: Iterator[Held] | None) -> Iterator[Any]:
@@ -87,6 +94,9 @@ class TrainingLoader:
 
         Args:
             begun: The iteration to read. If it is None, the deferred iteration is read, or else a new one.
+
+        Raises:
+            UsageError: If the fit has several training loaders.
         """
         if self._prepared is None:  # A hook looks at the data before there is an optimizer.
             yield from self.original
@@ -112,11 +122,16 @@ class TrainingLoader:
         return len(self.original)
 
     def __getattr__(self, name: str) -> Any:
+        # `self.original` would call this method again while that attribute is not set, as during a copy.
         return getattr(vars(self).get("original"), name)
 
 
 def _unsharded(loader: DataLoader[Any], epoch: int) -> DataLoader[Any]:
-    """Returns a copy of the loader that reads all the data if a `DistributedSampler` shards it, or else `loader`."""
+    """Returns a copy of the loader that reads all the data if a `DistributedSampler` shards it, or else `loader`.
+
+    The copy begins with the order of `epoch`. A subclass of that sampler, or a loader without a `batch_size`,
+    is left as it is.
+    """
     sampler_of_rank = loader.sampler
     if (
         type(sampler_of_rank) is not DistributedSampler
@@ -129,4 +144,4 @@ def _unsharded(loader: DataLoader[Any], epoch: int) -> DataLoader[Any]:
     )
     whole.set_epoch(epoch)  # Lightning does that only after it has begun to load the first epoch.
     batches = BatchSampler(whole, loader.batch_size, loader.drop_last)
-    return changed(loader, sampler=whole, batch_sampler=batches)
+    return changed(loader, sampler=whole, batch_sampler=batches)  # `changed` returns a modified copy.

@@ -16,7 +16,7 @@ import torch
 from pushreduce.engine.batches.weighing import BatchPart
 
 Gather = Callable[[str, Any], list[Any]]
-"""A function that takes a purpose and this rank's value, and returns the values of the ranks that have one."""
+"""A collective call that takes a name and this rank's value. It returns the values of ranks that have one."""
 
 
 class _Logged(NamedTuple):
@@ -50,6 +50,8 @@ class _Metric:
         """Records a value of this rank. For a metric with `on_step=True`, it also reduces it, which is collective."""
         metric = self._metric
         # Lightning does not update this metric itself, so its flag, its caches and its dtype are maintained here.
+        # It sets `has_reset` to discard the values so far, and reads the epoch's value from `_computed`
+        # and the step's value from `_forward_cache`.
         if metric.has_reset:
             self._by_batch.clear()
         metric.has_reset = False
@@ -66,8 +68,12 @@ class _Metric:
         return self._metric._computed
 
     def _reduce(self, by_batch: dict[int, list[_Logged]]) -> Any:
-        """Returns the sum or mean over all ranks, given this rank's values by the index of their batch."""
+        """Returns the sum or mean over all ranks, given this rank's values by the index of their batch.
+
+        It is collective.
+        """
         # A script may log a metric several times for one batch, and `repetition` counts those calls.
+        # Each record is a plain list: the batch's index, the repetition, and then the fields of `_Logged`.
         own_records = [
             [
                 index,
@@ -81,7 +87,7 @@ class _Metric:
             for index, logged in by_batch.items()
             for repetition, each in enumerate(logged)
         ]
-        batches = defaultdict(list)
+        batches = defaultdict(list)  # For each batch and repetition, this lists what the ranks have logged.
         for records_of_rank in self._gather("a logged metric", own_records):
             for index, repetition, *fields in records_of_rank:
                 batches[index, repetition].append(_Logged(*fields))
@@ -102,18 +108,23 @@ class _Metric:
             self._size_is_rows &= all(each.size == each.num_rows for each in parts)
             self._size_is_count |= len({each.size for each in parts if not each.is_size_guessed}) > 1
         sizes_add_up = self._size_is_rows or self._size_is_count
-        means = []
+        values_and_weights = []
         for parts in batches:
             if sizes_add_up:
-                means += [(each.value, each.size / _num_logged_copies(each, parts)) for each in parts]
+                # Ranks that have computed the same rows share one weight, so that those rows count once.
+                values_and_weights += [
+                    (each.value, each.size / _num_logged_copies(each, parts)) for each in parts
+                ]
             else:
                 mean = weighted_mean([(each.value, each.num_rows) for each in parts])
-                means.append((mean, max(each.size for each in parts)))
-        return weighted_mean(means)
+                size_of_batch = max(each.size for each in parts)
+                values_and_weights.append((mean, size_of_batch))
+        return weighted_mean(values_and_weights)
 
 
 def _num_logged_copies(part: _Logged, parts: list[_Logged]) -> int:
     """Returns how many of a batch's logged `parts` cover the same rows as `part`, including itself."""
+    # Some of the ranks that compute these rows may not have logged a value.
     return min(part.num_copies, len(parts))
 
 
@@ -151,21 +162,26 @@ class DividedMetrics:
         if list(results) != sorted(results):
             results.update({name: results.pop(name) for name in sorted(results)})
         metric = results[key]
+        # Without a current batch, as in `on_train_epoch_end`, a value does not belong to a part.
         if results.batch is None or not _depends_on_parts(metric):
+            # The class still has Lightning's method, which this one hides on the object.
             type(results).update_metrics(results, key, value, batch_size)
             return
         if key not in self._metrics:
             self._metrics[key] = _Metric(metric, self._gather)
+        # `results.batch_size` is the size that Lightning has guessed from the batch, or None if it has not.
         is_guessed = batch_size == results.batch_size
         own = _Logged(value.detach(), float(batch_size), is_guessed, self.part.num_rows, self.part.num_copies)
         self._metrics[key].add(self._loop.total_batch_idx, own)
 
     def close(self) -> None:
+        """Restores Lightning's own `update_metrics`."""
         del self._loop._results.update_metrics
 
 
 def _depends_on_parts(metric: Any) -> bool:
     """Returns whether the metric is a mean or sum of tensors over all ranks, which unequal parts would distort."""
     meta = metric.meta
+    # These are the arguments `sync_dist`, `rank_zero_only` and `sync_dist_group` of `self.log`.
     is_of_all_ranks = meta.sync.should and not meta.sync.rank_zero_only and meta.sync.group is None
     return bool(metric.is_tensor and is_of_all_ranks and (meta.is_mean_reduction or meta.is_sum_reduction))
