@@ -7,7 +7,8 @@ If the ranks *divide* each batch, each computes a *part* of one machine's batch,
 then takes its batches from a *prepared loader*, which `optimizer.prepare` returns.
 
 Importing this module replaces the functions of Accelerate that are listed at its end. Each replacement receives the
-replaced function as `original`, followed by the arguments of the call.
+replaced function as `original`, followed by the arguments of the call. For a method, the first of these is
+`self`, which is the `Accelerator` unless the replacement's docstring names another class.
 """
 
 from __future__ import annotations
@@ -84,7 +85,11 @@ def hide_other_ranks() -> Iterator[None]:
 
 
 def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
-    """Returns the error message for an accelerator that cannot be used, or None if it can."""
+    """Returns the error message for an accelerator that cannot be used, or None if it can.
+
+    It cannot be used if it shards the model, or if it sees fewer processes than the job's `num_ranks` and is
+    not meant to.
+    """
     sharding = _SHARDING.get(accelerator.distributed_type.name)
     parallelism = getattr(accelerator, "parallelism_config", None)
     if sharding is None and parallelism is not None and parallelism.non_data_parallel_size > 1:
@@ -95,6 +100,7 @@ def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
             f"model: turn {sharding} off"
         )
     if accelerator.num_processes < num_ranks and accelerator not in with_own_data:
+        # A driver or a build of torch that does not fit the GPU is reported first, with its own remedy.
         if problem := gpus.driver_problem():
             return f"Accelerate sees {accelerator.num_processes} of {num_ranks} ranks, because {problem}"
         return (
@@ -115,6 +121,7 @@ def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: A
     for wrapper in self._optimizers:
         if (optimizer := distributed_optimizer_in(wrapper)) is not None:
             # A script that calls `optimizer.prepare` too late then gets an explanation, and no AttributeError.
+            # Accelerate's wrapper does not forward this method by itself.
             wrapper.prepare = optimizer.prepare
             _follow_divided_batches(self, optimizer)
     return result
@@ -131,7 +138,8 @@ def _follow_divided_batches(accelerator: Any, optimizer: DistributedOptimizer) -
     for scheduler in accelerator._schedulers:
         scheduler.split_batches = True  # Otherwise it advances once for every rank.
     source = optimizer.batches.source
-    if isinstance(source, DividedLoop) and source.has_loader and _was_made_late(optimizer, accelerator):
+    has_prepared_loader = isinstance(source, DividedLoop) and source.has_loader
+    if has_prepared_loader and _was_made_late(optimizer, accelerator):
         raise UsageError(
             "Accelerate has prepared the model or the optimizer for equal parts of a batch: make the "
             "DistributedOptimizer and call its prepare() before accelerator.prepare()"
@@ -141,6 +149,7 @@ def _follow_divided_batches(accelerator: Any, optimizer: DistributedOptimizer) -
 def _was_made_late(optimizer: DistributedOptimizer, accelerator: Any) -> bool:
     """Returns whether Accelerate had wrapped the model or the plain optimizer before `optimizer` was created."""
     model = optimizer.algorithm.model
+    # If the optimizer exists first, the model's wrapper is a `PassiveDDP`, which averages no gradients.
     has_active_ddp = isinstance(model, DistributedDataParallel) and not isinstance(model, PassiveDDP)
     return has_active_ddp or optimizer.wrapped in accelerator._optimizers
 
@@ -183,7 +192,8 @@ def _prepare_loader(
     """Replaces `Accelerator.prepare_data_loader`, so that Accelerate never shards data that is divided already.
 
     A prepared loader becomes an `AcceleratedLoader`. A loader with a `DividedBatchSampler` is refused, and so is one
-    with a `SharedBatchSampler` if Accelerate sees several processes. Any other loader is left to Accelerate.
+    with a `SharedBatchSampler` if Accelerate sees several processes, because both samplers yield only this
+    rank's data. A refusal raises UsageError. Any other loader is left to Accelerate.
     """
     if isinstance(data_loader, PreparedLoader):
         data_loader = AcceleratedLoader(data_loader, self, device_placement)
@@ -239,8 +249,9 @@ def _stay_alone_if_told(original: Callable[..., Any], self: Any, *arguments: Any
     Accelerate would still find the ranks through torchrun's variables, which `pushreduce.init()` sets.
     """
     # `LAUNCHER_SIZES` names those of MPI's variables for the number of ranks that this process had at first.
-    if trainers.LAUNCHER_SIZES and trainers.LAUNCHER_SIZES.isdisjoint(os.environ):
-        return None, DistributedType.NO
+    were_all_removed = trainers.LAUNCHER_SIZES and trainers.LAUNCHER_SIZES.isdisjoint(os.environ)
+    if were_all_removed:
+        return None, DistributedType.NO  # These are the backend and the distributed type of a single process.
     return original(self, *arguments, **keywords)
 
 

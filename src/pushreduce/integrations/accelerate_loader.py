@@ -25,6 +25,16 @@ class AcceleratedLoader:
     A rank's *part* is the rows of a batch that it computes. For example, with 100 batches of 32 rows and one rank three
     times as fast as the other, the loader has the length 100 on both ranks. It yields about 24 rows at a time on the
     fast one, and 8 on the slow one.
+
+    Args:
+        prepared: The result of `optimizer.prepare`. Its `original` is the script's loader of whole batches.
+        accelerator: The `Accelerator` whose settings for loaders apply.
+        device_placement: Whether to move the batches to the accelerator's device. None leaves that choice to
+            the accelerator.
+
+    Raises:
+        UsageError: If the ranks do not divide each batch, or if the accelerator is to save the state of a
+            loader that has none.
     """
 
     remainder = 0
@@ -62,9 +72,10 @@ class AcceleratedLoader:
 
     def __iter__(self) -> Iterator[Any]:
         whole = self._whole
-        whole.set_epoch(whole.iteration)
+        whole.set_epoch(whole.iteration)  # Accelerate's loader counts its finished epochs in `iteration`.
         whole.gradient_state._add_dataloader(self)  # Accelerate then treats this loader as the active one.
         try:
+            # `iterate` passes the `(part, data)` pairs through the given function, and yields each `Held`.
             for held in self._prepared.iterate(self._skip_and_look_ahead):
                 self._held = held
                 if self.device is None:
@@ -97,11 +108,15 @@ class AcceleratedLoader:
         if reads_whole_batches(self._prepared.original):
             rest._num_skipped += num_batches
         else:
+            # `base_dataloader` is the `DataLoader` in Accelerate's wrapper, whose batch sampler skips the
+            # batches. The new loader shares `loop`, which decides how the ranks divide each batch.
             rest._prepared = DividedLoader(rest._whole.base_dataloader, self._prepared.loop)
         return rest
 
     def gather(self, tensors: Any) -> Any:
         """Concatenates the tensors of all ranks, whose lengths may differ as their parts of the batch do.
+
+        `tensors` is a tensor, or nested lists, tuples or dictionaries of them. All ranks must make the call.
 
         If this rank holds the whole batch, it returns its own tensors. There is one exception. When all ranks compute
         a batch that is too small to divide, tensors without an entry for each row, such as the loss, are gathered.
@@ -113,8 +128,9 @@ class AcceleratedLoader:
             local: torch.Tensor = torch.atleast_1d(tensor.detach())
             has_whole_batch = part.num_rows == part.rows_of_batch
             has_entry_per_row = tensor.shape[:1] == (part.num_rows,)
-            # `num_copies` ranks compute these same rows. Gathering an entry for each row would repeat all of them.
-            if has_whole_batch and (part.num_copies == 1 or has_entry_per_row):
+            is_only_copy = part.num_copies == 1  # Otherwise other ranks compute these same rows.
+            # Gathering an entry for each row from several copies would repeat all rows.
+            if has_whole_batch and (is_only_copy or has_entry_per_row):
                 return local
             return torch.cat(gather(coordinator, "accelerator.gather()", local))
 
@@ -122,11 +138,14 @@ class AcceleratedLoader:
 
     def state_dict(self) -> Any:
         """Returns the loader's state just after the script's current batch, although the next one is loaded already."""
+        # No state has been noted before the first batch, or without `use_stateful_dataloader`.
         if self._held.loader_state is None:
             return self._prepared.state_dict()
+        # Accelerate's own loader also uses this key of torchdata's state to mark the end of an epoch.
         return {**self._held.loader_state, "_iterator_finished": self._held.is_last}
 
     def load_state_dict(self, state: Any) -> None:
+        """Loads a state, and forgets the current batch, whose state `state_dict` would otherwise return."""
         self._prepared.load_state_dict(state)
         self._held = Held(None, BatchPart(1, 1))
 

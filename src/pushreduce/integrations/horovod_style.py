@@ -51,6 +51,7 @@ def allreduce(
     def reduce(own: torch.Tensor) -> torch.Tensor:
         return tensors.reduce(_coordinator(), "allreduce()", own, op)
 
+    # The gradient of a sum or mean over the ranks is the same reduction of the ranks' gradients.
     return _Linear.apply(tensor, reduce, reduce) if op in (Average, Sum) else reduce(tensor)
 
 
@@ -65,7 +66,7 @@ def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
     Returns:
         The concatenated tensor, on the device of `tensor`.
     """
-    lengths: list[int] = []
+    lengths: list[int] = []  # The forward pass notes each rank's number of rows here, for the backward pass.
 
     def gather(own: torch.Tensor) -> torch.Tensor:
         parts = tensors.gather(_coordinator(), "allgather()", own)
@@ -73,6 +74,7 @@ def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
         return torch.cat(parts)
 
     def gradient_of_own_rows(gradient: torch.Tensor) -> torch.Tensor:
+        """Averages the result's gradient over the ranks, and returns the rows that this rank has sent."""
         by_rank: tuple[torch.Tensor, ...] = _mean(gradient).split(lengths)
         return by_rank[process.rank()]
 
@@ -156,8 +158,9 @@ def broadcast_parameters(
     _meet_for_rank_0("broadcast_parameters()", root_rank)
     values = list(dict(params).values())
     broadcast_tensors(process.own_communicator(), values, "user.parameters")
+    # The tensors of `state_dict()` are not the parameters themselves, but share their memory.
     addresses = {tensor.data_ptr() for tensor in values}
-    for worker in workers_of(_coordinator()):
+    for worker in workers_of(_coordinator()):  # Each open `DistributedOptimizer` has one worker.
         if not addresses.isdisjoint(parameter.data_ptr() for parameter in worker.parameters):
             worker.request_restart()
 
@@ -170,7 +173,9 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
         root_rank: The rank that sends. Only 0 is supported.
     """
     _meet_for_rank_0("broadcast_optimizer_state()", root_rank)
+    # With `always`, the hyperparameters are sent even if rank 0 has no state yet.
     optimizer_broadcast.broadcast_optimizer_state(process.own_communicator(), optimizer, always=True)
+    # Only a `DistributedOptimizer`, or an optimizer that one wraps, has a keeper of the algorithm's state.
     if (keeper := keeper_of(optimizer)) is not None:
         keeper.worker.request_restart()
 
@@ -208,4 +213,9 @@ def _mean(gradient: torch.Tensor) -> torch.Tensor:
 
 
 def _coordinator() -> Coordinator:
+    """Returns the object that matches this rank's collective calls with those of the other ranks.
+
+    Its `meet(name, value)` waits for all ranks, and returns their values in rank order. It raises
+    CoordinationError if they pass different names.
+    """
     return coordinator_of(process.own_communicator())
