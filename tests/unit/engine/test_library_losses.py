@@ -7,6 +7,7 @@ import pytest
 import torch
 import transformers
 import trl
+from accelerate.hooks import ModelHook, add_hook_to_module
 from peft import LoraConfig
 from tiny_pretrained import save_model
 
@@ -104,14 +105,25 @@ def test_a_listed_loss_of_dpo(loss_type, folder, tmp_path):
     assert_cut_passes_trial(dpo_trainer(folder, tmp_path, loss_type))
 
 
+class Layer(torch.nn.Linear):
+    """A script's own layer, which couples the rows."""
+
+    def forward(self, inputs):
+        return super().forward(inputs - inputs.mean(0))
+
+
+@pytest.mark.parametrize(("kind", "is_listed"), [(torch.nn.Linear, True), (Layer, False)])
+def test_a_layer_is_judged_through_the_hook_of_a_device_map(kind, is_listed, tmp_path):
+    model = tiny("LlamaForCausalLM")
+    model.lm_head = add_hook_to_module(kind(16, 30), ModelHook())
+    trainer = plain_trainer(model, tmp_path)
+    assert (known_cut(trainer, first_inputs(trainer)) is not None) == is_listed
+
+
 def test_any_change_to_a_loss_takes_it_off_the_list(folder, tmp_path):
     class Subclass(transformers.Trainer):
         def training_step(self, *arguments):
             return super().training_step(*arguments)
-
-    class Layer(torch.nn.Linear):
-        def forward(self, inputs):
-            return super().forward(inputs - inputs.mean(0))
 
     with_hook, with_layer, with_loss, with_wrapper = (tiny("LlamaForCausalLM") for _ in range(4))
     with_hook.lm_head.register_forward_pre_hook(lambda *_: None)

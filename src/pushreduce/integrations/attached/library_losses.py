@@ -89,7 +89,7 @@ def _has_standard_loss(trainer: Any) -> bool:
     """Returns whether only the libraries' code computes the loss, without label smoothing or an auxiliary term."""
     names = [each for each in _METHODS_OF_LOSS if hasattr(trainer, each)]
     methods = (getattr(trainer, each) for each in names)
-    has_own_method = replaced_method_clause(trainer, *names) or not all(map(_is_of_libraries, methods))
+    has_own_method = replaced_method_clause(trainer, *names) or not all(map(_is_library_code, methods))
     has_other_terms = trainer.label_smoother or getattr(trainer, "aux_loss_enabled", False)
     return not (has_own_method or has_other_terms or trainer.compute_loss_func)
 
@@ -107,21 +107,23 @@ def _is_listed(model: nn.Module) -> bool:
     functions = [base.loss_function]
     for each in model.modules():
         functions += [each.forward, *torch_private.forward_hooks_of(each)]
-    return all(map(_is_of_libraries, functions)) and not has_batch_statistics(model)
+    return all(map(_is_library_code, functions)) and not has_batch_statistics(model)
 
 
-def _is_of_libraries(function: Any) -> bool:
+def _is_library_code(function: Any) -> bool:
     """Returns whether a function and all that it wraps come from the packages in `_LIBRARIES`.
 
     The module's name comes from the function's globals, because `functools.wraps` overwrites `__module__`.
     """
+    # A partial may wrap a function too, as the hooks of Accelerate's device maps do with a layer's `forward`.
+    if hasattr(function, "__wrapped__") and not _is_library_code(function.__wrapped__):
+        return False
     if isinstance(function, partial):
-        return _is_of_libraries(function.func)
+        return _is_library_code(function.func)
+    # A callable object has no globals, so its class stands in.
     module = getattr(function, "__globals__", {}).get("__name__") or type(function).__module__
     library, _, _ = module.partition(".")
-    if library not in _LIBRARIES:
-        return False
-    return not hasattr(function, "__wrapped__") or _is_of_libraries(function.__wrapped__)
+    return library in _LIBRARIES
 
 
 def _has_listed_dpo_loss(trainer: Any) -> bool:
