@@ -195,22 +195,27 @@ def is_zero(value: Any) -> bool:
 
 
 def _is_whole_number(value: Any) -> bool:
-    return not value.is_floating_point() if isinstance(value, torch.Tensor) else isinstance(value, int)
+    """Returns whether a logged value has an integer or Boolean type of torch, NumPy or Python."""
+    if isinstance(value, torch.Tensor):
+        return not value.is_floating_point()
+    if isinstance(value, np.ndarray | np.generic):
+        return value.dtype.kind in "biu"
+    return isinstance(value, int)
 
 
 def _outcome_of(piece: Piece, run: TrialPass, model: nn.Module) -> _Outcome:
     """Runs the pass of a piece without noise. The earlier gradients and the generators stay as they are."""
     parameters = [each for each in model.parameters() if each.requires_grad]
     with (
-        Generators().restoring(),
+        Generators().restoring(),  # These are the generators of Python, NumPy and torch's CPU.
         torch.random.fork_rng(devices=_gpus_of(model)),
-        without_gradients(parameters),
+        without_gradients(parameters),  # This sets the earlier `.grad` aside, and leaves autograd on.
         _without_noise(model),
     ):
-        given = run(piece.inputs())
+        logged = run(piece.inputs())
         gradients = [_sample_of_gradient(each) for each in parameters]
-    values = {name: as_logged(each) for name, each in given.items()}
-    counters = {name for name, each in given.items() if _is_whole_number(each)}
+    values = {name: as_logged(each) for name, each in logged.items()}
+    counters = {name for name, each in logged.items() if _is_whole_number(each)}
     return _Outcome(gradients, values, counters)
 
 

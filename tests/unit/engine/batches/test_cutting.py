@@ -3,6 +3,7 @@
 import random
 from collections import UserDict, namedtuple
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -78,9 +79,10 @@ def test_a_trial_finds_what_the_loss_is_a_mean_over(loss, reduction, inputs):
     assert verdict.gradient == ([reduction] if reduction else [])
 
 
-def test_a_counter_that_is_zero_in_a_trial_is_no_mean(inputs):
+@pytest.mark.parametrize("zero", [torch.zeros(3, dtype=torch.int64), 0, np.int64(0), np.zeros(3, dtype=int)])
+def test_a_counter_that_is_zero_in_a_trial_is_no_mean(zero, inputs):
     def log(*_):
-        return {"misses": torch.zeros(3, dtype=torch.int64), "rates": torch.zeros(3)}
+        return {"misses": zero, "rates": torch.zeros(3)}
 
     values = verdict_on(of_rows, inputs, log=log).values
     assert values.keys() == {"misses"}
