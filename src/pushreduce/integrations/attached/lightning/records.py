@@ -146,33 +146,58 @@ class Recorder:
         return {**arrays, _OUTLINE: outline._replace(has_loss=bool(outputs), stops=stops)}
 
     def replay(self, record: Record, note_difference: Callable[[str], None]) -> dict[str, Any]:
-        """Applies a record's effects to the module and the trainer, and returns the outputs of its pass."""
+        """Applies a record's effects to the module and the trainer, and returns the outputs of its pass.
+
+        Args:
+            note_difference: Tells the user of an effect that is not as on one machine, given a clause about it.
+        """
         outline: _Outline = record[_OUTLINE]
         fill = partial(filled, arrays=record, devices=self._devices)
         for clause in outline.differences:
             note_difference(clause)
-        for path in outline.resets:
-            self._module.get_submodule(path).reset()
-        for path, addition in outline.metrics.items():
-            metric_states.add(self._module.get_submodule(path), fill(addition))
-        for (name, *keys), items in outline.appended:
-            container = getattr(self._module, name)
-            if keys:  # The list is in a dictionary.
-                (key,) = keys
-                container = container.setdefault(key, [])
-            container.extend(fill(items))
+        for metric_path in outline.resets:
+            self._module.get_submodule(metric_path).reset()
+        for metric_path, addition in outline.metrics.items():
+            metric_states.add(self._module.get_submodule(metric_path), fill(addition))
+        for list_path, items in outline.appended:
+            if (target := self._list_at(list_path)) is None:
+                note_difference(self._clause_about_unshared(list_path))
+            else:
+                target.extend(fill(items))
         for index, name, setting in outline.settings:
             self._groups[index][name] = fill(setting)
         for log in outline.logs:
-            path = log.options["metric_attribute"]
-            value = self._module.get_submodule(path) if log.value is None else fill(log.value)
-            # Lightning requires the same options in all calls for one name, including later ones that are not recorded.
-            options = {**log.options, "sync_dist_fn": self._trainer.strategy.reduce}
-            options["reduce_fx"] = _REDUCTIONS.get(options["reduce_fx"], options["reduce_fx"])
-            self._results.log(log.hook, log.name, value, batch_size=fill(log.batch_size), **options)
+            self._replay_log(log, fill)
         self._trainer.should_stop |= outline.stops
-        # The loss of 0 is a placeholder, which remains only if the outputs have not been recorded.
+        # The loss of 0 is a placeholder. It remains only in records without outputs, which no hook then reads.
         return {"loss": torch.zeros(()), **fill(outline.outputs)} if outline.has_loss else {}
+
+    def _replay_log(self, log: _Log, fill: Callable[[Any], Any]) -> None:
+        """Repeats a call of `self.log`. `fill` turns an outline into the value with the record's numbers."""
+        is_metric = log.value is None
+        value = self._module.get_submodule(log.options["metric_attribute"]) if is_metric else fill(log.value)
+        options = dict(log.options)
+        # The record lacks this function, and Lightning requires the same options in all calls for one name.
+        options["sync_dist_fn"] = self._trainer.strategy.reduce
+        options["reduce_fx"] = _REDUCTIONS.get(options["reduce_fx"], options["reduce_fx"])
+        self._results.log(log.hook, log.name, value, batch_size=fill(log.batch_size), **options)
+
+    def _list_at(self, path: _Path) -> list[Any] | None:
+        """Returns the module's list at a path. In a dictionary, it adds the list if that is missing.
+
+        The result is None if the script creates the attribute in a pass, and this rank has not run that pass.
+        """
+        attribute = getattr(self._module, path[0], None)
+        if len(path) == 1:
+            return attribute if isinstance(attribute, list) else None
+        _, key = path
+        return attribute.setdefault(key, []) if isinstance(attribute, dict) else None
+
+    def _clause_about_unshared(self, path: _Path) -> str:
+        """Returns the clause that tells the user that the ranks do not share the list at a path."""
+        return (
+            f"the values in {type(self._module).__name__}.{_name_of(path)} come from each host's own passes"
+        )
 
     def _take_log(
         self, outline: _Outline, arrays: dict[str, Any], hook: str, name: str, value: Any, **options: Any
@@ -226,18 +251,22 @@ class Recorder:
         for path, items in self._lists().items():
             if path not in ends and len(path) == 1:
                 continue  # The pass has created this attribute, rather than appended to an existing list.
-            name = ".".join(map(str, path))
             end = ends.get(path, _ListEnd.of([]))
-            clause = f"the values in {type(self._module).__name__}.{name} come from each host's own passes"
+            clause = self._clause_about_unshared(path)
             if not end.is_intact_in(items):
                 outline.differences.append(clause)
             elif len(items) > end.length:
                 try:
-                    outline.appended.append((path, outline_of(items[end.length :], name, arrays)))
+                    outline.appended.append((path, outline_of(items[end.length :], _name_of(path), arrays)))
                 except TypeError:
                     outline.differences.append(clause)
                 else:
                     del items[end.length :]
+
+
+def _name_of(path: _Path) -> str:
+    """Returns the name of a list in messages and in a record's arrays, such as "outputs.train"."""
+    return ".".join(map(str, path))
 
 
 def _take_outputs(outputs: dict[str, Any], outline: _Outline, arrays: dict[str, Any]) -> None:
