@@ -93,8 +93,7 @@ skip() { echo "skipped  $1: $2" >>"$summary"; }
 start_in_background() {
   : >"$logs/background"
   echo "Further tests run in the background. To watch them: tail -f $logs/background"
-  # Job control gives the command its own process group. Without it, the command and all its children would ignore SIGINT,
-  # which some tests send.
+  # Job control gives the command its own process group, to which clean_up sends SIGINT.
   set -m
   "$@" </dev/null >>"$logs/background" 2>&1 &
   background=$!

@@ -1,7 +1,8 @@
-"""Settings for all tests: a private cache of tokens, cheap garbage collection, and the mark `slow_except`."""
+"""Settings for all tests: a private cache of tokens, SIGINT, cheap garbage collection, and the mark `slow_except`."""
 
 import gc
 import os
+import signal
 import tempfile
 from fnmatch import fnmatchcase
 
@@ -11,6 +12,10 @@ import pytest
 _cache = tempfile.TemporaryDirectory(prefix="pushreduce-tokens-")
 os.environ["HF_DATASETS_CACHE"] = _cache.name
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+
+# A shell makes its background jobs and all their children ignore SIGINT, which some tests send.
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # With Python's own threshold, garbage collection takes a quarter of the time that importing the libraries takes.
 gc.set_threshold(100_000)

@@ -58,8 +58,6 @@ def started(
         text=True,
         env=environment | variables,
         start_new_session=True,
-        # A shell makes its background jobs and all their children ignore SIGINT, so restore the default.
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
     try:
         yield job

@@ -211,13 +211,10 @@ def test_vocabulary_training_can_be_interrupted(tmp_path: Path, monkeypatch) -> 
         done.wait()
 
     monkeypatch.setattr(sentencepiece.SentencePieceTrainer, "train", train)
-    # SIGINT is ignored by default when the tests run in the background.
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
             train_vocabulary(["a"], tmp_path / "vocabulary.model", size=300)
     finally:
-        signal.signal(signal.SIGINT, before)
         done.set()
     assert not list(tmp_path.iterdir())
 
