@@ -3,6 +3,10 @@
 Every rank draws the batches that the script would get on a single machine, starting from rank 0's random state. It
 keeps only some rows of each, which are its *part*. A `BatchPart` describes a part by row counts and a checksum of the
 undivided data, but holds no data. The ranks later compare checksums, to detect loaders that draw different batches.
+
+An *iteration* is one use of a loader, such as a `for` loop over it. It has an `epoch` if all ranks have begun
+it together, and `epoch.order` is then rank 0's random state. `self.original` is the script's own loader, and
+`self._generators` are the global random generators together with that loader's.
 """
 
 from __future__ import annotations
@@ -64,7 +68,9 @@ class DividedLoader(PreparedLoader):
             # counted, and "1 row of 1" only marks them as undivided.
             parts = ((BatchPart(1, 1), each) for each in self.original)
         else:
-            parts = self._parts(iteration, list(iteration.epoch.order))
+            shared = list(iteration.epoch.order)  # It is copied, because drawing changes it in place.
+            parts = self._parts(iteration, shared)
+        # `hand_out` yields only the data of each pair, and records its part as the one that the script holds.
         return self.loop.iterations.hand_out(iteration, stage(parts))
 
     def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[BatchPart, Any]]:
@@ -115,11 +121,14 @@ class CollatingLoader(DividedLoader):
             self.load_state_dict = self._sample_loader.load_state_dict
 
     def _set_on_copy(self, name: str, value: object) -> None:
+        """Passes an attribute that the script has set after `prepare` on to `_sample_loader`."""
         if name not in _UNCOLLATED:  # `_collated` takes these from the script's loader.
             setattr(self._sample_loader, name, value)
 
     def _parts(self, iteration: Iteration, shared: State) -> Iterator[tuple[BatchPart, Any]]:
+        """Starts to read whole batches from the random state `shared`, and returns this rank's parts."""
         self._salt_gpu()  # This reseeds the GPU, so that the parts get different dropout.
+        # Starting the loader and reading a batch may both draw random numbers, so both use `shared`.
         with self._generators.continuing(shared):
             batches = iter(self._sample_loader)
         return self._collated(iteration, self._generators.iterate(batches, shared))
@@ -131,8 +140,8 @@ class CollatingLoader(DividedLoader):
         checksum = ""
         is_pinned = self.original.pin_memory and torch.cuda.is_available()
         for index, samples in enumerate(batches):
-            # The checksum covers the first sample, and also `num_workers`, which decides the later batches and which
-            # the script may have changed since `prepare`.
+            # All batches get the checksum of the first one. It covers the first sample, and also
+            # `num_workers`, which decides the later batches and may have changed since `prepare`.
             checksum = checksum or f"{describe_sample(samples[0])} {self.original.num_workers}"
             part, own_samples = self.loop.cut(iteration, index, samples, checksum)
             batch = self.original.collate_fn(own_samples)

@@ -5,6 +5,13 @@ steps (`loop_events.py`). A rank that asks for the next batch while the others t
 
 A rank's *part* is its rows of a batch, and a *pass* is a backward pass. An iteration over the loader has an `epoch` if
 all ranks have begun it together. Training is *exact* if all ranks update with the gradient of the whole batch.
+
+A *weight* is the factor with which a rank's gradient enters that of the whole batch. The weights come from
+the loss's *divisors* if possible, which are the counts that it is a mean over. An *announcement* is the
+message by which a rank tells the others that it takes a step. A *worker* runs the algorithm of one optimizer.
+
+The base class provides `ranks`, which is the communicator, and `shares`, which exchanges the ranks' speeds
+every few steps and sizes the parts by them.
 """
 
 from __future__ import annotations
@@ -69,7 +76,12 @@ class DividedLoop(DividedScript):
         optimizer: The script's optimizer, whose `step` leads to `take_step`.
         has_loader: Whether the parts come from a prepared loader. Otherwise they come from a sampler, which cannot see
             which of them the script holds.
-        is_strict: Whether a loss that is an unmarked sum is an error. See `UnclearLoss`.
+        automatic: The object that chooses the algorithm, or None if the script has named one.
+        is_strict: Whether it is an error if the loss adds up its samples and `mark_loss` has not said so.
+            Otherwise that gives a warning. See `UnclearLoss`.
+
+    Raises:
+        UsageError: If the batch is too small to give every rank a part.
     """
 
     def __init__(
@@ -84,6 +96,7 @@ class DividedLoop(DividedScript):
         is_strict: bool,
     ) -> None:
         super().__init__(worker, clock, automatic, batch_size)
+        # BatchNorm cannot always compute its statistics from a single row.
         self._min_part_rows = 2 if has_batch_statistics(worker.model) else 1
         """The rows of the smallest part that the script can compute at all."""
         needed = self._min_part_rows * self.ranks.size
@@ -98,7 +111,7 @@ class DividedLoop(DividedScript):
         """The workers of optimizers that have trained before this loop, and are taken to have no part in it."""
         self._is_served = False
         """Whether other ranks *serve* this step: they take part in it while they wait in a collective call."""
-        worker.average_in_step()
+        worker.average_in_step()  # `backward()` must not average gradients that have yet to be weighed.
         self.has_loader = has_loader
         self._events = events = LoopEvents(worker)
         self._passes = passes = DividedPasses(worker, events, is_strict=is_strict)
@@ -121,8 +134,9 @@ class DividedLoop(DividedScript):
         """Whether a rank's gradients also come from the other ranks' losses, as under SyncBatchNorm."""
         self._has_equal_parts = False
         self._choose_least_rows()
-        worker.coordinator.callers.append(self)
+        worker.coordinator.callers.append(self)  # It then calls `before_call` and `entering_call`.
         send_passes_to(self.run_pass)
+        # An algorithm that needs equal parts has its own notice, which the base class has printed.
         if automatic is not None or worker.algorithm.follows_shares:
             self.note_difference("; ".join([*differences_of_layers(worker.model), _PARTS_OF_LOOP]))
 
@@ -134,7 +148,8 @@ class DividedLoop(DividedScript):
     @property
     def _has_other_mean(self) -> bool:
         """Whether another optimizer, or FSDP, averages its gradients with equal weights."""
-        return self.worker.sharded is not None or (self.has_loader and bool(self._other_workers))
+        uses_fsdp = self.worker.sharded is not None
+        return uses_fsdp or (self.has_loader and bool(self._other_workers))
 
     @property
     def _can_vary(self) -> bool:
@@ -145,6 +160,7 @@ class DividedLoop(DividedScript):
     def _choose_least_rows(self) -> None:
         """Decides whether the parts must be equal, and otherwise how small they may get."""
         self._has_equal_parts = self._is_coupled or self._has_other_mean
+        # This is 1 unless the model has BatchNorm, which very small parts would harm.
         fewest = fewest_rows(self.worker.model, self.batch_size // self.ranks.size)
         # A minimum that exceeds the batch size gives equal parts.
         self.set_least_rows(sys.maxsize if self._has_equal_parts else max(fewest, self._min_part_rows))
@@ -164,9 +180,10 @@ class DividedLoop(DividedScript):
             order: The value that decides the order of the batches, such as a random state. Only rank 0's is used.
         """
         iteration = self.iterations.begin(order, self.shares.num_drawn)
+        # The new iteration is not current if it is nested in another, or if this rank begins it alone.
         if iteration is self.iterations.current:
             self._vector_calls_at_start = self.worker.coordinator.num_vector_calls
-            self.clock.begin_step()
+            self.clock.begin_step()  # The time between two epochs must not count as a slow step.
         return iteration
 
     def cut(
@@ -175,19 +192,25 @@ class DividedLoop(DividedScript):
         """Returns this rank's part of an iteration's batch with that index, and the rows of that part.
 
         A loader may call it far ahead of the script. Every rank gets all rows of a batch that is too small to divide.
+
+        Args:
+            checksum: A checksum of the whole batch, by which the ranks check that they draw the same data.
         """
         size = len(batch)
         if size < self._min_part_rows * self.ranks.size:
-            return BatchPart(size, size, self.ranks.size, checksum), batch
+            whole = BatchPart(size, rows_of_batch=size, num_copies=self.ranks.size, checksum=checksum)
+            return whole, batch
         if (epoch := iteration.epoch) is None:
+            # Unlike `divide`, this never waits for the other ranks, which are not in this iteration.
             counts = list(self.shares.by_latest_speeds(size))
         else:
             batch_number = epoch.first_number + index
             counts = list(self.divide(size, batch_number))
+            # `first_timed_batch` is the first batch that is divided by measured speeds, on all ranks.
             if batch_number == self.shares.first_timed_batch and not self._has_equal_parts:
                 self._make_unequal(counts)
         rows = batch[self.own_rows(counts)]
-        return BatchPart(len(rows), size, 1, checksum), rows
+        return BatchPart(len(rows), rows_of_batch=size, num_copies=1, checksum=checksum), rows
 
     def _make_unequal(self, counts: list[int]) -> None:
         """Changes nearly equal parts in place, such as [8, 8] to [9, 7].
@@ -203,7 +226,14 @@ class DividedLoop(DividedScript):
     # -- passes and steps -------------------------------------------------------------------------------------------
 
     def run_pass(self, loss: torch.Tensor | None, run: RunPass) -> None:
-        """Runs one of the script's backward passes, and weighs it if it trains on a divided batch."""
+        """Runs one of the script's backward passes, and weighs it if it trains on a divided batch.
+
+        Args:
+            loss: The tensor from which the pass starts, or None if the script has passed a sequence.
+            run: Runs the pass as the script has asked for it.
+        """
+        # A pass is left as it is before the first epoch, on a batch that this rank has drawn without the
+        # others, after `close()`, and inside `consensus()`, where the script evaluates or saves the model.
         if self.iterations.current.epoch is None or self.iterations.is_alone or not self.iterations.may_train:
             run()
             return
@@ -219,7 +249,9 @@ class DividedLoop(DividedScript):
         elif self.is_exact:
             passes.run_exactly(loss, run, self.skipped.catch_up)
             if passes.mixes_gradients and passes.has_divisors:
-                # The loss has its weight already, so the other optimizers must not weigh the ranks again.
+                # The weights were applied to the loss, and so have reached the other optimizers' gradients.
+                # Those must not weigh the ranks again, so all ranks count the same samples in their next
+                # step.
                 for each in self._other_workers:
                     each.equal_samples = self.batch_size // self.ranks.size
         else:
@@ -231,33 +263,50 @@ class DividedLoop(DividedScript):
             self._edits.after_pass(self._events.num_steps)
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
-        """Announces and takes a step of the script, or takes a step that `SkippedSteps` makes up for."""
+        """Announces and takes a step of the script, or takes a step that `SkippedSteps` makes up for.
+
+        A rank without usable gradients still takes part in the step, with 0 samples.
+
+        Args:
+            num_samples: The number that the script has passed to `step`, if any.
+            is_usable: Whether the gradients can be used, which they cannot after an overflow.
+        """
         self._is_stepping = True
         self.iterations.note_training()
         if self.skipped.missed is None:
-            count, weight, told = self._announce_step(num_samples, is_usable=is_usable)
+            own_samples, weight, told = self._announce_step(num_samples, is_usable=is_usable)
         else:
+            # The script has skipped this step, but earlier batches of it may have left gradients that count.
             weight = self._passes.weight
             contributes = weight > 0 if self.is_exact else self._passes.count > 0
-            count = max(self._passes.num_rows, 1) if contributes else 0
+            own_samples = max(self._passes.num_rows, 1) if contributes else 0
             told = [self.skipped.missed]
-        if not (count and self.worker.gradients):
-            count = 0
+        if not (own_samples and self.worker.gradients):
+            own_samples = 0
             # A rank without gradients must still clip the common gradient as the others do.
             limits = [each.clipping_limit for each in told if each.clipping_limit is not None]
             self.worker.clipping_limit = min(limits, default=self.worker.clipping_limit)
         if not self._events.num_steps:
             self._before_first_step(told)
         self._rows_of_step = self._passes.num_rows / (self._passes.count or 1)
-        if not self._passes.knows_part:  # A step may have several batches, or count tokens.
-            self._rows_of_step = count / self._samples_per_row
+        if not self._passes.knows_part:
+            # A sampler's loader draws ahead, so the counted rows may be those of a later batch. They are
+            # estimated from the script's samples instead, which may span several batches or be tokens.
+            self._rows_of_step = own_samples / self._samples_per_row
         if self.is_exact and self.ranks.size > 1:
-            self.step(count, loss_divisor=WEIGHTED, weight=weight)
+            # The gradients are multiplied by `weight`, and `WEIGHTED` makes the algorithm only add them up.
+            self.step(own_samples, loss_divisor=WEIGHTED, weight=weight)
         else:
-            self.step(count)
+            self.step(own_samples)
 
     def _announce_step(self, given: int | None, *, is_usable: bool) -> tuple[int, float, list[Announcement]]:
         """Tells the other ranks of this rank's step, and waits for their announcements only if it needs them.
+
+        It needs them in three cases:
+
+        - This is the first step of an epoch, in which the ranks check that they draw the same batches.
+        - This rank has no samples, and must learn from the others to which norm the step clips.
+        - Training is exact and the passes have not settled the weight, which then follows the ranks' samples.
 
         Args:
             given: The `num_samples` that the script has passed to `step`, if any.
@@ -266,25 +315,28 @@ class DividedLoop(DividedScript):
         Returns:
             This rank's samples, the weight of its gradients, and the announcements that it has, with its own first.
         """
-        if not self.has_loader:
+        if not self.has_loader:  # With a sampler, the script must pass its samples, so None raises an error.
             given = whole_number(given)
         epoch = self.iterations.current.epoch
         passes = self._passes
         if not passes.count:  # The script may have set the gradients itself.
             passes.count_part()
-        if self._events.num_passes:
+        if self._events.num_passes:  # A pass has run since the last batch, so its norms can be compared.
             self._edits.before_step()
         own = self._describe_step(given, is_usable=is_usable)
         place = self._events.tell(Event.STEP, list(own))
         # The script's own count overrides a weight that the passes have only guessed from the rows.
         knows_weight = passes.weight > 0 and (passes.has_divisors or given is None)
         is_first_of_epoch = epoch is not None and not epoch.has_step
+        # A script that counts its own steps lags by those that were taken in its place. It therefore still
+        # steps when the other ranks have left their loops and wait in a collective call, such as `finish()`.
         self._is_served = self.is_exact and self.skipped.num_taken > 0 and self._events.has_rank_in_call()
         self._refuse_training_alone()
         if own.num_samples and not is_first_of_epoch and (knows_weight or not self.is_exact):
             return own.num_samples, passes.weight, [own]
 
-        told = [own, *(Announcement(*each) for each in self._events.hear(place).values())]
+        of_others = self._events.hear(place)  # This waits, and leaves out the ranks that skip the step.
+        told = [own, *(Announcement(*each) for each in of_others.values())]
         if is_first_of_epoch:
             self.iterations.compare_first_steps(told)
         if not passes.count and any(each.num_passes for each in told):
@@ -296,10 +348,12 @@ class DividedLoop(DividedScript):
                 "make them a mean, and pass step() the num_samples that it is over",
                 stacklevel=1,
             )
+        # A weight that was guessed from the rows is right after all if every rank counts just its rows.
         are_samples_rows = all(each.num_samples == each.num_rows for each in told)
         if knows_weight or (passes.weight > 0 and passes.knows_part and are_samples_rows):
             return own.num_samples, passes.weight, told
-        # If any rank has made a pass, those without one contribute nothing.
+        # The weight is this rank's share of the samples. If any rank has made a pass, those without one
+        # contribute nothing, and so are left out of the total.
         total = sum(each.num_samples for each in told if bool(each.num_passes) == bool(passes.count))
         return own.num_samples, own.num_samples / (total or 1), told
 
@@ -328,7 +382,11 @@ class DividedLoop(DividedScript):
             )
 
     def _before_first_step(self, told: list[Announcement]) -> None:
-        """Learns from the first announcements what the script counts, and whether the parts must be equal."""
+        """Learns from the first announcements what the script counts, and whether the parts must be equal.
+
+        Unless the script has passed schedulers to `prepare`, it also searches for them, so that
+        `SkippedSteps` can advance them after a skipped step.
+        """
         self._samples_per_row = max(sum(each.num_samples for each in told), 1) / self.batch_size
         self._is_coupled = any(each.is_coupled for each in told)
         if self._is_coupled and self.shares.follow_speeds and not self._has_equal_parts:
@@ -349,9 +407,11 @@ class DividedLoop(DividedScript):
         if self.skipped.missed is None:
             self._add_time()
         if not self._can_vary:
+            # Only parts of two sizes reveal a loss that is a sum, so this warns of one that looks like a sum.
             self._passes.unclear.check_equal_parts()
         if self._is_served:
-            # The script's own count lags by the steps that it has skipped, so it stops later.
+            # The script has made up for one of the steps by which its own count lags. The other ranks' loops
+            # do not see this step, so it does not count towards the next exchange of speeds.
             self.skipped.num_taken -= 1
         else:
             self.shares.end_step(self._first_batch_after)
@@ -364,8 +424,10 @@ class DividedLoop(DividedScript):
     def _add_time(self) -> None:
         """Gives `shares` the time of this step, smoothed by the median of the recent ones."""
         if rows := self._rows_of_step:
+            # The time must be positive, because `shares` takes 0 for a rank that has not been timed.
             self._seconds_per_row.append(max(self.clock.last_seconds, 1e-9) / rows)
-            self.shares.add_times(rows, rows * median_low(self._seconds_per_row), 0.0)
+            seconds = rows * median_low(self._seconds_per_row)
+            self.shares.add_times(rows, seconds, fixed_seconds=0.0)
 
     def _first_batch_after(self, number: int, num_steps: int) -> int:
         """Rounds a batch's number up to the start of a step, and returns the number `num_steps` steps after that.
@@ -373,16 +435,22 @@ class DividedLoop(DividedScript):
         If steps begin at the batches 0, 4, 8 and so on, batch 5 and one step give 12. A division may change only at
         the start of a step, because a weight that comes from `num_samples` applies to all batches of that step.
         """
-        per_step = self._passes.count or 1
-        first = self.iterations.current.epoch.first_number if self.iterations.current.epoch else number
-        start_of_step = number + (first - number) % per_step
-        return start_of_step + num_steps * per_step
+        batches_per_step = self._passes.count or 1  # Each pass of the last step is taken for one batch.
+        epoch = self.iterations.current.epoch
+        first_of_epoch = epoch.first_number if epoch else number
+        start_of_step = number + (first_of_epoch - number) % batches_per_step
+        return start_of_step + num_steps * batches_per_step
 
     # -- collective calls -------------------------------------------------------------------------------------------
 
     def before_call(self) -> None:
-        """Takes the steps that this rank has missed at the end of its last iteration."""
+        """Takes the steps that this rank has missed at the end of its last iteration.
+
+        It runs before each collective call, which the other ranks cannot join while they wait in such a step.
+        """
+        # Rank 0 may have begun an iteration without the others' answers, which it must read before the call.
         self.iterations.confirm()
+        # A call may also come from inside a step, which must not begin another one.
         if self.skipped.may_be_behind and not self._is_stepping and self.skipped.missed is None:
             self.iterations.end()
 
@@ -394,12 +462,17 @@ class DividedLoop(DividedScript):
             self._events.tell_of_call()
 
     def at_drain(self) -> None:
-        """Advances this rank's counts, schedulers and loader to those of the furthest rank. It is collective."""
+        """Advances this rank's counts, schedulers and loader to those of the furthest rank. It is collective.
+
+        It runs after each *drain*, which completes the algorithm's messages in flight, as `finish()` does.
+        """
         self.iterations.warn_if_unused()
-        self.iterations.drop(self.skipped.level_after_drain())
-        self.settle_at(self._events.num_steps)
+        num_missed_batches = self.skipped.level_after_drain()
+        self.iterations.drop(num_missed_batches)
+        self.settle_at(self._events.num_steps)  # This joins the exchanges of speeds of the missed steps.
 
     def close(self) -> None:
+        """Completes the exchanges of speeds, and stops following the script. It is collective."""
         super().close()
         self.iterations.remove_forward_hook()
         self.worker.coordinator.callers.remove(self)

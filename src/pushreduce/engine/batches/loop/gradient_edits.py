@@ -1,4 +1,9 @@
-"""Warns if a script clips the gradients of its part in a way that cannot be deferred to those of the whole batch."""
+"""Warns if a script edits its gradients in a way that gives another result than on one machine.
+
+Between `backward()` and `step()`, `.grad` comes only from this rank's *part*, which is its rows of the batch.
+Clipping it is therefore not the same as clipping the whole batch's gradient. `clip_grad_norm_` over all
+parameters is safe, because pushreduce defers it to the step. A *pass* is a backward pass.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,7 @@ class GradientEdits:
     def after_pass(self, step: int) -> None:
         """Records the gradients' norms after a backward pass of the steps 0, 1, 3, 7, 15 and so on.
 
-        It records none if each rank has its own weights, as under local steps.
+        It records none if each rank updates its own model from its own gradient, as in local SGD.
         """
         self._has_called = False
         is_checked = (step + 1).bit_count() == 1  # The check waits for the GPU, so it runs ever less often.
@@ -44,6 +49,7 @@ class GradientEdits:
         """Warns if the norms have changed since the last pass, except by a constant times a power of two.
 
         A constant factor is the same for a part as for the whole batch, and a power of two may be a loss scale.
+        The constant is the first factor that was seen, or the latest one that followed a collective call.
         """
         before = self._norms
         self._norms = {}
@@ -54,7 +60,9 @@ class GradientEdits:
             return
         if self._first_exponent is None or self._has_called:
             self._first_exponent = exponents[0]
-        if any(abs(math.remainder(each - self._first_exponent, 1.0)) > _ROUNDING for each in exponents):
+        # A power of two changes an exponent by a whole number, which the remainder leaves out.
+        deviations = (abs(math.remainder(each - self._first_exponent, 1.0)) for each in exponents)
+        if any(each > _ROUNDING for each in deviations):
             warnings.warn(
                 "the gradients were changed before step(), when they still belong to this rank's part of the batch. "
                 "Masks and factors that all ranks share are fine: clip only with clip_grad_norm_ over all parameters, "

@@ -2,6 +2,11 @@
 
 A *look* is an iteration without training, such as `next(iter(loader))`. A *request* is the script's call of `next`, and
 a *pass* is a backward pass. A *place* is a `LoopPosition`, which says how far a rank has got in its loop.
+
+A rank's *part* is its rows of a batch. `LoopEvents.tell` sends an event to the other ranks without waiting.
+`LoopEvents.hear` waits for them, and returns the values of those that have an event at the same place. A
+*missed* step is one that other ranks have taken while this rank's script has skipped it.
+`SkippedSteps.catch_up` waits for the other ranks, and takes any such steps.
 """
 
 from __future__ import annotations
@@ -42,6 +47,7 @@ class _Start(NamedTuple):
     order: Any
     first_number: int
     stack_checksum: str
+    """A checksum of the lines through which the script has begun the iteration."""
 
 
 @dataclass
@@ -55,7 +61,11 @@ class Epoch:
     is_same_loop: bool
     """Whether all ranks have begun the epoch from the same line. Otherwise some may only be looking at it."""
     counts_batches: bool
-    """Whether all ranks ask for their batches at the same places in the loop."""
+    """Whether all ranks ask for their batches at the same places in the loop.
+
+    Only then do the requests advance a rank's place and reveal skipped steps. A thread that prefetches, for
+    example, asks at other times on each rank.
+    """
     num_counted: int = 0
     """The requests for batches that `LoopEvents.num_batches` includes."""
     num_to_drop: int = 0
@@ -76,6 +86,7 @@ class Iteration:
     is_open: bool = False
     """Whether the script has started the iterator, and has neither exhausted nor discarded it."""
     thread: int = field(default_factory=threading.get_ident)
+    """The identifier of the thread that asks for the batches."""
 
 
 class Iterations:
@@ -114,6 +125,7 @@ class Iterations:
         self._weigher = weigher
         self._has_loader = has_loader
         self._thread = threading.get_ident()
+        """The thread that has created this object, which is taken to run the script's loop."""
         self._forward_hook: RemovableHandle | None = None
         self._has_completed = False
         """Whether the script has gone through a whole epoch."""
@@ -126,7 +138,10 @@ class Iterations:
 
     @property
     def may_train(self) -> bool:
-        """Whether the script can take steps, which it cannot after `close()` or inside `consensus()`."""
+        """Whether the script can take steps, which it cannot after `close()` or inside `consensus()`.
+
+        That is the context in which a script evaluates or saves the model that the ranks share.
+        """
         return not (self._worker.is_closed or self._worker.is_in_consensus)
 
     def begin(self, order: Any, num_drawn: int) -> Iteration:
@@ -138,6 +153,7 @@ class Iterations:
             order: The value that decides the order of the batches. Only rank 0's is used.
             num_drawn: The number of batches that have been divided so far. Only rank 0's is used.
         """
+        # The script evaluates if the model is in eval mode and gradients are off.
         is_evaluation = self._has_loader and is_evaluating(self._worker.model)
         if is_evaluation or not self.may_train:
             return Iteration(None)
@@ -157,13 +173,14 @@ class Iterations:
             self.current = Iteration(self._epoch_of({0: own}))
             return self.current
         if not (told := self._hear_all(place, own)):
-            # If this rank has only looked at the last epoch, the others are training on it.
+            # Not all ranks begin an iteration here. If this rank has only looked at the last epoch, the
+            # others are training on it, so it joins them there. Otherwise it iterates alone.
             was_look = last_epoch and not (
                 last_epoch.is_trained or last_epoch.is_same_loop or self.current.is_open
             )
             return Iteration(last_epoch if was_look else None)
         iteration = Iteration(self._epoch_of(told))
-        if not self.current.is_open:
+        if not self.current.is_open:  # Inside another iteration, it becomes current at its first batch.
             self.current = iteration
         return iteration
 
@@ -174,12 +191,13 @@ class Iterations:
         """
         if self._unconfirmed is None:
             return
-        told = self._hear_all(*self._unconfirmed)
+        place, own = self._unconfirmed
+        told = self._hear_all(place, own)
         self._unconfirmed = None
         if told and self.current.epoch is not None:
             self.current.epoch.is_same_loop = self._epoch_of(told).is_same_loop
         else:
-            self.current.epoch = None
+            self.current.epoch = None  # The script's iterator still refers to this iteration.
             self.current = Iteration(None)
             self.is_alone = True
 
@@ -201,15 +219,23 @@ class Iterations:
         return Epoch(of_rank_0.order, of_rank_0.first_number, is_same_loop, counts_batches)
 
     def end(self) -> None:
-        """Takes the steps that this rank has missed in an iteration that is over."""
+        """Takes the steps that this rank has missed in the current iteration, if the script has left it."""
         epoch = self.current.epoch
+        # An untrained epoch that the ranks have begun from different lines may have been only a look.
         is_over = epoch is not None and (epoch.is_trained or epoch.is_same_loop) and not self.current.is_open
         if is_over and self.may_train:
-            self._skipped.note_schedule()
+            self._skipped.note_schedule()  # A rank that has missed a step adopts these schedulers' positions.
             self._skipped.catch_up(has_ended=True)
 
     def hand_out(self, iteration: Iteration, parts: Iterator[tuple[BatchPart, T]]) -> Iterator[T]:
-        """Yields the batches to the script, and records each request and the part that the script then holds."""
+        """Yields the batches to the script, and records each request and the part that the script then holds.
+
+        A request may take missed steps. If the iteration is nested in another one, that outer iteration and
+        its part become current again at the end.
+
+        Args:
+            parts: The description and the data of this rank's part of each batch.
+        """
         outer = self.current
         outer_part = self._passes.part
         iteration.is_open = True
@@ -228,12 +254,12 @@ class Iterations:
                 if epoch is not None:
                     self.current = iteration
                     self._passes.hand_out(part)
-                    send_passes_to(self._weigher)
+                    send_passes_to(self._weigher)  # Another loop may have taken over `backward()`.
                 yield batch
                 self._request(iteration)
             self._has_completed |= epoch is not None
             if epoch is not None and epoch.is_trained and epoch.counts_batches and self.may_train:
-                self._skipped.catch_up()
+                self._skipped.catch_up()  # The script may have skipped the epoch's last step.
         finally:
             iteration.is_open = False
             if self.current is iteration and outer.is_open:  # This was a look from inside an outer loop.
@@ -249,14 +275,15 @@ class Iterations:
             return
         if epoch.is_trained:
             epoch.num_counted = iteration.num_requests
-            self._skipped.leave_batch()
+            self._skipped.leave_batch()  # This advances the place by one batch, and catches up if necessary.
         else:
             self._request_before_training(iteration, epoch)
 
     def _request_before_training(self, iteration: Iteration, epoch: Epoch) -> None:
         """Handles a request in an epoch without training so far, whose batches the script skips or only looks at."""
-        if iteration.num_requests == 1:
+        if iteration.num_requests == 1:  # The script has had no batch yet, so it cannot have skipped one.
             return
+        # Catching up waits for the other ranks, so it is done at once only if they are in the same loop.
         if epoch.is_same_loop and iteration.num_requests <= _MAX_SKIPPED_AT_START:
             self._count_requests(iteration, epoch)
             self._skipped.catch_up()
@@ -267,6 +294,8 @@ class Iterations:
         """Records that the script trains on the current iteration. An unconfirmed one is confirmed first."""
         self.confirm()
         if (epoch := self.current.epoch) is not None:
+            # Several requests before the script's first own pass or step may mean that it reads ahead.
+            # `missed` is set during a step that is taken in the script's place, which shows no such thing.
             if not epoch.is_trained and self._skipped.missed is None:
                 self._passes.may_read_ahead = self._has_loader and self.current.num_requests > 1
             epoch.is_trained = True
@@ -283,7 +312,8 @@ class Iterations:
         """Takes the missed steps before the model's first forward pass in training. It is a hook on all modules."""
         if torch.compiler.is_compiling() or not (torch.is_grad_enabled() and module.training):
             return
-        if not set(module.parameters()).isdisjoint(self._worker.parameters):
+        has_trained_parameters = not set(module.parameters()).isdisjoint(self._worker.parameters)
+        if has_trained_parameters:
             self.note_training()
             self._skipped.catch_up()
 
@@ -296,26 +326,34 @@ class Iterations:
         """Compares the ranks' first steps of an epoch, and raises UsageError if their batches differ.
 
         With a sampler, it also finds out whether the ranks' loaders draw ahead, and whether they do so equally far.
+
+        Args:
+            told: What each rank that takes this step has announced about it, including this rank.
         """
         iteration = self.current
         epoch = iteration.epoch
         assert epoch is not None
-        are_level = len({each.num_requests for each in told}) == 1 and iteration.thread == self._thread
-        if are_level and len({each.checksum for each in told}) > 1:
+        # A checksum is that of a rank's latest batch, so they can be compared only at the same batch.
+        are_at_same_batch = (
+            len({each.num_requests for each in told}) == 1 and iteration.thread == self._thread
+        )
+        if are_at_same_batch and len({each.checksum for each in told}) > 1:
             raise UsageError(
                 "the ranks' loaders draw different batches: give every rank the loader of one machine, with all the "
                 "data and without sharding, and seed any generator of its own alike on all ranks. A stream also needs "
                 "the same num_workers on all ranks"
             )
         if not self._has_loader:
-            epoch.counts_batches = are_level and len(told) == self._ranks.size
+            epoch.counts_batches = are_at_same_batch and len(told) == self._ranks.size
             epoch.num_counted = iteration.num_requests
+            # With one pass for each request, no loader draws ahead, so the script holds the latest part.
             self._passes.knows_part = all(each.num_requests == each.num_passes for each in told)
 
     def warn_if_unused(self) -> None:
         """Warns if the script takes steps without the prepared loader, or takes no step in a whole epoch."""
         if not self._has_loader or self._ranks.size == 1:
             return
+        # Fewer steps without the loader may be a warm-up on made-up data.
         if self.current.epoch is None and self._events.num_steps == NUM_WARM_UP_STEPS:
             warnings.warn(UNUSED_LOADER, stacklevel=1)
         elif self._has_completed and not self._events.num_steps:
@@ -326,7 +364,10 @@ class Iterations:
             )
 
     def drop(self, num_batches: int) -> None:
-        """Leaves out the batches on which the other ranks have trained while this one has waited in a call."""
+        """Makes the open iteration leave out its next `num_batches` batches, and warns of that.
+
+        The other ranks have trained on those batches while this one has waited in a collective call.
+        """
         if num_batches and self.current.epoch is not None and self.current.is_open:
             self.current.epoch.num_to_drop += num_batches
             warnings.warn(

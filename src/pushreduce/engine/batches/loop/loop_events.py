@@ -3,6 +3,9 @@
 The ranks run the same loop on different parts, so one may skip a backward pass or a step, and a collective call would
 then wait for ever. Instead, each rank sends its events to all others, labelled with their places in the loop. A rank
 that needs an answer reads each other rank's events until the sender has reached the same place or has passed it.
+
+A rank's *part* is its rows of a batch. A *pass* is a backward pass, a *call* is a collective call, and an
+*iteration* is one use of a loader. A *schedule* says how often each learning-rate scheduler has stepped.
 """
 
 from __future__ import annotations
@@ -33,7 +36,10 @@ class Event(IntEnum):
 
 
 class LoopPosition(NamedTuple):
-    """The place of an event in the loop. Places compare in the order in which a rank gets to them."""
+    """The place of an event in the loop. Places compare in the order in which a rank gets to them.
+
+    They compare as tuples, so an earlier field takes priority. The counts are those of `LoopEvents`.
+    """
 
     num_calls: int
     num_iterations: int = 0
@@ -72,6 +78,7 @@ class LoopEvents:
         self._ranks = ranks = worker.coordinator.communicator
         self._topic = f"loop.{worker.algorithm.number}"
         self._direct: DirectMessages | None = worker.coordinator.open_direct() if ranks.size > 1 else None
+        """The channel for messages to the other ranks, or None if there are none."""
         self._inboxes = {rank: deque[_Message]() for rank in range(ranks.size) if rank != ranks.rank}
         self._num_calls = 0
         self.num_batches = 0
@@ -87,17 +94,18 @@ class LoopEvents:
     def tell(self, event: Event, value: Any = None) -> LoopPosition:
         """Sends an event without waiting, and returns its place."""
         is_step = event is Event.STEP
-        if event in (Event.BACKWARD, Event.STEP):
+        if event in (Event.BACKWARD, Event.STEP):  # A script may train on after it has left its iteration.
             self.has_ended = False
         place = LoopPosition(
-            self._num_calls,
-            self._num_iterations,
-            self.has_ended,
-            self.num_batches,
-            self.num_steps,
-            is_step,
-            0 if is_step or self.has_ended else self.num_passes,
-            int(event),
+            num_calls=self._num_calls,
+            num_iterations=self._num_iterations,
+            has_ended=self.has_ended,
+            num_batches=self.num_batches,
+            num_steps=self.num_steps,
+            is_step=is_step,
+            # Ranks that have made different numbers of passes must still meet at a step and at the end.
+            num_passes=0 if is_step or self.has_ended else self.num_passes,
+            event=int(event),
         )
         self._send(place, value)
         return place
@@ -106,6 +114,7 @@ class LoopEvents:
         """Releases the ranks that wait for this one, which enters a collective call instead."""
         self._num_calls += 1
         self.has_ended = False
+        # This place sorts after all events before the call, and before all that follow it.
         self._send(LoopPosition(self._num_calls), None)
 
     def count_batches(self, count: int) -> None:
@@ -125,6 +134,8 @@ class LoopEvents:
         The wait ends early if this rank turns out to have missed a step, or if a rank is exiting.
         """
         algorithm = self._worker.algorithm
+        # The wait is counted as blocked time, so that it does not make this rank look slow. Meanwhile, the
+        # rank does any work of the algorithm that another rank needs from it in order to get here.
         with Timed(algorithm.stats, "blocked_seconds", self._ranks.clock, algorithm.device_timer):
             self._worker.coordinator.wait_assisting(lambda: self._is_answered(place))
         return {rank: each.value for rank, each in self._next_messages().items() if each.place == place}
@@ -141,7 +152,10 @@ class LoopEvents:
         )
 
     def missed_step(self, place: LoopPosition) -> Any:
-        """Returns the value of a step before this place that another rank has taken without this one, or None."""
+        """Returns the value of a step before this place that another rank has taken without this one, or None.
+
+        Pass the place of the latest event. All earlier events but such steps have then left the inboxes.
+        """
         return next((each.value for each in self._next_messages().values() if each.place < place), None)
 
     def has_rank_in_call(self) -> bool:
@@ -157,6 +171,7 @@ class LoopEvents:
         return {rank: inbox[0] for rank, inbox in self._inboxes.items() if inbox}
 
     def _send(self, place: LoopPosition, value: Any) -> None:
+        """Sends an event with this rank's `schedule`, and drops the others' events that it has passed."""
         if self._direct is not None:
             self._direct.send_to_all(self._topic, self._ranks.serialise([list(place), value, self.schedule]))
             self._read_up_to(place)
@@ -165,7 +180,7 @@ class LoopEvents:
         """Receives new events, and drops those before a place, except for steps that this rank has yet to take."""
         arrived = self._direct.take_arrived(self._topic) if self._direct else ()
         for sender, data in arrived:
-            if sender in self._inboxes:
+            if sender in self._inboxes:  # A rank also receives its own events, for which it has no inbox.
                 sender_place, value, schedule = self._ranks.deserialise(data)
                 self._inboxes[sender].append(_Message(LoopPosition(*sender_place), value, schedule))
         for inbox in self._inboxes.values():

@@ -2,6 +2,10 @@
 
 A rank's *part* is its rows of a batch. A loss is a sum of *terms*, and a term's *divisor* is the count that it is a
 mean over, such as rows or tokens. A *weight* is a factor for a term's gradient, and not a parameter of the model.
+
+An *unmarked sum* is a loss that adds up its samples, although the script has not said so with `mark_loss`.
+In this file, `run` is a function that runs the script's backward pass, and `loss` is the tensor from which
+that pass starts, or None if the script has passed a sequence.
 """
 
 from __future__ import annotations
@@ -50,6 +54,7 @@ class Passes:
     def __init__(self, worker: Worker, *, is_strict: bool) -> None:
         self._worker = worker
         self.unclear = UnclearLoss(is_strict=is_strict)
+        """Detects an unmarked sum, by comparing the losses of parts that differ in size."""
         self._uncounted: deque[BatchPart] = deque(maxlen=_MAX_AHEAD)
         """The parts that the script has got, and whose rows no step has counted yet."""
         self.part = BatchPart(1, 1)
@@ -72,7 +77,7 @@ class Passes:
         self.part = part
         self._uncounted.append(part)
         self._is_divided |= part.num_rows < part.rows_of_batch
-        if self._is_divided:
+        if self._is_divided:  # On whole batches, a sum needs no mark.
             self.unclear.add_part(part)
 
     def return_to(self, part: BatchPart) -> None:
@@ -89,11 +94,15 @@ class Passes:
         if self._uncounted:
             part = self._uncounted.pop()
             rank = self._worker.algorithm.communicator.rank
-            # Ranks that compute the same rows count them in turns, so that the job counts each row once.
+            # If a batch is too small to divide, `num_copies` ranks compute the same rows, and otherwise it is
+            # 1. Those ranks count the rows in turns, so that the job counts each row once.
             self.num_rows += len(range(rank % part.num_copies, part.num_rows, part.num_copies))
 
     def run_locally(self, loss: torch.Tensor | None, run: RunPass) -> None:
-        """Runs a pass for a local step, in which this rank's gradient stands for that of the whole batch."""
+        """Runs a pass for a local step, in which this rank's gradient stands for that of the whole batch.
+
+        A mean keeps the weight 1. A sum over 8 rows of a batch of 32 gets the weight 4.
+        """
         terms = self._read(loss)
         self._run_with(local_weights(terms, self.part), terms, loss, run)
 
@@ -109,9 +118,10 @@ class Passes:
     ) -> None:
         """Runs a pass with a weight for each term. A loss of None cannot be hooked, and counts as one term."""
         if loss is None:
-            add_gradients(gradients_of_pass(self._worker.parameters, run), weights[0])
+            gradients = gradients_of_pass(self._worker.parameters, run)  # This leaves `.grad` as it is.
+            add_gradients(gradients, weights[0])
             return
-        with weighing_terms(loss, terms, weights):
+        with weighing_terms(loss, terms, weights):  # Hooks in the graph multiply each term's gradient.
             run()
 
 
@@ -166,13 +176,16 @@ class DividedPasses(Passes):
         divisors = self._exact.describe(terms, self.part.num_rows)
         place = self._events.tell(Event.BACKWARD, list(divisors))
         is_large = sum(each.numel() * each.itemsize for each in self._worker.gradients) > _MAX_COPIED_BYTES
+        # After the pass, the gradients of several terms or ranks are added up, and cannot be weighed apart.
         needs_weights_first = len(terms) > 1 or is_large or self.mixes_gradients
         if needs_weights_first and (weights := self._weights(place, terms, divisors)):
             self._run_with(weights, terms, loss, run)
             return
-        # The others' divisors arrive during the pass.
+        # The others' divisors arrive during the pass, whose gradients are kept out of `.grad` until then. A
+        # rank that has missed a step also gets here, and then gives all terms the weight of the first.
         gradients = gradients_of_pass(self._worker.parameters, run)
         while not (weights := self._weights(place, terms, divisors)):
+            # Taking the missed steps changes this rank's place in the loop, so it sends its divisors again.
             catch_up()
             place = self._events.tell(Event.BACKWARD, list(divisors))
         add_gradients(gradients, weights[0])
@@ -181,18 +194,25 @@ class DividedPasses(Passes):
         """Waits for the other ranks' divisors, and returns each term's weight divided by `weight`.
 
         The result is empty if the others still wait in an earlier step, which this rank must take first.
+
+        Args:
+            place: The position in the loop at which this rank has sent its divisors.
+            own: Those divisors. `own.values` has one for each term, which is 0 for a mean over nothing.
         """
         told = self._events.hear(place)
         if self._events.missed_step(place) is not None:
             return []
+        # A further pass over the same batch with the same divisors is taken for another micro-batch of it. A
+        # rank with a smaller part may need fewer of those, so its last divisors stay valid if it sends none.
         continues_batch = place.num_passes > 0 and all(map(math.isclose, own.values, self._own_values))
         if not continues_batch:
             self._divisors_by_rank = {}
         self._own_values = own.values
-        # A rank with a smaller part may need fewer micro-batches for it, which all have the same divisors.
         self._divisors_by_rank |= {rank: Divisors(*each) for rank, each in told.items()}
         others = self._divisors_by_rank.values()
+        # If `part` may be a later one than the script holds, the batch is assumed to be a divided one.
         part = self.part if self.knows_part else self.part._replace(num_copies=1)
+        # A term's weight is None if the divisors do not tell it, as when they may be a constant.
         weights = self._exact.of_terms(terms, part, own, others)
         known = [each for each in weights if each is not None]
         self.has_divisors |= bool(known)
@@ -202,19 +222,23 @@ class DividedPasses(Passes):
                 "loss = pushreduce.mark_loss(loss, len(inputs))",
                 stacklevel=1,
             )
-        # A term without a weight gets the part's share of the rows, or else another term's weight or an equal share.
+        # A term without a weight gets a default.
         if self.knows_part:
+            # It is the part's share of the rows, among the ranks whose loss is not a mean over nothing.
             rows_of_others = sum(each.num_rows for each in others if any(each.values))
             default = own.num_rows / (own.num_rows + rows_of_others)
         else:
-            default = next((each for each in known if each < 1), 1 / (1 + len(others)))
+            # It is another term's weight, or else an equal share. A weight of 1, as a sum has, is no share.
+            equal_share = 1 / (1 + len(others))
+            default = next((each for each in known if each < 1), equal_share)
         return self._relative_to_step([default if each is None else each for each in weights])
 
     def _relative_to_step(self, weights: Sequence[float]) -> list[float]:
         """Returns the weights divided by `weight`, which it chooses in the first pass of a step."""
         if self.mixes_gradients:
             self.weight = 1 / self._worker.algorithm.communicator.size
-        self.weight = self.weight or max(weights) or 1.0
+        self.weight = self.weight or max(weights) or 1.0  # All weights are 0 for a mean over nothing.
+        # A factor of exactly 1 saves the multiplication of the gradients, so rounding errors are ignored.
         return [
             1.0 if math.isclose(each, self.weight, rel_tol=1e-14) else each / self.weight for each in weights
         ]

@@ -1,4 +1,11 @@
-"""Makes a rank take the steps that its script has skipped while those of the other ranks have not."""
+"""Makes a rank take the steps that its script has skipped while those of the other ranks have not.
+
+To *repair* such a step is to take it in the script's place. A *pass* is a backward pass. A scheduler's
+*position* is the number of its steps, and a *schedule* holds the positions of a rank's schedulers by name.
+
+`LoopEvents` counts this rank's batches and steps, which give its *place* in the loop. Its `tell` sends an
+event with that place, and its `hear` waits until the other ranks have got as far, or one is in a missed step.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +46,7 @@ class Announcement(NamedTuple):
     num_rows: int
     num_passes: int
     clipping_limit: float | None
+    """The norm to which the script wants this step to clip the ranks' common gradient, if any."""
     is_coupled: bool
     """Whether the rank's gradients also come from the other ranks' losses, as under SyncBatchNorm."""
     num_requests: int
@@ -80,6 +88,7 @@ class SkippedSteps:
         self.num_taken = 0
         """The number of steps by which the script's own count lags, because they were taken in its place."""
         self._were_skipped: deque[bool] = deque(maxlen=_NUM_WATCHED_STEPS)
+        """Whether each of the recent steps was repaired."""
         self.may_be_behind = False
         """Whether steps have been taken since the ranks have last compared them at the end of an iteration."""
         self.schedulers: dict[str, Any] = {}
@@ -87,8 +96,12 @@ class SkippedSteps:
         self._batches_at_step = 0
         """The value of `LoopEvents.num_batches` at the last step."""
         self._batches_by_step = deque([0], _NUM_RECENT_STEPS)
-        """The number of batches that the script has accumulated for each of its recent steps."""
+        """The number of batches that the script has accumulated for each of its recent steps.
+
+        The initial 0 makes `leave_batch` ask after every batch without a step, for the first three steps.
+        """
         self._were_rejected: deque[bool] = deque(maxlen=len(_OUT_OF_PHASE))
+        """Whether each of the recent steps was rejected."""
 
     def count_step(self) -> None:
         """Records a step of the script or a repaired one, and warns if most are repaired."""
@@ -110,11 +123,13 @@ class SkippedSteps:
     def leave_batch(self) -> None:
         """Counts a training script's request for its next batch, and catches up if it may have skipped a step."""
         batches_since_step = self._events.num_batches - self._batches_at_step
-        has_pass = self._events.num_passes > 0
+        has_pass = self._events.num_passes > 0  # The script has run a pass on the batch that it leaves.
         self._events.count_batches(1)
         if not batches_since_step:
+            # The script has stepped on this batch, and has had the chance to advance its schedulers.
             self.note_schedule()
-        # Asking makes a rank wait for the others, so it does not ask while it accumulates as usual.
+        # Asking makes a rank wait for the others, so it does not ask while it accumulates as usual. It asks
+        # after a batch without a pass, or once it has used as many batches as the shortest recent step.
         elif not has_pass or batches_since_step >= min(self._batches_by_step):
             self.catch_up(has_rejected=has_pass)
 
@@ -126,12 +141,13 @@ class SkippedSteps:
             has_rejected: Whether the script has run a backward pass on the last batch, and has not stepped.
         """
         events = self._events
-        num_steps = events.num_steps
+        steps_at_start = events.num_steps
         while True:
             events.has_ended = has_ended
             place = events.tell(Event.NEXT_BATCH)
             events.hear(place)
-            if events.num_steps > num_steps:
+            if events.num_steps > steps_at_start:
+                # The others have advanced their schedulers after the repaired step, and this script has not.
                 self._follow_schedules(events.schedules_of_others())
             if (missed := events.missed_step(place)) is None:
                 break
@@ -142,7 +158,11 @@ class SkippedSteps:
             self.may_be_behind = False
 
     def _take_missed_step(self, missed: Announcement, *, has_rejected: bool) -> None:
-        """Calls the optimizer's `step` in place of the script, with this rank's gradients if they are usable."""
+        """Calls the optimizer's `step` in place of the script, with this rank's gradients if they are usable.
+
+        Raises:
+            CoordinationError: If the ranks seem to take their steps after different batches.
+        """
         self._were_rejected.append(has_rejected)
         if list(self._were_rejected) == _OUT_OF_PHASE:
             raise CoordinationError(
@@ -154,8 +174,9 @@ class SkippedSteps:
             # Unless they are rejected or not finite, the gradients that earlier batches of this step have accumulated
             # still count, as they would on one machine.
             if has_rejected or not self._worker.algorithm.updater.gradients_are_finite():
-                passes.clear()
+                passes.clear()  # Without passes, this rank contributes nothing to the step.
             elif passes.loss_scale != 1.0 and self._worker.gradients:
+                # This step bypasses the script's `GradScaler`, which would have unscaled the gradients.
                 torch_private.foreach_div_(self._worker.gradients, passes.loss_scale)
             self._worker.clipping_limit = missed.clipping_limit
             self.missed = missed
@@ -167,6 +188,7 @@ class SkippedSteps:
         """Advances this rank's counts and schedulers to those of the furthest rank. It is collective.
 
         A rank that waits in a collective call takes part in the others' steps, but its loop does not count them.
+        Such a wait ends with a *drain*, in which all ranks complete the algorithm's messages in flight.
 
         Returns:
             The number of batches by which the others have got ahead in such steps.
@@ -188,11 +210,13 @@ class SkippedSteps:
 
     def add_schedulers(self, schedulers: Iterable[object]) -> None:
         """Registers schedulers for repair. They are named by index, so all ranks must pass them in the same order."""
+        # `counts_calls` leaves out None and `ReduceLROnPlateau`, whose rate follows a metric.
         for each in filter(counts_calls, schedulers):
             self.schedulers[str(len(self.schedulers))] = each
 
     def find_schedulers(self) -> None:
         """Searches for the optimizer's schedulers, for a script that has passed none to `prepare`."""
+        # A scheduler may belong to the script's optimizer, to the one inside it, or to any that one combines.
         wrapped = self._worker.optimizer
         self.schedulers = schedulers_of([self._optimizer, wrapped, *parts_of(wrapped)])
 
