@@ -37,11 +37,13 @@ def start(
         UsageError: if the script takes itself for another rank than the one that `run` has started.
     """
     shutdown.install_exception_hook(usage_errors_in_one_line=True)
-    _check_position(request, inspect.signature(original).bind(*arguments, **keywords).arguments)
+    arguments_by_name = inspect.signature(original).bind(*arguments, **keywords).arguments
+    _check_position(request, arguments_by_name)
     # The ranks stay connected if the script destroys its group and starts another.
     if _num_setup_calls is None:
         _connect(request)
     ranks = process.own_communicator()
+    # This backend uses the existing connection. The store that torch asks for can thus be a local one.
     original(process_group.BACKEND, store=dist.HashStore(), rank=ranks.rank, world_size=ranks.size)
 
 
@@ -64,19 +66,25 @@ def _number_in(given: Mapping[str, Any], argument: str, variable: str) -> int:
 
 
 def has_made_calls() -> bool:
-    """Returns whether the script has made a collective call."""
+    """Returns whether this rank has made a collective call, apart from those that connected the ranks."""
     if _num_setup_calls is None:
         return False
     return coordinator_of(process.own_communicator()).num_calls > _num_setup_calls
 
 
 def _connect(request: RankRequest) -> None:
-    """Connects the ranks, registers pushreduce's backend with torch, and compares the code that the ranks run."""
+    """Connects the ranks, registers pushreduce's backend with torch, and compares the code that the ranks run.
+
+    It is collective, and raises UsageError if the script or its own modules differ between the ranks.
+    """
     global _num_setup_calls
     if has_agent():
+        # `pushreduce run` has started this process. It refuses `--algorithm` and `--setting` for a script
+        # that names its own algorithm, and this flag says that the script takes the one of `run`.
         client().is_attached = True
     # The backend must not see torchrun's address variables if they hold dummy values.
     placeholders = {name: os.environ.pop(name) for name in request.placeholders if name in os.environ}
+    # With "host", the ranks of a host train one replica together. With "process", each rank has its own.
     ranks = process.connect(worker="host" if request.algorithm == AUTO else "process")
     os.environ.update(placeholders)
     process_group.register(coordinator_of(ranks))

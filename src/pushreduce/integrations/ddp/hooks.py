@@ -1,4 +1,8 @@
-"""Replaces torch's functions in a script under `--ddp`. The rest of pushreduce is imported when they are called."""
+"""Replaces torch's functions in a script under `--ddp`. The rest of pushreduce is imported when they are called.
+
+Most replacements pass the call on to this rank's `Training`. It follows the script's DDP wrappers and
+optimizers, and lets one of pushreduce's algorithms take over the averaging from DDP.
+"""
 
 from __future__ import annotations
 
@@ -45,10 +49,13 @@ class _Hooks:
             "torch:load": self._load,
         }
         for target, replacement in replacements.items():
+            # These two functions are defined in a submodule, so their names are replaced in all modules.
             is_reexported = target.startswith("torch.distributed:")
+            # With its own layer, a replacement coexists with pushreduce's other ones of the same function.
             patches.install(target, replacement, in_all_modules=is_reexported, layer="ddp")
 
     def _init_process_group(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        """Connects the ranks, and starts pushreduce's process group instead of the one that is asked for."""
         from pushreduce.integrations.ddp import connection
 
         connection.start(self._request, original, arguments, keywords)
@@ -60,6 +67,7 @@ class _Hooks:
         original(group)
 
     def _new_wrapper(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        """Constructs a DDP wrapper, which is the first argument, and records it for a later takeover."""
         self._training().wrappers.build(original, *arguments, **keywords)
 
     def _new_optimizer(
@@ -85,11 +93,13 @@ class _Hooks:
     def _load_state_dict(
         self, original: Callable[..., Any], optimizer: Any, *arguments: Any, **keywords: Any
     ) -> Any:
+        """Loads an optimizer's state, and reports that, so that the ranks can compare where they resume."""
         result = original(optimizer, *arguments, **keywords)
         self._training().after_loading(optimizer, self._last_file)
         return result
 
     def _backward(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Counts and runs a backward pass. The count reveals a script that never steps an optimizer."""
         self._training().before_backward()
         return original(*arguments, **keywords)
 

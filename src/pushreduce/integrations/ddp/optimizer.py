@@ -1,4 +1,8 @@
-"""Runs an algorithm behind one of a DDP script's optimizers. The script keeps using the object that it has made."""
+"""Runs an algorithm behind one of a DDP script's optimizers. The script keeps using the object that it has made.
+
+A *drain* completes the algorithm's messages in flight. The *shared weights* are the mean of the ranks'
+weights after a drain. `auto` is the automatic choice of the algorithm.
+"""
 
 from __future__ import annotations
 
@@ -29,24 +33,30 @@ _SAMPLED_WEIGHTS = 1 << 14
 
 
 class AttachedOptimizer(DistributedOptimizer):
-    """A `DistributedOptimizer` that the script never sees. The script's checkpoints therefore hold nothing of it."""
+    """A `DistributedOptimizer` that the script never sees. The script's checkpoints therefore hold nothing of it.
+
+    The constructor is collective. It calls `_first_job` and `_register` through that of the base class.
+    """
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, request: RankRequest) -> None:
         coordinator = coordinator_of(process.own_communicator())
-        self.compares_features = any(
-            coordinator.meet("an optimizer's first step", coordinator.has_gathered_features)
-        )
+        # `meet` is an all-gather, whose first argument names the call.
+        flags_by_rank = coordinator.meet("an optimizer's first step", coordinator.has_gathered_features)
+        self.compares_features = any(flags_by_rank)
         """Whether any rank has gathered its model's outputs while it trained under DDP, as a contrastive loss does."""
         super().__init__(optimizer, model, request.algorithm, **request.settings)
         self.own_calls = OwnCalls(coordinator)
+        # Each rank keeps the batches that the script gives it, and all steps go through `SharedOverflows`.
         self.batches.follow_ddp(SharedOverflows(self._worker))
         self._worker.around_drain = self.as_in_training
         if self._automatic is not None:
+            # If `auto` later chooses plain all-reduce, it promises DDP's model only if it has also begun so.
             chosen = self._automatic.chosen
             is_exact = chosen.algorithm == ALL_REDUCE.algorithm and chosen.settings == ALL_REDUCE.settings
             self._automatic.describe(has_inexact_start=not is_exact)
         self._model = model
         self._sampled = list(self._worker.parameters)
+        """The parameters that `sample` reads. They stay the same, so that any two samples can be compared."""
         self._first_sample = self.sample()
 
     def _first_job(self, ranks: Communicator) -> Job:
@@ -54,7 +64,11 @@ class AttachedOptimizer(DistributedOptimizer):
         return Job.of_ddp(ranks.size)._replace(compares_ranks=self.compares_features)
 
     def _register(self, *, has_loaded_part: bool) -> None:
-        """Makes this optimizer known to the trainers' adapters, but not to the code that saves optimizers' states."""
+        """Makes this optimizer known to the trainers' adapters, but not to the code that saves optimizers' states.
+
+        The base class warns of a loaded state without the algorithm's part. A DDP script's checkpoint never
+        has that part, so `has_loaded_part` is ignored.
+        """
         trainers.optimizers.add(self)
         # Accelerate's clipping must reach torch's, which is deferred to the mean gradient.
         patches.after_import(
@@ -68,11 +82,11 @@ class AttachedOptimizer(DistributedOptimizer):
 
     def step_for_script(self, scale: torch.Tensor | None) -> None:
         """Takes a step. `scale` is the loss scale that a `GradScaler` has left to a fused optimizer."""
-        with overriding(self, grad_scale=scale):
+        with overriding(self, grad_scale=scale):  # `step` divides the gradients by this attribute.
             self.step()
 
     def sample(self) -> torch.Tensor:
-        """Returns some thousand evenly spaced weights, on the CPU."""
+        """Returns evenly spaced weights as one vector on the CPU, roughly `_SAMPLED_WEIGHTS` of them."""
         num_weights = sum(each.numel() for each in self._sampled)
         stride = (num_weights // _SAMPLED_WEIGHTS) | 1  # The lowest bit makes the stride odd, and never 0.
         return torch.cat([each.detach().flatten()[::stride].cpu().double() for each in self._sampled])
@@ -83,6 +97,7 @@ class AttachedOptimizer(DistributedOptimizer):
 
         Lightning moves the model and the optimizer's state to the CPU after training, and a script may cast the model.
         """
+        # The algorithm keeps the parameters in flat buffers, which have the device and dtype of training.
         flat = self.algorithm.parameters
         with ExitStack() as stack:
             for buffer, parameters in zip(flat.buffers, flat.by_buffer, strict=True):
@@ -98,6 +113,7 @@ class AttachedOptimizer(DistributedOptimizer):
         took over. The call is collective.
         """
         self.finish()
+        # This turns off the warning at exit that asks for `consensus()`, which a DDP script cannot call.
         final_consensus.note_consensus(self._model)
         shared = process.mean(self.sample())
         moved = float(torch.dist(shared, self._first_sample))
@@ -111,8 +127,9 @@ def _moved_like(buffer: torch.Tensor, parameter: nn.Parameter, state: dict[str, 
     Afterwards the parameter has its earlier values again, and no gradient. The optimizer's `state` for it moves to the
     buffer's device, and stays there.
     """
+    # Only `.data` is exchanged, because the model and the optimizer refer to this very parameter object.
     data = parameter.data
-    parameter.grad = None
+    parameter.grad = None  # A gradient would keep the old device and dtype.
     parameter.data = data.to(buffer)
     for key, value in state.items():
         if torch.is_tensor(value) and key != "step":  # Lightning leaves the step count where it is.

@@ -9,6 +9,9 @@ The overflow is therefore shown later, in the same step on all ranks:
 | k | Its script sees zeros, and it contributes no gradient | They send whether they had an overflow |
 | k + 1 | | They read those reports, which have crossed the link during the step |
 | k + 2 | | Their scripts see NaN in every gradient, and skip the step |
+
+The *worker* runs this rank's algorithm. A *drain* completes the algorithm's messages in flight on all ranks,
+as happens at the end of training, or when a rank makes a collective call after fewer steps than the others.
 """
 
 from __future__ import annotations
@@ -98,6 +101,10 @@ class SharedOverflows(BatchSource):
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """Takes the worker's step, and exchanges reports if they are due.
 
+        Args:
+            num_samples: It is ignored, because DDP gives all ranks the same weight.
+            is_usable: Whether the gradients can be used, which they cannot after an overflow.
+
         Raises:
             FloatingPointError: If the script steps with spoilt gradients, instead of skipping the step.
         """
@@ -108,11 +115,15 @@ class SharedOverflows(BatchSource):
                 "does not skip such steps: lower the learning rate, or warm it up"
             )
         has_gradient = is_usable and not self._is_step_lost
+        # Every rank counts as one sample. With None, a rank takes part in the step without a gradient.
         worker.step(1 if has_gradient else None)
-        # The other ranks do not take a step that this one drops, so they send no report for it.
+        # If only some ranks have loaded weights, the others lose the steps that they have taken meanwhile,
+        # and this one drops as many. The others do not take those steps again, so they send no report for
+        # them.
         if not worker.has_dropped_step:
             self._num_unreported_steps += 1
-        period = 1 if worker.algorithm.replicas_are_identical else _STEPS_BETWEEN_LOCAL_REPORTS
+        has_own_weights = not worker.algorithm.replicas_are_identical
+        period = _STEPS_BETWEEN_LOCAL_REPORTS if has_own_weights else 1
         if self._num_unreported_steps >= period and not self._is_alone:
             self._num_unreported_steps = 0
             self._messages.send_to_all(self._topic, bytes([self._has_overflowed]))
@@ -148,9 +159,13 @@ class SharedOverflows(BatchSource):
         if reports is None:
             return []
         coordinator = self._worker.coordinator
+        # `left_behind` names a rank that waits in a collective call after fewer steps than this one has
+        # taken. During the wait, this rank does any work of the algorithm that the others need from it.
         coordinator.wait_assisting(lambda: reports.done() or bool(coordinator.left_behind()))
         self._is_alone = not reports.done()
-        return [] if self._is_alone else [any(each) for each in reports.wait()]
+        if self._is_alone:
+            return []
+        return [any(report) for report in reports.wait()]  # A report is one byte, which is 1 or 0.
 
     def at_drain(self) -> None:
         """Forgets the reports in flight, and starts afresh under a new topic."""

@@ -6,7 +6,11 @@ from pushreduce.engine.collectives.coordinator import Coordinator
 
 
 class OwnCalls:
-    """Tracks how regularly the script itself reduces and gathers tensors between the steps of one optimizer."""
+    """Tracks how regularly the script itself reduces and gathers tensors between the steps of one optimizer.
+
+    The coordinator keeps running totals of this rank's collective calls, and this class compares them from
+    step to step. A *matrix* is a floating-point tensor with several dimensions, such as a batch of features.
+    """
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator

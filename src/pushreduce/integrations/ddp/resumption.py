@@ -22,17 +22,21 @@ class ResumePoint(NamedTuple):
 
     def after_loading(self, optimizer: torch.optim.Optimizer, file: str) -> ResumePoint:
         """Returns the resume point after a further call of `load_state_dict`."""
+        # The first parameter with a step count stands for all.
         states = (each for each in optimizer.state.values() if isinstance(each, dict))
         num_steps = next((float(each["step"]) for each in states if "step" in each), 0.0)
         return ResumePoint(self.num_loads + 1, num_steps, file)
 
 
 def refuse_differing(resume_points: Sequence[ResumePoint]) -> None:
-    """Raises UsageError unless all ranks' resume points have the same step count and the same number of loads."""
+    """Raises UsageError unless all ranks' resume points have the same step count and the same number of loads.
+
+    The points are in rank order. The number of loads matters for an optimizer that counts no steps, like SGD.
+    """
     progress = [(each.num_steps, each.num_loads) for each in resume_points]
     ahead = progress.index(max(progress))
     behind = progress.index(min(progress))
-    if ahead == behind:
+    if ahead == behind:  # The largest and the smallest are found at the same rank only if all are equal.
         return
     checkpoint = resume_points[ahead].file or "a checkpoint"
     other = "from an earlier one" if resume_points[behind].num_steps else "not"

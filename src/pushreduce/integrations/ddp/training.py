@@ -1,4 +1,12 @@
-"""Decides what happens when a script under `--ddp` steps an optimizer, and tells the user what that gives them."""
+"""Decides what happens when a script under `--ddp` steps an optimizer, and tells the user what that gives them.
+
+An *algorithm* is one of pushreduce's replacements for DDP's all-reduce. It *hides* communication if the ranks
+compute while its messages travel. To *drain* it is to complete the messages in flight. `auto` is the
+automatic choice of an algorithm, and `ALL_REDUCE` is the choice that does the same as DDP.
+
+If an algorithm `holds_shared_weights`, all ranks have the same weights between any two steps. Otherwise each
+rank computes with its own. `Coordinator.meet` is an all-gather, whose first argument names the call.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +63,7 @@ class _Call(NamedTuple):
 
     @classmethod
     def of(cls, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> _Call:
+        """Sorts the arguments of `step`. A first argument that cannot be called counts as a further one."""
         first = arguments[0] if arguments else keywords.get("closure")
         is_closure = first is None or callable(first)
         has_others = len(arguments) > 1 or bool(keywords.keys() - {"closure"})
@@ -100,7 +109,11 @@ class Training:
         """Handles a call of an optimizer's `step`: it runs the algorithm if there is one, and otherwise `plain`.
 
         `plain` is the original `step` of the optimizer's class.
+
+        Raises:
+            UsageError: If no algorithm can run this optimizer, and DDP has stopped averaging its gradients.
         """
+        # An algorithm updates the weights through the script's optimizer, both in a step and in a drain.
         if self._is_in_algorithm or any(each.is_updating for each in self._attached.values()):
             return plain(optimizer, *arguments, **keywords)
         call = _Call.of(arguments, keywords)
@@ -108,7 +121,9 @@ class Training:
             self._count_step()
             if optimizer in self._attached or self._attach(optimizer, call):
                 return self._step_algorithm(optimizer, call)
-        if _is_any_passive(self.wrappers.around(parameters_of(optimizer))):
+        # The optimizer stays plain, so it relies on the wrappers that average its parameters' gradients.
+        ddp_wrappers = self.wrappers.around(parameters_of(optimizer))
+        if _is_any_passive(ddp_wrappers):
             raise UsageError(
                 f"an algorithm trains this model already, but cannot run its {type(optimizer).__name__}: {_DDP_REMEDY}"
             )
@@ -126,6 +141,7 @@ class Training:
         attached = self._attached[optimizer]
         if call.has_further_arguments:
             raise UsageError(f"the script passes further arguments to its optimizer's step(): {_DDP_REMEDY}")
+        # Attaching an optimizer closes any earlier one that shares a parameter with it.
         if attached.is_closed:
             raise UsageError(f"two of the script's optimizers train the same parameter: {_DDP_REMEDY}")
         # The closure runs outside the algorithm, because it may step other optimizers.
@@ -144,7 +160,7 @@ class Training:
         self._num_passes += 1
         if self._num_passes != _PASS_OF_REVIEW or self._num_steps:
             return
-        if not self.wrappers:
+        if not self.wrappers:  # The script has no DDP wrapper.
             self._review()
         elif self._request.size > 1:  # The script updates its weights by hand, or is still accumulating.
             _say_once(
@@ -177,6 +193,7 @@ class Training:
         ddp_wrappers = self.wrappers.around(parameters_of(optimizer))
         if not ddp_wrappers or process.size() == 1:
             return False
+        # If the script calls only the module inside a wrapper, DDP averages nothing to take over.
         is_in_use = all(map(wrappers.has_averaged, ddp_wrappers))
         if is_in_use or call.closure is not None:  # A closure is about to call the wrapper.
             self._compare_resume_points(optimizer)
@@ -186,6 +203,7 @@ class Training:
         if (self._request.algorithm, self._request.settings) == (ALL_REDUCE.algorithm, ALL_REDUCE.settings):
             _say_once("you get the same model as DDP's, because DDP itself averages the gradients")
             return False
+        # Each entry is a reason why the averaging must stay with DDP, or "".
         obstacles = [*map(wrappers.obstacle_in, ddp_wrappers), _obstacle_in(optimizer, call)]
         if obstacle := next(filter(None, obstacles), ""):
             if not _is_any_passive(ddp_wrappers):  # Otherwise `step` raises an error.
@@ -193,6 +211,9 @@ class Training:
             return False
         for each in ddp_wrappers:
             wrappers.make_passive(each)
+        # The algorithm must synchronise what DDP has. `unfrozen` makes it include the parameters that the
+        # script has frozen for the moment. `keeping` stops it from overwriting the buffers that DDP leaves to
+        # each rank.
         with (
             _set_aside(optimizer),
             unfrozen(self.wrappers.trained_in(ddp_wrappers)),
@@ -207,11 +228,16 @@ class Training:
         return True
 
     def _compare_resume_points(self, optimizer: Optimizer) -> None:
-        """Raises UsageError if the ranks have resumed from different steps. Only the first call compares them."""
+        """Raises UsageError if the ranks have resumed from different steps.
+
+        Only the first call compares them, and that call is collective.
+        """
         if not self._have_compared_resume_points:
             self._have_compared_resume_points = True
             resume_point = self._resume_points.get(optimizer, ResumePoint())
-            refuse_differing(coordinator_of(process.own_communicator()).meet("the first step", resume_point))
+            coordinator = coordinator_of(process.own_communicator())
+            points_by_rank = coordinator.meet("the first step", resume_point)
+            refuse_differing(points_by_rank)
 
     # -- scripts whose communication no algorithm can hide ---------------------------------------------------------
 
@@ -224,6 +250,7 @@ class Training:
         if self._request.size == 1:
             return
         if not connection.has_made_calls():
+            # `init_process_group` installs this hook too, but such a script may never have called it.
             shutdown.install_exception_hook(usage_errors_in_one_line=True)
             raise UsageError(
                 "the script trains without a DistributedDataParallel wrapper or any collective call, so each rank "
@@ -238,6 +265,8 @@ class Training:
         calls = attached.own_calls
         num_trained = sum(each.algorithm.parameters.num_elements for each in self._attached.values())
         calls.count_step(num_trained)
+        # `compares_features` says that the loss is known to compare the ranks' features. That case has been
+        # dealt with when the optimizer was attached, so this warns only of a script that may do so unnoticed.
         may_compare = calls.gathering_streak >= _MIN_STREAK and not attached.compares_features
         if may_compare and not attached.algorithm.holds_shared_weights:
             _say_once(
@@ -255,6 +284,7 @@ class Training:
 
     def finish(self) -> None:
         """Drains the algorithms, and says how far rank 0's weights were from the shared ones. It is collective."""
+        # A rank that is exiting with an error must not wait for the others.
         if self._is_finished or shutdown.has_failed():
             return
         self._is_finished = True
@@ -263,6 +293,7 @@ class Training:
             coordinator.meet("the end of the script")
         running = [each for each in self._attached.values() if not each.is_closed]
         samples = {each: each.sample() for each in running}  # The first drain may change the weights of all.
+        # One drain may include all algorithms, so all weights first get their training device and dtype.
         with ExitStack() as stack:
             for each in running:
                 stack.enter_context(each.as_in_training())
@@ -296,6 +327,9 @@ def _what_you_get(name: str, attached: AttachedOptimizer) -> str:
             f"warning: with {name}, you get a different model from DDP's, which may learn nothing, because "
             f"{COMPARED_FEATURES}: remove --algorithm and --setting, so that auto chooses"
         )
+    # An algorithm that `forecasts` applies the same mean gradients on all ranks, and each rank computes with
+    # its forecast of the result. All-reduce gets here only with settings, because DDP itself runs the plain
+    # one.
     is_near = algorithm.forecasts or name == ALL_REDUCE.algorithm
     model = "nearly the same model as" if is_near else "a different model from"
     return f"with {name}, you get {model} DDP's. {UNLIKE_DDP}"
@@ -308,6 +342,8 @@ def _obstacle_in(optimizer: Optimizer, call: _Call) -> str:
         return f"the optimizer uses {sharding}"
     if call.has_further_arguments:
         return f"{name}.step() takes further arguments"
+    # `needs_closure` holds if the closure is mandatory, as for LBFGS. Trainers also pass one to ordinary
+    # optimizers. That is accepted for a class that `is_local` knows to step from its own rank's gradient.
     if needs_closure(optimizer) or (call.closure is not None and not is_local(type(optimizer))):
         return f"{name} may compute several gradients in a step"
     return ""

@@ -1,6 +1,9 @@
 """Builds a script's `DistributedDataParallel` wrappers, and stops their all-reduces when an algorithm takes over.
 
 A wrapper that has been stopped is *passive*: it is a `PassiveDDP`, which only calls its module.
+
+A model's `shared_tensors` are its parameters and buffers, except those that each rank keeps to itself, such
+as the ones that the model tells DDP to ignore.
 """
 
 from __future__ import annotations
@@ -52,14 +55,15 @@ class Wrappers:
             return
         given = inspect.signature(original).bind(wrapper, *arguments, **keywords)
         copies_from_rank_0 = given.arguments.get("init_sync", True)
-        given.arguments["init_sync"] = False
+        given.arguments["init_sync"] = False  # DDP would broadcast all tensors, even those that are equal.
         original(*given.args, **given.kwargs)
         self._trained[wrapper] = [
             each
             for each in shared_tensors(wrapper.module)
             if isinstance(each, nn.Parameter) and each.requires_grad
         ]
-        if isinstance(wrapper, PassiveDDP):  # An algorithm synchronises its model already.
+        # A hook has made the new wrapper passive if an algorithm synchronises its model already.
+        if isinstance(wrapper, PassiveDDP):
             wrapper.reducer = _IdleReducer()  # type: ignore[assignment]
         elif copies_from_rank_0:
             _copy_from_rank_0(wrapper, _copies_initial_buffers(given.arguments))
@@ -120,11 +124,13 @@ def own_buffers_in(wrappers: Sequence[DistributedDataParallel]) -> set[torch.Ten
 
 
 def model_in(wrappers: Sequence[DistributedDataParallel]) -> nn.Module:
-    """Returns one module with the models of all these wrappers."""
+    """Returns one module with the models of all these wrappers. It keeps their lists of ignored tensors."""
     if len(wrappers) == 1:
         only: nn.Module = wrappers[0].module
         return only
     model = nn.ModuleList(each.module for each in wrappers)
+    # `IGNORED` is the attribute in which a model names the tensors that DDP must leave alone. Inside the
+    # list, each name begins with its model's index.
     ignored = [f"{index}.{name}" for index, each in enumerate(model) for name in getattr(each, IGNORED, ())]
     setattr(model, IGNORED, ignored)
     return model
@@ -134,22 +140,30 @@ class _IdleReducer:
     """Stands in for DDP's reducer, which Lightning calls by itself. Its methods do nothing."""
 
     def __getattr__(self, name: str) -> Callable[..., None]:
-        if name.startswith("__"):
+        if name.startswith("__"):  # Otherwise `copy` would find a `__deepcopy__` that returns None.
             raise AttributeError(name)
         return lambda *_, **__: None
 
 
 def _copies_initial_buffers(given: dict[str, Any]) -> bool:
-    """Returns whether DDP's constructor would copy the buffers, given its arguments."""
+    """Returns whether DDP's constructor would copy the buffers, given its arguments.
+
+    Only `broadcast_buffers=False` prevents that, and DDP ignores it if `forward_sync_buffers` is also given.
+    """
     return given.get("forward_sync_buffers") is not None or given.get("broadcast_buffers") is not False
 
 
 def _copy_from_rank_0(wrapper: DistributedDataParallel, with_buffers: bool) -> None:
-    """Gives all ranks the model of rank 0, and sends only the tensors that differ. It is collective."""
+    """Gives all ranks the model of rank 0, and sends only the tensors that differ. It is collective.
+
+    Raises:
+        UsageError: If the ranks' tensors differ in shape, dtype or `requires_grad`.
+    """
     ranks = process.own_communicator()
     tensors = [
         each for each in shared_tensors(wrapper.module) if with_buffers or isinstance(each, nn.Parameter)
     ]
+    # `meet` is an all-gather, whose first argument names the call.
     layouts = coordinator_of(ranks).meet("DistributedDataParallel()", layout_of_tensors(tensors))
     if any(each != layouts[0] for each in layouts):
         raise UsageError(
