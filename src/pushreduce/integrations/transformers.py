@@ -6,7 +6,8 @@ trainer's arguments decides how the data is split:
 - With `transformers.TrainingArguments`, the trainer runs its usual multi-process code on the process group of
   `pushreduce.init()`. It shards the data and gathers the metrics.
 - With this module's `TrainingArguments`, the trainer sees one process, and your script shards the data. The ranks may
-  take different numbers of steps, and `PushReduceCallback` averages their metrics.
+  take different numbers of steps, and `PushReduceCallback` averages their metrics. Such ranks are said to
+  have their *own data*, and their accelerators are in the set `with_own_data`.
 
 The *consensus model* is the one that is the same on all ranks, usually the mean of their models. A call such as
 `stages_of(trainer).add("consensus", evaluate=handler)` makes `trainer.evaluate(...)` run `handler(proceed, ...)`, where
@@ -66,7 +67,8 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
             `pace="own"` does the same, unless your script shards the data.
 
     Raises:
-        UsageError: If the trainer does not see all ranks, shards the model, or is already distributed.
+        UsageError: If the trainer does not see all ranks, shards the model, or is already distributed, or if
+            ranks with their own data are told to divide batches.
     """
     check_trainer(trainer)
     is_told_to_divide = settings.pop("divide_batches", False)
@@ -75,23 +77,27 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
             "ranks with their own data cannot divide batches: use transformers.TrainingArguments"
         )
     callback = _callback_of(trainer.callback_handler)
-    if distributed_optimizer_in(trainer.optimizer) or (callback is not None and callback.closes_optimizer):
+    was_called_before = callback is not None and callback.closes_optimizer  # Only this function sets it.
+    if distributed_optimizer_in(trainer.optimizer) or was_called_before:
         raise UsageError(
             "the trainer is distributed already: call distribute() once, and give the trainer a plain optimizer or none"
         )
     if callback is None:
         callback = PushReduceCallback()
-        # The trainer's first callback schedules the evaluations, and ours must run after that.
+        # The trainer's first callback sets `control.should_evaluate` and `control.should_save`. If the ranks
+        # have their own data, ours reads them in the same event, so it must run after that.
         trainer.callback_handler.callbacks.insert(1, callback)
     callback.closes_optimizer = True
     previous: DistributedOptimizer | None = None  # The wrapper that `create_optimizer` has made last.
 
     num_ranks = trainer.accelerator.num_processes
     is_auto_at_own_pace = algorithm == algorithms.AUTO and settings.get("pace") == "own"
+    # `join` lets hosts come and go. Trainers do not support it, so `train()` raises an error for it later.
     can_divide = trainer.accelerator not in with_own_data and settings.get("join") is None
     divides = can_divide and (is_told_to_divide or is_auto_at_own_pace)
 
     def wrap(optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
+        """Returns the `DistributedOptimizer` around the trainer's plain optimizer."""
         if divides and num_ranks > 1:
             num_micro_batches = trainer.args.gradient_accumulation_steps * num_ranks
             return _dividing_optimizer(optimizer, trainer.model, num_micro_batches, algorithm, **settings)
@@ -113,13 +119,14 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
             trainer.optimizer = previous.wrapped
         create(*arguments, **keywords)
         if distributed_optimizer_in(trainer.optimizer) is None:
-            if previous is not None:
+            if previous is not None:  # It is still open if its `train()` has not reached the end.
                 previous.close()
             previous = wrap(trainer.optimizer)
             trainer.optimizer = previous
         return trainer.optimizer
 
     def run_divided_loop(run_loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Runs the trainer's loop so that the ranks divide the micro-batches of each step among them."""
         with DividedTrainer(trainer, keywords.get("resume_from_checkpoint")).installed():
             return run_loop(*arguments, **keywords)
 
@@ -166,7 +173,7 @@ class TrainingArguments(transformers.TrainingArguments):
         if device.type == "cuda":
             selected = torch.cuda.current_device()  # If it is not 0, the script has chosen it.
             device = torch.device("cuda", selected) if selected else gpus.gpu_of(process.local_rank())
-            if device is None:
+            if device is None:  # The driver or this build of PyTorch does not fit the rank's GPU.
                 raise UsageError(f"{gpus.driver_problem(process.local_rank())}, or pass use_cpu=True")
             torch.cuda.set_device(device)
             self.distributed_state.device = device
@@ -174,10 +181,12 @@ class TrainingArguments(transformers.TrainingArguments):
 
     @property
     def process_index(self) -> int:
+        """The true rank. A trainer that sees one process would otherwise act as rank 0 on every rank."""
         return process.rank()
 
     @property
     def local_process_index(self) -> int:
+        """The true index of this rank on its host."""
         return process.local_rank()
 
 
@@ -213,18 +222,21 @@ class PushReduceCallback(transformers.TrainerCallback):
         It wraps those methods of the trainer for which no callback event comes early enough. If the trainer sees all
         ranks, this callback also moves to the front of its callbacks.
         """
-        self._run = None
-        if trainer is self._trainer:
+        self._run = None  # A `train()` that has raised an error leaves its state behind.
+        if trainer is self._trainer:  # An earlier `train()` has wrapped its methods.
             return
         self._trainer = trainer
         stages = stages_of(trainer)
+        # The trainer loads the best model before `on_train_end`, so training must end on all ranks by then.
         stages.add("consensus", _load_best_model=self._during_run(_Run.at_end))
         self._metrics = None
-        if isinstance(trainer.args, TrainingArguments):
+        has_own_data = isinstance(trainer.args, TrainingArguments)
+        if has_own_data:
             self._metrics = OwnDataMetrics(trainer)
             stages.add(
                 "own data",
                 get_batch_samples=self._during_run(_Run.with_mean_token_count),
+                # Accelerate's `no_sync` does nothing for one process, so the optimizer's takes its place.
                 no_sync=self._during_run(lambda run, _: run.optimizer.no_sync()),
             )
             return
@@ -251,6 +263,7 @@ class PushReduceCallback(transformers.TrainerCallback):
         return handler
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Creates the state of this `train()`, or raises UsageError if the optimizer is not distributed."""
         optimizer = distributed_optimizer_in(kwargs["optimizer"])
         if optimizer is None:
             raise UsageError(
@@ -260,6 +273,7 @@ class PushReduceCallback(transformers.TrainerCallback):
         self._run = _Run(self._trainer, optimizer)
         if self._metrics is not None:
             self._metrics.begin_training(self._run.meetings)
+        # The trainer runs this first evaluation right after this event, without an `on_step_end` before it.
         if self._run.has_own_data and args.eval_on_start:
             self._run.meet_for_consensus(control)
 
@@ -284,9 +298,11 @@ class PushReduceCallback(transformers.TrainerCallback):
     def on_evaluate(
         self, args: Any, state: Any, control: Any, metrics: dict[str, Any], **kwargs: Any
     ) -> None:
-        if self._metrics is not None:  # A subclass of the trainer may have added metrics after its loop.
+        """Averages the metrics over ranks that have their own data, or warns if it cannot do so yet."""
+        if self._metrics is not None:
+            # The metrics of the evaluation loop are averaged already, but a subclass may have added others.
             self._metrics.combine(metrics)
-        elif isinstance(args, TrainingArguments):
+        elif isinstance(args, TrainingArguments):  # No `train()` has called `attach` yet.
             warn_of_own_share(process.rank())
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -294,6 +310,7 @@ class PushReduceCallback(transformers.TrainerCallback):
         run = self._run
         self._run = None
         assert run is not None
+        # `keep` makes rank 0's present weights, the consensus or the best ones, permanent on all ranks.
         run.at_end(lambda: run.meetings.keep(kwargs["model"]))
         if self._metrics is not None:
             self._metrics.end_training()
@@ -309,7 +326,17 @@ class _Run:
     - If each rank has its own data, one may finish before the others. The ranks therefore first meet in
       `meet_for_consensus`, and the consensus model stays until the next step or epoch begins.
 
-    The argument `call` is always a function that runs the wrapped method of the trainer.
+    `self.meetings` has the calls with which the ranks wait for each other and switch between the models:
+
+    - `meet(purpose)` waits for all ranks. It returns None if one of them has called `end()` instead, and
+      `others_ended` is true from then on.
+    - `end()` tells the other ranks to stop training, and waits until all have called it.
+    - `enter_consensus()` loads the consensus model, which is collective. It does nothing on a rank that
+      holds that model already.
+    - `leave_consensus()` restores this rank's own weights without communicating. It does nothing on a rank
+      that holds those already.
+
+    The argument `call` is a function without arguments, which usually runs the wrapped method of the trainer.
     """
 
     def __init__(self, trainer: Trainer, optimizer: DistributedOptimizer) -> None:
@@ -324,8 +351,9 @@ class _Run:
     @property
     def _counts_tokens(self) -> bool:
         """Whether ranks with their own data exchange their token counts in every step."""
-        # The exchange makes the ranks wait for each other, so it is left out for algorithms whose replicas differ.
-        # Those exist to avoid such waiting.
+        # The exchange makes the ranks wait for each other, so it is limited to algorithms under which all
+        # ranks apply the same mean gradients (`replicas_are_identical`). The other algorithms exist to avoid
+        # such waiting.
         return bool(
             self.has_own_data
             and self._trainer.args.average_tokens_across_devices
@@ -339,6 +367,8 @@ class _Run:
         """
         if not self._has_ended:
             self._has_ended = True
+            # The last evaluation or checkpoint may have left the consensus model in place on only some ranks,
+            # but all must take part in loading it below.
             self.meetings.leave_consensus()
             self._wait_for_steps_of_others()
             self.meetings.end()
@@ -367,10 +397,19 @@ class _Run:
     # -- when the script shards the data ---------------------------------------------------------------------------
 
     def meet_for_consensus(self, control: Any) -> None:
-        """Waits for all ranks, and loads the consensus model. If another rank has finished, stops training instead."""
+        """Waits for all ranks, and loads the consensus model, or stops training if another rank has finished.
+
+        Args:
+            control: The trainer's `TrainerControl`, through which it cancels the evaluation and the
+                checkpoint, and stops the loop.
+        """
+        # This rank still holds the consensus model if it has taken no step since the last meeting, as when
+        # `on_epoch_end` follows `on_step_end`. It would then skip the collective `enter_consensus` below,
+        # which a rank that has taken further steps does run. So all ranks start from their own weights.
         self.meetings.leave_consensus()
         self._wait_for_steps_of_others()
-        if self.meetings.meet("an evaluation or a checkpoint") is None:
+        has_other_rank_finished = self.meetings.meet("an evaluation or a checkpoint") is None
+        if has_other_rank_finished:
             control.should_evaluate = False
             control.should_save = False
             control.should_training_stop = True
@@ -386,6 +425,8 @@ class _Run:
         batches, count = call()
         if count is None or not self._counts_tokens or self.meetings.others_ended:
             return batches, count
+        # The trainer draws a step's data before `on_step_begin`, so the consensus model may still be loaded.
+        # A rank must not wait in that state, in which it cannot serve the ranks that are taking steps.
         self.meetings.leave_consensus()
         count = torch.as_tensor(count).float()
         counts = self._exchange_counts(count.mean().item())
@@ -399,7 +440,10 @@ class _Run:
                 return
 
     def _exchange_counts(self, count: float | None) -> list[float]:
-        """Returns the token counts of the ranks that take a step. A rank that is only waiting passes None."""
+        """Returns the token counts of the ranks that take a step. It is an all-gather, which all ranks call.
+
+        A rank that is only waiting for the others passes None.
+        """
         counts_by_rank = coordinator_of(self.optimizer.communicator).meet(
             "the trainer's count of tokens", count
         )
@@ -421,13 +465,14 @@ def check_trainer(trainer: Trainer) -> None:
         with_own_data.add(trainer.accelerator)
     num_ranks = process.size() if optimizer is None else optimizer.communicator.size
     check_accelerator(trainer.accelerator, num_ranks)
+    # `driver_problem()` is "", or the message for a GPU that the driver or this build of PyTorch cannot use.
     if trainer.args.n_gpu > 1 and (num_ranks > 1 or gpus.driver_problem()):
         raise UsageError(
             gpus.driver_problem()
             or f"the trainer would use {trainer.args.n_gpu} GPUs with DataParallel, but each rank must use one: call "
             "pushreduce.init() before you create the TrainingArguments, and start one rank per GPU"
         )
-    name = getattr(trainer.args.optim, "value", trainer.args.optim)
+    name = getattr(trainer.args.optim, "value", trainer.args.optim)  # It is an enum or a string.
     if name.endswith(("lomo", "layerwise")):
         raise UsageError(
             f"optim={name!r} updates weights during backward(), without the algorithm: choose another optimizer"

@@ -38,6 +38,7 @@ class OwnDataMetrics:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._meetings: Meetings | None = None
+        """The connection to the other ranks, or None before `begin_training`."""
         self._is_training = False
         self._is_split = False
         """Whether `end_training` has found that the ranks hold different evaluation data."""
@@ -49,6 +50,7 @@ class OwnDataMetrics:
         """The `eval_dataset` that the ranks have compared in `end_training`, or None if they could not."""
         self._num_samples = 1
         """The number of samples in this rank's latest evaluation."""
+        # This wraps the trainer's methods of these names. Each wrapper receives the method as `original`.
         stages_of(trainer).add("own data", evaluate=self._evaluate, evaluation_loop=self._evaluation_loop)
 
     def begin_training(self, meetings: Meetings) -> None:
@@ -72,10 +74,15 @@ class OwnDataMetrics:
         self._is_split = None not in checksums and len(set(checksums)) > 1
 
     def combine(self, metrics: dict[str, Any]) -> None:
-        """Replaces each metric by its mean over the samples of all ranks, if they evaluate together."""
+        """Replaces each metric by its mean over the samples of all ranks, if they evaluate together.
+
+        It changes `metrics` in place. A metric stays as it is unless it is a number on all ranks that have
+        evaluated any samples.
+        """
         if self._meetings is None:
             return
         local_result = (self._num_samples, metrics)
+        # Both kinds of `meet` are all-gathers. The first returns None if another rank has finished training.
         gathered = None
         if self._is_training:
             gathered = self._meetings.meet("the metrics of an evaluation", local_result)
@@ -96,6 +103,7 @@ class OwnDataMetrics:
     def _evaluate(self, original: Any, *arguments: Any, **keywords: Any) -> Any:
         """Runs the trainer's `evaluate`, and notes for its loop which data set it reads."""
         dataset = arguments[0] if arguments else keywords.get("eval_dataset")
+        # The trainer's `eval_dataset` may be a dictionary of data sets, and a string names one of those.
         if dataset is None or isinstance(dataset, str):
             dataset = self._trainer.eval_dataset
         compared = [self._compared_dataset]
@@ -134,7 +142,10 @@ def warn_of_own_share(rank: int) -> None:
 
 
 def _checksum_of(dataset: Any) -> int | None:
-    """Returns a checksum of a few examples, or None for a stream, which reading could use up."""
+    """Returns a checksum of the length and a few examples of a data set, or of a dictionary of data sets.
+
+    It returns None if there is no data set, or if one is a stream, which reading could use up.
+    """
     if isinstance(dataset, dict):
         checksums = tuple(map(_checksum_of, dataset.values()))
         return None if None in checksums else hash(checksums)
@@ -142,9 +153,11 @@ def _checksum_of(dataset: Any) -> int | None:
         return None
     stride = len(dataset) // 4 + 1  # This selects at most four examples.
     examples = [dataset[index] for index in range(0, len(dataset), stride)]
+    # `tree_leaves` flattens nested containers, but would take a mapping such as `BatchEncoding` for one leaf.
     leaves = torch_private.tree_leaves(
         [dict(each) if isinstance(each, Mapping) else each for each in examples]
     )
     values = [each.tolist() if hasattr(each, "tolist") else each for each in leaves]
+    # The `repr` of another object may contain its address, which differs between the ranks.
     plain_values = [each for each in values if isinstance(each, Real | str | list)]
     return zlib.crc32(repr([len(dataset), *plain_values]).encode())
