@@ -2,6 +2,10 @@
 
 Samplers, streams and collators may use the global generators of Python, NumPy and torch. All ranks therefore load an
 epoch with a copy of the states that rank 0 had at its start, and a checkpoint stores those states.
+
+A checkpoint in the middle of an epoch thus has two sets of states. Those from the *start of the epoch*
+reproduce its shuffle. Those from the *time of saving*, which the trainer stores anyway, continue the other
+random draws.
 """
 
 from __future__ import annotations
@@ -35,15 +39,15 @@ _EPOCH_START = "pushreduce_epoch_start"
 """The key in `STATES_FILE` for the states that the generators had at the start of the current epoch."""
 
 Share = Callable[[Any], Any]
-"""A collective function that returns the value that rank 0 has passed. A job with one rank uses None instead."""
+"""A broadcast: all ranks call it with a value, and get that of rank 0. A job with one rank uses None."""
 
 
 def _get_states() -> dict[str, Any]:
     """Returns the global generators' states, under the trainer's names and in a form that `==` can compare."""
-    kind, keys, *rest = np.random.get_state()
+    generator_name, state_array, *rest = np.random.get_state()
     return {
         "python": random.getstate(),
-        "numpy": (kind, np.asarray(keys).tolist(), *rest),
+        "numpy": (generator_name, np.asarray(state_array).tolist(), *rest),
         "cpu": torch.get_rng_state().tolist(),
     }
 
@@ -60,6 +64,7 @@ def broadcast_from_rank_0(value: Any) -> Any:
     """Returns the value that rank 0 has passed, without Accelerate's pickling. All ranks must call it."""
     ranks = process.own_communicator()
     try:
+        # `meet` is an all-gather, whose first argument names the call.
         value_of_rank_0, *_ = coordinator_of(ranks).meet(
             "the trainer's data", value if ranks.rank == 0 else None
         )
@@ -110,27 +115,39 @@ class TrainerOrder:
         trainer: The trainer. A method that takes `original` wraps the trainer's method of the same name.
         loader: The training loader, which yields the micro-batches of all ranks.
         checkpoint: The folder from which the trainer resumes, or None.
-        share: The function that sends rank 0's states to all ranks, or None if there is one rank.
+        share: The broadcast with which rank 0 sends its generators' states to all ranks at the start of each
+            epoch, such as `broadcast_from_rank_0`. It is None if the job has one rank.
     """
 
     def __init__(self, trainer: Trainer, loader: Any, checkpoint: str | None, share: Share | None) -> None:
         self._trainer = trainer
-        self._share = share
+        self._broadcast = share
         self._loader = loader
         self._epoch_iterator: Iterator[Any] | None = None
         """The iterator from which the trainer has drawn last. A different one means that a new epoch has begun."""
         self._generators: SharedGenerators | None = None
-        self._resumed_epoch_start: dict[str, Any] | None = None
-        """The generators' states at the start of the interrupted epoch, until its first draw after resuming."""
-        self._stored: dict[str, Any] = {}
-        """The contents of the checkpoint's `STATES_FILE`. It is empty if there is no such file."""
+        """The generators with which the current epoch is loaded, or None before the first step."""
+        self._epoch_start_to_restore: dict[str, Any] | None = None
+        """The generators' states from the start of the epoch that the checkpoint has interrupted.
+
+        `_resume` sets them. The next `_get_batch_samples` loads them, so that the sampler repeats that
+        epoch's shuffle, and resets this attribute to None.
+        """
+        self._checkpoint_states: dict[str, Any] = {}
+        """The contents of the checkpoint's `STATES_FILE`, or {} if there is no checkpoint or no such file.
+
+        The keys "python", "numpy" and "cpu" have the generators' states at the time of saving. If a
+        `TrainerOrder` has written the file, the key `_EPOCH_START` has those from the start of that epoch.
+        """
         if checkpoint is not None and Path(checkpoint, STATES_FILE).exists():
             with safe_globals():  # NumPy's state is an array, which `weights_only` would otherwise refuse.
-                self._stored = torch.load(Path(checkpoint, STATES_FILE), weights_only=True)
+                self._checkpoint_states = torch.load(Path(checkpoint, STATES_FILE), weights_only=True)
 
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Returns a context in which the trainer follows this order."""
+        # `serving` wraps the trainer's methods of the given names. "data order" decides the place of these
+        # wrappers among pushreduce's other ones.
         stages = stages_of(self._trainer)
         with (
             stages.at_resumption("data order", self._resume),
@@ -150,7 +167,7 @@ class TrainerOrder:
         # Only an epoch that continues in its middle needs the states from its start. If the trainer skips no
         # batches, it loads the generators itself before the epoch begins.
         if position.num_steps and not self._trainer.args.ignore_data_skip:
-            self._resumed_epoch_start = self._stored.get(_EPOCH_START)
+            self._epoch_start_to_restore = self._checkpoint_states.get(_EPOCH_START)
         return position
 
     def _replay(self, num_epochs: int) -> None:
@@ -160,9 +177,12 @@ class TrainerOrder:
         pushreduce, unless the model or the collator has drawn from the generator that the sampler uses.
         """
         loader = self._loader
+        # Accelerate's ordinary loader is a `DataLoaderShard`, even for one process. A stream has no sampler
+        # whose draws could be repeated.
         if not isinstance(loader, DataLoaderShard) or isinstance(loader.dataset, IterableDataset):
             return
-        # The number of evaluations in each epoch, where the first epoch has the number 1.
+        # The number of evaluations in each epoch, where the first epoch has the number 1. Each evaluation has
+        # logged one entry with a key such as "eval_runtime", and with a fractional epoch such as 0.5.
         evaluations_by_epoch = Counter(
             math.ceil(entry.get("epoch", 0))
             for entry in self._trainer.state.log_history
@@ -171,7 +191,7 @@ class TrainerOrder:
         # Each iteration over a loader, in training or in an evaluation, begins by drawing the seed of its workers.
         seed = torch.empty((), dtype=torch.int64, device="cpu")
         for epoch in range(num_epochs):
-            if epoch == 0 or not loader.persistent_workers:
+            if epoch == 0 or not loader.persistent_workers:  # Persistent workers are seeded only once.
                 seed.random_(generator=loader.generator)
             loader.set_epoch(epoch)
             deque(loader.batch_sampler or loader.sampler, maxlen=0)  # Draws all indices, and discards them.
@@ -182,16 +202,17 @@ class TrainerOrder:
         self, original: Callable[..., Any], iterator: Iterator[Any], *arguments: Any
     ) -> Any:
         """Draws the micro-batches of one step with the shared generators. It is collective at the start of an epoch."""
-        if self._resumed_epoch_start is not None:
-            _set_states(self._resumed_epoch_start)
-            self._resumed_epoch_start = None
+        if self._epoch_start_to_restore is not None:
+            _set_states(self._epoch_start_to_restore)
+            self._epoch_start_to_restore = None
         if self._generators is None or iterator is not self._epoch_iterator:
             self._epoch_iterator = iterator
-            self._generators = SharedGenerators(self._share)
+            self._generators = SharedGenerators(self._broadcast)
         # A single process needs the shared generators only after resuming. In the middle of an epoch, the trainer
         # draws one step's micro-batches, and only then loads the checkpoint's states into the global generators.
         # Those states are from before that draw, so the next step's data would reuse the same random numbers.
-        if self._share is None and not self._stored:
+        is_single_process = self._broadcast is None
+        if is_single_process and not self._checkpoint_states:
             return original(iterator, *arguments)
         with self._generators.in_use():
             return original(iterator, *arguments)
@@ -205,7 +226,7 @@ class TrainerOrder:
         """Saves the generators as usual, and writes a `STATES_FILE` that also has their states at the epoch's start."""
         original(folder)
         args = self._trainer.args
-        if not args.should_save or self._generators is None:
+        if not args.should_save or self._generators is None:  # Only the main process has `should_save`.
             return
         own_file = STATES_FILE if args.world_size == 1 else f"rng_state_{args.process_index}.pth"
         with safe_globals():  # NumPy's state is an array, which `weights_only` would otherwise refuse.
@@ -218,8 +239,8 @@ class TrainerOrder:
     def _load_rng_state(self, original: Callable[[str], None], checkpoint: str) -> None:
         """Loads the generators as usual, and then gives every rank the states in `STATES_FILE` if that exists."""
         original(checkpoint)
-        if self._stored:
-            _set_states(self._stored)
+        if self._checkpoint_states:
+            _set_states(self._checkpoint_states)
 
 
 def has_sharded_order(checkpoint: str | None) -> bool:
@@ -228,17 +249,24 @@ def has_sharded_order(checkpoint: str | None) -> bool:
         return False
     # Several ranks write only numbered files, unless a `TrainerOrder` adds `STATES_FILE`.
     names = {each.name for each in Path(checkpoint).glob("rng_state*.pth")}
-    return bool(broadcast_from_rank_0(names and STATES_FILE not in names))
+    has_only_numbered_files = names and STATES_FILE not in names
+    # Rank 0 decides for all, because the copies of the folder on other hosts may hold other files.
+    return bool(broadcast_from_rank_0(has_only_numbered_files))
 
 
 class ShardedOrder:
     """A sampler with the samples of all ranks of a sharded loader, in the order that release 0.4.0 gave them.
 
     It lets a run continue from a checkpoint for which `has_sharded_order` is true.
+
+    Args:
+        loader: The loader that Accelerate has prepared for several ranks, which yields this rank's shard.
+        seed: The trainer's seed.
     """
 
     def __init__(self, loader: Any, seed: int) -> None:
         self._loader = loader
+        # Accelerate's batch sampler selects one rank's batches from the original batch sampler inside it.
         self._sampler = loader.batch_sampler.batch_sampler.sampler
         self._seed = seed
 
@@ -246,9 +274,14 @@ class ShardedOrder:
         self._loader.set_epoch(epoch)
 
     def __len__(self) -> int:
+        """Returns the number of samples in an epoch, without those that `drop_last` leaves out."""
+        # The product counts the samples of all ranks, and is too large if Accelerate pads the last batches.
         return min(len(self._sampler), len(self._loader) * int(self._loader.total_batch_size))
 
     def __iter__(self) -> Iterator[int]:
+        """Returns the indices of the samples of the current epoch."""
+        epoch = self._loader.iteration
+        # Some samplers shuffle with the global generator, whose state may differ between the ranks.
         with torch.random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(self._seed + self._loader.iteration)
+            torch.default_generator.manual_seed(self._seed + epoch)
             return iter(list(self._sampler)[: len(self)])
