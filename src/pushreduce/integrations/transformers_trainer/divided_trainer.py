@@ -7,6 +7,9 @@ that are assigned to this rank.
 For example, 2 ranks with `gradient_accumulation_steps=4` both draw the same 8 micro-batches for a step. If one rank is
 three times as fast as the other, it computes 6 of them, and the other computes 2. A *pass* is the forward and backward
 pass of one micro-batch, and a rank's *part* is the micro-batches that it computes.
+
+A *difference* is a respect in which the job does not train as one process would. `note_difference` tells the
+user of each one once.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ from pushreduce.integrations.transformers_trainer.stages import (
 _KNOWN_MODULES = (Trainer.__module__, "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer")
 """The modules whose trainers compute each micro-batch by itself, and gather nothing but metrics."""
 _LOADER_METHODS = ("get_train_dataloader", "_get_dataloader")
+"""The methods with which a trainer builds its training loader."""
 
 
 def replaced_method_clause(trainer: Trainer, *names: str) -> str:
@@ -115,10 +119,14 @@ class DividedTrainer:
     3. Shards. Each rank draws and computes its own micro-batches, as under DDP, and `_whole_loader` is None.
 
     A method that takes `original` wraps a method of the trainer, which it receives in that argument.
+    The names "division" and "logs" decide the place of such a wrapper among pushreduce's other ones.
+
+    Args:
+        checkpoint: The folder from which the trainer resumes, or None.
     """
 
     def __init__(self, trainer: Trainer, checkpoint: str | None) -> None:
-        check_attributes(trainer)
+        check_attributes(trainer)  # Raises UsageError if this release of Transformers lacks what is wrapped.
         self._trainer = trainer
         self._stages = stages_of(trainer)
         self._checkpoint = checkpoint
@@ -129,6 +137,7 @@ class DividedTrainer:
         self._job_accumulation = self._given_accumulation * self._num_ranks
         """The accumulation steps of all ranks together."""
         self._has_known_loss = not replaced_method_clause(trainer, "compute_loss")
+        """Whether `compute_loss` comes from `_KNOWN_MODULES`, and so gathers nothing but metrics."""
         self._own_loader_clause = replaced_method_clause(trainer, *_LOADER_METHODS)
         """The clause that says that the trainer builds its loader in its own way, or "" if it does not."""
         # A trainer with its own loader and its own `_prepare_inputs` may keep a buffer of batches for each rank, as
@@ -136,21 +145,23 @@ class DividedTrainer:
         self._generates_batches = bool(
             self._own_loader_clause and replaced_method_clause(trainer, "_prepare_inputs")
         )
+        """Whether the trainer is taken for one that generates its batches, such as TRL's `GRPOTrainer`."""
         self._reason_for_equal_parts = replaced_method_clause(trainer, "training_step", "_prepare_inputs")
         """The clause that tells the user why all ranks must compute equally many micro-batches, or ""."""
-        self._has_loaded = False
+        self._has_made_loader = False
         """Whether the loop has asked for its training loader."""
         self._whole_loader: Any = None
         """The loader of one process, or None if each rank has to load its own micro-batches."""
         self._short_inputs: Any = None
         """The epoch's last inputs, once they are drawn, if they may have fewer samples than the others."""
-        self._exhausted: Iterator[Any] | None = None
+        self._exhausted_iterator: Iterator[Any] | None = None
         """The iterator of the latest epoch that has run out of micro-batches."""
         self._collected: list[MicroBatch] = []
         """The micro-batches that `training_step` has received since the last update."""
         self._has_mean_gradient = True
         """Whether the trainer's clipping has seen the gradient of the whole last step."""
         self._effects = SideEffects([trainer], merged_attributes(trainer))
+        """Seeds each pass, and tells the user what the passes change besides gradients, such as buffers."""
         self._changes = ExitStack()
         """The contexts of all changes to the trainer, which are undone when its loop ends."""
 
@@ -181,15 +192,19 @@ class DividedTrainer:
 
     @cached_property
     def _logs(self) -> PassLogs:
+        """The values that this rank's passes have logged, which are kept until the ranks merge them.
+
+        It is created at its first use, because `_source` exists only once the loop has made its optimizer.
+        """
         return PassLogs(self._trainer, self._source)
 
     # -- drawing the micro-batches of one process ------------------------------------------------------------------
 
     def _get_train_dataloader(self, original: Callable[[], Any]) -> Any:
         """Returns the training loader. The first call, which is the loop's, decides how the ranks load the data."""
-        if self._has_loaded:  # The caller is a callback, and not the loop.
+        if self._has_made_loader:  # The caller is a callback, and not the loop.
             return original()
-        self._has_loaded = True
+        self._has_made_loader = True
         if self._num_ranks == 1:
             # One rank needs the order too: it may resume the job of several ranks, or they may resume its job.
             return self._in_order(original())
@@ -197,10 +212,14 @@ class DividedTrainer:
 
     def _divided_loader(self, original: Callable[[], Any]) -> Any:
         """Returns the loader of all micro-batches if possible, and otherwise this rank's shard. It is collective."""
+        # If each rank had a fixed shard in the checkpoint's run, the data must continue in that run's order,
+        # which a `ShardedOrder` reproduces.
         was_sharded = has_sharded_order(self._checkpoint)
         if reason := self._reason_for_shards(was_sharded):
             return self._as_shard(original(), reason)
         earlier_order = ShardedOrder(original(), self._trainer.args.seed) if was_sharded else None
+        # All ranks build the loader of one process, with rank 0's random states. The trainer's call of
+        # `accelerator.prepare()` reaches `_prepare_whole_loader`, which sets `_whole_loader`.
         with (
             SharedGenerators(broadcast_from_rank_0).in_use(),
             overriding(self._trainer.args, gradient_accumulation_steps=self._job_accumulation),
@@ -216,7 +235,11 @@ class DividedTrainer:
         return loader
 
     def _reason_for_shards(self, was_sharded: bool) -> str:
-        """Returns why each rank has to load its own micro-batches, or ""."""
+        """Returns why each rank has to load its own micro-batches, or "".
+
+        Args:
+            was_sharded: Whether the trainer resumes a run in which each rank had a fixed shard of the data.
+        """
         trainer = self._trainer
         if self._generates_batches:
             return self._own_loader_clause
@@ -225,6 +248,7 @@ class DividedTrainer:
             return f"train_sampling_strategy is {strategy!r}"
         if trainer.accelerator.split_batches:
             return "the accelerator has split_batches"
+        # The order of such a run is reproduced only for the trainer's ordinary loader and step.
         if was_sharded and (
             self._own_loader_clause
             or self._reason_for_equal_parts
@@ -253,13 +277,16 @@ class DividedTrainer:
 
     def _in_order(self, loader: Any) -> Any:
         """Makes the trainer draw from the loader in the order of one process. Returns the loader unchanged."""
-        share = broadcast_from_rank_0 if self._num_ranks > 1 else None
-        self.order = TrainerOrder(self._trainer, loader, self._checkpoint, share)
+        broadcast = broadcast_from_rank_0 if self._num_ranks > 1 else None
+        self.order = TrainerOrder(self._trainer, loader, self._checkpoint, broadcast)
         self._changes.enter_context(self.order.installed())
         return loader
 
     def _prepare_whole_loader(self, loader: Any, *_: object, **__: object) -> Any:
-        """Prepares a loader as Accelerate does for one process, but leaves its micro-batches on the CPU."""
+        """Prepares a loader as Accelerate does for one process, and keeps it as `_whole_loader`.
+
+        Its micro-batches stay on the CPU. `_run_pass` moves only those that this rank computes.
+        """
         # The trainer seeds a loader's workers by rank, but all ranks must draw the same data.
         if getattr(loader.worker_init_fn, "func", None) is seed_worker:
             loader.worker_init_fn = partial(loader.worker_init_fn, rank=0)
@@ -315,14 +342,15 @@ class DividedTrainer:
         self, original: Callable[..., Any], iterator: Iterator[Any], num_wanted: int, device: torch.device
     ) -> Any:
         """Returns all micro-batches of the next step, and the trainer's count of their labels."""
-        if iterator is self._exhausted:  # How often the trainer still asks depends on its version.
+        # Depending on its version, the trainer may ask for further steps after the epoch's last micro-batch.
+        if iterator is self._exhausted_iterator:
             return [], None
         if self._dispatches:
             drawn, ends_epoch, may_end_short = self._draw_on_rank_0(iterator, num_wanted)
         else:
             drawn, ends_epoch, may_end_short = self._draw(iterator, num_wanted)
         if ends_epoch:
-            self._exhausted = iterator
+            self._exhausted_iterator = iterator
         self._short_inputs = drawn[-1] if drawn and may_end_short else None
         # Every rank has the whole step, so its count of labels must not be added up over the ranks.
         with overriding(self._trainer.args, average_tokens_across_devices=False):
@@ -335,7 +363,9 @@ class DividedTrainer:
         """
         local_draw = self._draw(iterator, num_wanted) if self._rank == 0 else None
         drawn: tuple[list[Any], bool, bool]
-        if self._source.ranks.unpickles:  # Other backends send only plain data.
+        # A backend that trusts its ranks sends any object that can be pickled. The others send only plain
+        # data, into which `objects.encode` converts the inputs without pickle.
+        if self._source.ranks.unpickles:
             drawn = broadcast_from_rank_0(local_draw)
             return drawn
         try:
@@ -371,13 +401,15 @@ class DividedTrainer:
         It returns 0 until then. The last call returns a loss whose mean over the ranks is the loss of the step.
         """
         trainer = self._trainer
-        # With shards, a micro-batch is entered once per rank, in place of those that the other ranks have drawn.
+        # `_collected` lists the micro-batches of all ranks. With shards, this rank has only its own, so it
+        # enters each once per rank. The ranks take turns in that list, so it computes one of those entries.
         num_entries = self._num_ranks if self._whole_loader is None else 1
         num_accumulated = trainer.current_gradient_accumulation_steps * num_entries
         is_short = inputs is self._short_inputs
         for number in range(len(self._collected), len(self._collected) + num_entries):
             self._collected.append(MicroBatch(number, inputs, num_items_in_batch, num_accumulated, is_short))
-        if not trainer.accelerator.sync_gradients:
+        is_last_of_step = trainer.accelerator.sync_gradients
+        if not is_last_of_step:
             return torch.zeros((), device=trainer.args.device)
         for each in (model, trainer.optimizer):  # A rank without a part would stay in an evaluation's mode.
             if hasattr(each, "train"):
@@ -386,13 +418,14 @@ class DividedTrainer:
             # A scaler gets its scale at the first pass, but a rank without any needs it too.
             scaler.scale(torch.zeros((), device=trainer.args.device))
             self._source.note_loss_scaling()
-        self._source.expect_steps(trainer.state.max_steps)
+        self._source.expect_steps(trainer.state.max_steps)  # This informs the choice of `algorithm="auto"`.
         self._logs.begin_step()
         # A trainer that generates its batches knows of the other ranks, and keeps its own values on purpose.
         with nullcontext() if self._generates_batches else self._effects.watching(self._source):
             losses = self._compute(partial(original, model))
-        early = self._source.worker.early_average
-        self._has_mean_gradient = early is not None and early.is_averaged
+        # Only all-reduce SGD has an `early_average`. It may put the ranks' mean into `.grad` before `step()`.
+        early_average = self._source.worker.early_average
+        self._has_mean_gradient = early_average is not None and early_average.is_averaged
         trainer.accelerator.sync_gradients = True  # `_run_pass` may have cleared it.
         self._collected = []
         return self._loss_of_step(losses)
@@ -407,7 +440,10 @@ class DividedTrainer:
         losses = []
 
         def run(index: int) -> None:
+            """Runs the pass of one micro-batch, and adds its gradient, loss and logs to this rank's."""
             micro_batch = micro_batches[index]
+            # A `Piece` is some rows of a micro-batch, here all. Its `inputs()` are in new containers, which
+            # the pass may change.
             piece = Piece.uncut(micro_batch.number, micro_batch.inputs)
             # A script's own step reads `sync_gradients` to recognise the rank's last pass. With equal parts, the ranks
             # take turns, so each computes one of the last `_num_ranks` micro-batches.
@@ -417,16 +453,17 @@ class DividedTrainer:
                     training_step, micro_batch, piece.inputs(), index, is_last=is_last
                 )
             is_copy = micro_batch.weight != 1
-            if not is_copy or self._rank == 0:
+            if not is_copy or self._rank == 0:  # Every rank computes a copy, but it must be logged once.
                 self._logs.add(piece, values)
             losses.append(micro_batch.weight * loss)
 
+        # This calls `run` for each micro-batch in this rank's part, and scales the gradient by the factor.
         source.accumulate(len(micro_batches), run, self._factor)
         if self._whole_loader is None:
             source.note_difference("each rank draws its own micro-batches, as under DDP")
         elif self._reason_for_equal_parts:
             source.note_difference(f"{self._reason_for_equal_parts}, which sees only one rank's passes")
-        elif source.communicates:
+        elif source.communicates:  # A pass has made a collective call.
             source.note_difference("the loss gathers values from several micro-batches, as under DDP")
         return losses
 
@@ -443,16 +480,20 @@ class DividedTrainer:
         args = self._trainer.args
         if not losses:
             return torch.zeros((), device=args.device)
+        # If every rank computes all micro-batches, each rank's sum is the loss of the step already.
         factor = 1 if self._source.is_repeated_everywhere else self._factor
         stacked = torch.stack(losses) * factor
         if not args.logging_nan_inf_filter:
             return stacked.sum()
-        # The mean over a micro-batch without labels is NaN, for which the trainer would discard the others' losses.
+        # The mean over a micro-batch without labels is NaN, and the trainer's filter would then discard the
+        # whole sum. NaNs are therefore left out, unless there is no other loss.
         return torch.where(stacked.isnan().all(), stacked.sum(), stacked.nansum())
 
     def _micro_batches_of_step(self) -> list[MicroBatch]:
         """Returns the collected micro-batches, arranged for equal parts if their passes may make collective calls."""
         source = self._source
+        # `source.communicates` says whether the passes make collective calls, and is None while unknown.
+        # Setting it makes the parts equal for the rest of the job.
         if self._reason_for_equal_parts and not source.communicates:
             source.communicates = True
             if self._rank == 0:
@@ -480,12 +521,16 @@ class DividedTrainer:
         Args:
             seed: A number that no other pass of this step has, for seeding its random generators.
             is_last: Whether the trainer is told that this is the last pass before the update.
+
+        Returns:
+            The loss, and the logged values by key. `holding_back` keeps those from the trainer's log, so that
+            the ranks can merge them first.
         """
         trainer = self._trainer
         accelerator = trainer.accelerator
         inputs = send_to_device(inputs, trainer.args.device, accelerator.non_blocking)
         accelerator.sync_gradients = is_last
-        if self._generates_batches:
+        if self._generates_batches:  # Such a trainer knows of the other ranks, so its step runs as it is.
             return training_step(inputs, micro_batch.num_items), {}
         with (
             self._as_in_one_process(micro_batch),
@@ -502,12 +547,13 @@ class DividedTrainer:
     def _as_in_one_process(self, micro_batch: MicroBatch) -> Iterator[None]:
         """Gives a pass the loss that it has in one process, however the trainer and the model scale it."""
         trainer = self._trainer
-        gathers = ("gather", "gather_for_metrics") if self._has_local_metrics else ()
+        # The ranks may run unequally many passes, so these collective calls could wait for ever.
+        disabled_gathers = ("gather", "gather_for_metrics") if self._has_local_metrics else ()
         with (
             overriding(trainer, current_gradient_accumulation_steps=micro_batch.num_accumulated),
             overriding(trainer.args, gradient_accumulation_steps=self._job_accumulation),
             overriding(trainer.args, average_tokens_across_devices=False),
-            overriding(trainer.accelerator, **dict.fromkeys(gathers, _without_gathering)),
+            overriding(trainer.accelerator, **dict.fromkeys(disabled_gathers, _without_gathering)),
         ):
             yield
 
@@ -538,4 +584,5 @@ class DividedTrainer:
         `unlogged` is this rank's sum of losses since the last log, which the trainer then adds to `train_loss`.
         """
         self._logs.merge()
-        unlogged.fill_(fmean(self._source.worker.coordinator.meet("the end of train()", float(unlogged))))
+        unlogged_by_rank = self._source.worker.coordinator.meet("the end of train()", float(unlogged))
+        unlogged.fill_(fmean(unlogged_by_rank))

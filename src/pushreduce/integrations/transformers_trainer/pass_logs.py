@@ -44,7 +44,10 @@ _AS_TENSORS = " (tensors)"
 
 
 def metrics_in(trainer: Any, mode: str) -> defaultdict[str, list[Any]] | None:
-    """Returns the lists in which a trainer of TRL collects its metrics between two logs, if it has those."""
+    """Returns the lists in which a trainer of TRL collects its metrics between two logs, or None.
+
+    The lists are keyed by the metric's name. `mode` is "train" or "eval".
+    """
     name = _name_of_table(trainer)
     lists: defaultdict[str, list[Any]] | None = getattr(trainer, name)[mode] if name else None
     return lists
@@ -62,6 +65,7 @@ def _name_of_table(trainer: Any) -> str:
     """
     for name in _TABLES:
         table = getattr(trainer, name, None)
+        # A `defaultdict` may have no "train" yet. A sample entry shows its structure without adding a key.
         if isinstance(table, defaultdict) and table.default_factory:
             table = {"train": table.default_factory()}
         if isinstance(table, dict) and isinstance(table.get("train"), defaultdict):
@@ -79,28 +83,29 @@ def holding_back(
         log_unmergeable: The function that gets what the script has logged besides numbers and text, such as images.
     """
     values: dict[str, Any] = {}
-    calls: list[Mapping[str, Any]] = []
+    log_calls: list[Mapping[str, Any]] = []
     lists = metrics_in(trainer, "train")
-    earlier = dict(lists or {})
+    earlier_lists = dict(lists or {})
     with ExitStack() as stack:
         # This intercepts `trainer.log`. The first argument would continue the call, so ignoring it holds the log back.
         stack.enter_context(
-            stages_of(trainer).serving("logs", log=lambda _, logs, *__, **___: calls.append(logs))
+            stages_of(trainer).serving("logs", log=lambda _, logs, *__, **___: log_calls.append(logs))
         )
+        # The counter and the table start empty, so that afterwards they hold only what this pass has added.
         if hasattr(trainer, _TOTAL_TOKENS):
             stack.enter_context(overriding(trainer, **{_TOTAL_TOKENS: 0}))
         if lists is not None:
             lists.clear()
             # The callbacks run in reverse: they remove the pass's entries, and then restore the earlier ones.
-            stack.callback(lists.update, earlier)
+            stack.callback(lists.update, earlier_lists)
             stack.callback(lists.clear)
         yield values
         for name, entries in (lists or {}).items():
-            if entries and name != NUM_TOKENS:
+            if entries and name != NUM_TOKENS:  # The number of tokens is taken from the counter instead.
                 values.update(_as_one_value(name, entries))
         if num_tokens := getattr(trainer, _TOTAL_TOKENS, 0):
             values[NUM_TOKENS] = num_tokens
-    for number, logs in enumerate(calls, 1):
+    for number, logs in enumerate(log_calls, 1):
         for name, each in logs.items():
             if _can_be_merged(each):
                 suffix = _AS_INTEGER if isinstance(each, int) else ""
@@ -111,12 +116,16 @@ def holding_back(
 
 def _can_be_merged(value: Any) -> bool:
     """Returns whether a logged value is numeric, text or None, which are the kinds that the ranks can merge."""
+    # `as_logged` turns numbers and numeric arrays into tensors, and returns other values as they are.
     return value is None or isinstance(as_logged(value), torch.Tensor | str)
 
 
 def _as_one_value(name: str, entries: list[Any]) -> dict[str, Any]:
-    """Returns `{key: entries}` for what a pass has appended to one list of metrics. Scalars become one tensor."""
-    values = [as_logged(each) for each in entries]
+    """Returns `{key: entries}` for what a pass has appended to one list of metrics.
+
+    If all entries are scalars, they become one tensor, and the key says whether they were tensors before.
+    """
+    values = [as_logged(each) for each in entries]  # Numbers and tensors become float64 tensors on the CPU.
     if not all(isinstance(each, torch.Tensor) and each.dim() == 0 for each in values):
         return {name: entries}
     key = name + _AS_TENSORS if isinstance(entries[0], torch.Tensor) else name
@@ -127,6 +136,9 @@ class PassLogs:
     """Keeps the values that this rank's passes have logged until the ranks merge them, during one `train()`.
 
     In each step, every rank calls `begin_step`, then `add` for each of its passes, and then `merge_if_due`.
+
+    Args:
+        source: The object that divides the micro-batches. It connects the ranks, and prints notices.
     """
 
     def __init__(self, trainer: Any, source: DividedMicroBatches) -> None:
@@ -147,13 +159,14 @@ class PassLogs:
         self._epoch_by_step[state.global_step] = state.epoch
 
     def add(self, piece: Piece, values: Mapping[str, Any]) -> None:
-        """Notes the result of `holding_back` for one of this rank's passes."""
+        """Notes the result of `holding_back` for one of this rank's passes, which has computed `piece`."""
         self._values.add(self._trainer.state.global_step, piece, values)
 
     def log_own(self, logs: dict[str, Any]) -> None:
-        """Logs values of this rank's pass that cannot be merged."""
+        """Logs values of this rank's pass that cannot be merged, and tells the user that they are partial."""
+        first_name = next(iter(logs))
         self._source.say_once(
-            f"the logged {next(iter(logs))!r} covers only one rank's passes, because it is no number"
+            f"the logged {first_name!r} covers only one rank's passes, because it is no number"
         )
         self._log_in_step(self._trainer.state.global_step, logs)
 
@@ -165,7 +178,8 @@ class PassLogs:
 
     def merge(self) -> None:
         """Repeats on this rank what the passes of all ranks have logged. It is collective."""
-        if self._epoch_by_step:
+        has_unmerged_steps = bool(self._epoch_by_step)  # All ranks agree, because all call `begin_step`.
+        if has_unmerged_steps:
             self._repeat_all(self._values.merge())
 
     def merge_for_log(self, own: Any) -> list[Any]:
@@ -178,8 +192,12 @@ class PassLogs:
         return gathered
 
     def _repeat_all(self, merged: Mapping[MicroBatchId, dict[str, Any]]) -> None:
-        """Repeats what each micro-batch has logged, and adds its tokens to the trainer's total."""
-        if self._epoch_by_step:
+        """Repeats what each micro-batch has logged, and adds its tokens to the trainer's total.
+
+        Args:
+            merged: The values of all ranks' micro-batches, in the order in which one machine computes them.
+        """
+        if self._epoch_by_step:  # A merge without any step does not show whether the script calls `log`.
             self._merges_every_step = False  # `_repeat` sets it again if a pass has called `log`.
         total_tokens = getattr(self._trainer, _TOTAL_TOKENS, 0)
         for origin, values in merged.items():
@@ -197,20 +215,25 @@ class PassLogs:
             lists[NUM_TOKENS] = [total]
 
     def _repeat(self, step: int, values: Mapping[str, Any]) -> None:
-        """Appends the metrics of one micro-batch, and makes its calls of `log`."""
+        """Appends the metrics of one micro-batch, and makes its calls of `log`.
+
+        The keys of `values` have the forms that the module's docstring lists.
+        """
         lists = metrics_in(self._trainer, "train")
-        calls: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+        logs_by_call_number: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         for key, value in values.items():
-            name, separator, call = key.partition(_LOG_CALL_SEPARATOR)
+            name, separator, call_and_suffix = key.partition(_LOG_CALL_SEPARATOR)
             plain = value.tolist() if isinstance(value, torch.Tensor) else value
             if separator:  # The value comes from a call of `log`, and not from the table.
-                is_count = call.endswith(_AS_INTEGER) and float(value).is_integer()
-                calls[call.removesuffix(_AS_INTEGER)][name] = int(value) if is_count else plain
+                # Merging the pieces of a micro-batch may have turned an integer into a fraction.
+                is_integer = call_and_suffix.endswith(_AS_INTEGER) and float(value).is_integer()
+                call_number = call_and_suffix.removesuffix(_AS_INTEGER)
+                logs_by_call_number[call_number][name] = int(value) if is_integer else plain
             elif lists is not None and name.endswith(_AS_TENSORS):
                 lists[name.removesuffix(_AS_TENSORS)] += value.float().unbind()
             elif lists is not None:
                 lists[name] += plain
-        for logs in calls.values():
+        for logs in logs_by_call_number.values():
             self._merges_every_step = True
             self._log_in_step(step, logs)
 

@@ -5,6 +5,10 @@ where `proceed` calls the next client, and at last the trainer's own method. For
 "consensus" and "own data". A call enters the handler of "consensus", which proceeds to the handler of "own data", which
 proceeds to `Trainer.evaluate`. A client that has added no handler is skipped.
 
+`TRAINER_METHODS` maps the *path* of each method from the trainer, such as "accelerator.no_sync", to its
+clients from the outermost to the innermost. `TRAINER_VALUES` lists the paths of the other attributes that
+pushreduce changes for a while.
+
 Recent releases of Transformers have a method for each stage of the loop. Up to the first releases of version 5, the
 loop is a single method, and only the calls that it makes show where it is.
 """
@@ -61,8 +65,9 @@ def stages_of(trainer: Any) -> TrainerStages:
 def check_attributes(trainer: Any) -> None:
     """Raises UsageError unless this release of Transformers has all that pushreduce replaces to divide a job."""
     for path in (*TRAINER_METHODS, *TRAINER_VALUES):
-        if _has_stage_methods(trainer) or path not in _STAGE_METHODS:
-            _owner_of(trainer, path)
+        is_expected = _has_stage_methods(trainer) or path not in _STAGE_METHODS
+        if is_expected:
+            _owner_of(trainer, path)  # Raises the error if the attribute is missing.
 
 
 def _owner_of(trainer: Any, path: str) -> Any:
@@ -83,7 +88,7 @@ def _has_stage_methods(trainer: Any) -> bool:
 
 
 class _WrappedMethod:
-    """The wrapper of one method, with the handlers that it calls."""
+    """The wrapper of one method, with the handlers that it calls. The constructor installs the wrapper."""
 
     def __init__(self, trainer: Any, path: str) -> None:
         self._owner = _owner_of(trainer, path)
@@ -96,6 +101,7 @@ class _WrappedMethod:
 
         @functools.wraps(self._original)
         def wrapper(*arguments: Any, **keywords: Any) -> Any:
+            # The chain is built from the inside out, and at each call, because handlers come and go.
             proceed = self._original
             for client in reversed(self._order):
                 if client in self.handlers:
@@ -112,7 +118,7 @@ class _WrappedMethod:
         if self._was_assigned:
             setattr(self._owner, self._name, self._original)
         else:
-            delattr(self._owner, self._name)
+            delattr(self._owner, self._name)  # The method of the class becomes visible again.
         return True
 
 
@@ -125,6 +131,7 @@ class TrainerStages:
         self._at_resumption: dict[TrainerClient, Callable[[DataPosition], DataPosition]] = {}
         self._after_last_epoch: dict[TrainerClient, Callable[[torch.Tensor], None]] = {}
         self._steps_per_epoch = 1
+        """The optimizer steps in an epoch, which `_note_steps_per_epoch` sets before `_resume` needs them."""
         self._has_epoch_ended = False
         """Whether `on_epoch_end` has run since the last call of `_maybe_log_save_evaluate`."""
 
@@ -147,6 +154,7 @@ class TrainerStages:
             for name in handlers:
                 method = self._methods[name]
                 del method.handlers[client]
+                # A wrapper that cannot be removed is kept, because the script's replacement may call it.
                 if not method.handlers and method.unwrap():
                     del self._methods[name]
 
@@ -217,6 +225,7 @@ class TrainerStages:
             _pretend_step(state, position.num_epochs * self._steps_per_epoch + position.num_steps)
 
     def _note_end_of_epoch(self, proceed: Handler, *arguments: Any) -> Any:
+        """Wraps `on_epoch_end`, so that `_notice_last_epoch` can tell an epoch's end from a step's."""
         self._has_epoch_ended = True
         return proceed(*arguments)
 
@@ -227,11 +236,11 @@ class TrainerStages:
         """
         proceed(*arguments, **keywords)
         trainer = self._trainer
-        loss, _grad_norm, _model, _trial, epoch, *_ = arguments
+        unlogged_loss, _grad_norm, _model, _trial, epoch, *_ = arguments
         is_last = trainer.control.should_training_stop or epoch == trainer.state.num_train_epochs - 1
         if self._has_epoch_ended and is_last:
             for client in sorted(self._after_last_epoch, key=_AFTER_LAST_EPOCH.index):
-                self._after_last_epoch[client](loss)
+                self._after_last_epoch[client](unlogged_loss)
         self._has_epoch_ended = False
 
 
@@ -244,7 +253,7 @@ def _pretend_step(state: Any, step: int) -> None:
     true_step = state.global_step
 
     def restore(*arguments: Any) -> None:
-        del state.init_training_references
+        del state.init_training_references  # The call below then reaches the method of the class.
         state.global_step = true_step
         state.init_training_references(*arguments)
 
@@ -260,7 +269,7 @@ def keeping_epoch_when_skipping(trainer: Any) -> AbstractContextManager[None]:
 
     def skip(original: Callable[..., Any], loader: Any, num_batches: int) -> Any:
         rest = original(loader, num_batches)
-        if hasattr(loader, "iteration"):
+        if hasattr(loader, "iteration"):  # This is Accelerate's name for a loader's epoch.
             rest.set_epoch(loader.iteration)
         return rest
 
@@ -274,12 +283,14 @@ def keeping_epoch_when_skipping(trainer: Any) -> AbstractContextManager[None]:
 @contextmanager
 def without_epochs(trainer: Any) -> Iterator[None]:
     """Lets a loop that has been told to stop before its first step go straight to its end."""
-    skipped = "_run_epoch" if _has_stage_methods(trainer) else "_maybe_log_save_evaluate"
+    # None of these handlers proceeds to its method. An older release has no method for an epoch, so it runs
+    # an empty epoch, at whose end it must not call callbacks, log, evaluate or save.
+    skipped_method = "_run_epoch" if _has_stage_methods(trainer) else "_maybe_log_save_evaluate"
     with (
         stages_of(trainer).serving(
             "finished job",
-            **{skipped: lambda *_, **__: None},
-            get_batch_samples=lambda *_: ([], None),
+            **{skipped_method: lambda *_, **__: None},
+            get_batch_samples=lambda *_: ([], None),  # There are no micro-batches and no count of labels.
             on_epoch_end=lambda *_: trainer.control,
         ),
         wrapping(transformers.trainer.logger, warning=_unless_about_empty_epoch),
@@ -300,6 +311,7 @@ def counting_tokens_once(trainer: Any, num_ranks: int) -> AbstractContextManager
     if _has_stage_methods(trainer):
 
         def track(proceed: Handler, inputs: Any) -> None:
+            """Counts the tokens of the inputs, with a `gather` that returns only this rank's count."""
             with overriding(trainer.accelerator, gather=torch.atleast_1d):
                 proceed(inputs)
 
@@ -309,9 +321,10 @@ def counting_tokens_once(trainer: Any, num_ranks: int) -> AbstractContextManager
     corrected_total = 0
 
     def at_event(proceed: Handler, event: str, *arguments: Any, **keywords: Any) -> Any:
+        """Divides the tokens added since the previous callback event by the number of ranks."""
         nonlocal corrected_total
         state = trainer.state
-        if event != "on_train_begin":
+        if event != "on_train_begin":  # The initial count is 0 or a checkpoint's, and needs no correction.
             num_added = state.num_input_tokens_seen - corrected_total
             state.num_input_tokens_seen = corrected_total + num_added // num_ranks
         corrected_total = state.num_input_tokens_seen
