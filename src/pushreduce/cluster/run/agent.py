@@ -3,6 +3,13 @@
 The hosts that train together are the members of a worker group, on which they agree in a rendezvous. A host's facts
 are the values that must be equal on all members, such as the seed. Its states are the training states that its script
 has saved in order to resume. If a partition splits the job, `quorum` decides which side may upload the model.
+
+A script *fails* if it has an error that another start would only repeat, such as an exception. It *crashes*
+if one of its processes is killed, so that another start may succeed. A member is *lost* if it stays out of
+reach.
+
+A host's `num_rounds` counts the rendezvous that it has completed, and so is 0 until it has trained. Its
+`name` changes with each start of the agent, its `identity` does not, and its `label` is what messages call it.
 """
 
 from __future__ import annotations
@@ -59,6 +66,7 @@ _SECONDS_TO_FIND_JOB = 12.0
 _SECONDS_TO_STOP_ALL = 6.0
 """The time that a user who stops the whole job is given to go from one terminal to the next."""
 _MAX_ERROR_LENGTH = 20_000
+"""The number of characters of an error's text that are sent to the other hosts."""
 _THIS_HOST = ""
 """The key under which an agent counts the crashes of its own script, beside the identities of other hosts."""
 _CANNOT_RESUME = (
@@ -70,9 +78,10 @@ Statuses = Mapping[str, HostStatus]
 
 
 class _ExitError(Exception):
-    """Ends this host's part in the job. `Agent.run` catches it, reports it, and returns its exit code.
+    """Ends this host's part in the job. `Agent.run` catches it, shows it, and returns its exit code.
 
     Args:
+        failed: The message for the user, and the exit code.
         ends_job: Whether the hosts that depend on this one end too.
         is_own: Whether the cause is on this host. Otherwise another host has reported it.
     """
@@ -92,7 +101,10 @@ class _Stop:
     """The reasons for which a worker group stops. The agent may learn of more while the ranks are saving."""
 
     reason: str = ""
-    """The first reason for a restart or for leaving, as the user was told."""
+    """The first reason for a restart or for leaving, as the user was told.
+
+    `Agent._train` interrupts the script in the same tick in which this is set.
+    """
     error: _ExitError | None = None
     """The first error of any member's script. It ends the job."""
     has_lost_rank: bool = False
@@ -104,8 +116,8 @@ class _Stop:
         return bool(self.reason) or self.error is not None
 
 
-def _refusal(cause: str, *, ends_job: bool = False) -> _ExitError:
-    """Returns the error with which this host refuses to go on. With `ends_job`, the other hosts end too."""
+def _exit_error(cause: str, *, ends_job: bool = False) -> _ExitError:
+    """Returns an error that ends this host and shows `cause`. With `ends_job`, the other hosts end too."""
     return _ExitError(Failed(f"error: {cause}", BAD_INPUT, is_printed=False), ends_job=ends_job)
 
 
@@ -121,7 +133,7 @@ class Agent:
     | loading, ready | `_rendezvous` | It waits for the script to load, and agrees with others on a worker group. |
     | training, stopping | `_train` | It watches the group, and interrupts the script if a host joins or is lost. |
     | finished | `_finish` | It stays while other members need it, and cleans up. |
-    | failed | `_report` | It shows the error, and stays until the others have heard of it. |
+    | failed | `_announce_end` | It shows the error, and stays until the others have heard of it. |
 
     After an interruption, the script starts again, and the host is back at loading. Every end other than a finished
     script is raised as an `_ExitError`.
@@ -153,13 +165,14 @@ class Agent:
         """The last status of every other host that has ever been reached, by the name of its agent."""
         self._seen_at: dict[str, float] = {}
         """The time at which each of those hosts was last present."""
-        self._failures: defaultdict[str, list[float]] = defaultdict(list)
+        self._loss_times: defaultdict[str, list[float]] = defaultdict(list)
         """The times at which each other host was lost, by its identity, and at which this host's script crashed."""
         self._partners: set[str] = set()
         """The identities of all hosts with which this one has trained."""
         self._missing_voters: list[quorum.Voter] = []
         """The absent hosts because of which the worker group must not upload."""
         self._last_line = ""
+        """The line that `_say` has shown last."""
         self._last_options_warning = ""
 
     def run(self) -> int:
@@ -169,14 +182,15 @@ class Agent:
             if signal.getsignal(signal_number) != signal.SIG_IGN:
                 signal.signal(signal_number, lambda received, _: self._signals.append(received))
         self._network.patience_seconds = outage.given_seconds() or _OUTAGE_SECONDS_IF_RESUMABLE
-        self._network.start({}, HostStatus, lambda: None)
+        # The network gets no values to compare, because the agents compare their facts in the rendezvous.
+        self._network.start(job={}, status_type=HostStatus, background=lambda: None)
         with closing(self._network), tempfile.TemporaryDirectory(prefix="pushreduce-") as socket_folder:
             try:
                 self._await_hosts()
                 while not self._run_script(os.path.join(socket_folder, "agent")):
                     self._leave_if_signalled()
             except _ExitError as error:
-                self._report(error)
+                self._announce_end(error)
                 return error.failed.exit_code
         return 0
 
@@ -205,8 +219,10 @@ class Agent:
                 self._seen[name] = status
                 self._seen_at[name] = time.monotonic()
             yield others
+            # `refusal` says why the network cannot keep this host in the job. A host that has failed
+            # is ending already, and keeps its own error.
             if network.refusal and self._own.phase != "failed":
-                raise _refusal(network.refusal)
+                raise _exit_error(network.refusal)
             network.news.wait(_POLL_SECONDS)
 
     def _say(self, line: str) -> None:
@@ -221,6 +237,7 @@ class Agent:
         """Waits until enough hosts can be reached, unless all are being started together.
 
         The script starts only afterwards, because it must know whether it reports, which depends on the other hosts.
+        It raises `_ExitError` after a signal, if another host has failed, or if the job seems to be over.
         """
         network = self._network
         began_at = time.monotonic()
@@ -255,7 +272,7 @@ class Agent:
     def _refuse_finished_job(self, others: Statuses) -> None:
         """Raises `_ExitError` if one host would resume a job that another has already finished."""
         if reason := rendezvous.finished_before([self._own, *others.values()]):
-            raise _refusal(reason, ends_job=True)
+            raise _exit_error(reason, ends_job=True)
 
     def _look_for_job_that_was_left(self, seconds: float) -> None:
         """Tells the user that this host is looking for the job that it left. `seconds` is the time spent so far.
@@ -266,7 +283,7 @@ class Agent:
         self._say("looking for the hosts that went on when this one left")
         if seconds > _SECONDS_TO_FIND_JOB:
             self._folder.remove_notes()
-            raise _refusal(
+            raise _exit_error(
                 "the job went on after this host had left, and no other host answers now. If the job has finished, "
                 "take the model from one of them. Only if they were stopped before its end, start all hosts again"
             )
@@ -276,7 +293,8 @@ class Agent:
         hosts = rendezvous.active([self._own, *others.values()])
         if len(hosts) >= self._options.min_hosts or rendezvous.has_begun(hosts):
             return False
-        if not self._terminal.starts_all_hosts:
+        if not self._terminal.starts_all_hosts:  # Otherwise the user has no hosts to start.
+            # `difference` says how a host that was turned away differs from this one, and what to do.
             self._say(
                 f"waiting for {self._options.min_hosts} hosts (--min-hosts), of which {len(hosts)} can be reached. "
                 + (self._network.difference or self._advice_for_waiting())
@@ -285,7 +303,8 @@ class Agent:
 
     def _advice_for_waiting(self) -> str:
         """Returns the sentences that tell the user what to do about the missing hosts."""
-        if not self._own.state_folder:
+        has_earlier_state = bool(self._own.state_folder)
+        if not has_earlier_state:
             return f"Run the same command on the others, and open {self._port_to_open()}"
         return (
             "This host has the state of an earlier start. If another has finished the job since, take the model from "
@@ -314,22 +333,27 @@ class Agent:
 
     def _will_report(self) -> bool:
         """Predicts whether this host will be first in its group. If that is wrong, the script has to start again."""
-        if self._terminal.is_joint_start and self._own.phase == "waiting":
+        is_first_start = self._own.phase == "waiting"
+        # If all hosts start together, this one has not waited for their statuses, so the user's list decides.
+        if self._terminal.is_joint_start and is_first_start:
             return self._own.position == 0
         others = rendezvous.active(self._network.statuses().values())
+        # The members of a group are sorted by `precedence`, smallest first.
         return all(self._own.precedence < each.precedence for each in others)
 
     def _rendezvous(self, script: Script) -> bool:
         """Waits until the script is ready and this host is in a worker group, gives out the ranks, and returns True.
 
         It returns False if the script must start again, because it has crashed or was told wrongly whether it reports.
+        It raises `_ExitError` after a signal, if a script has failed, or if this host cannot join the others.
         """
         for others in self._ticks(script):
             self._leave_if_signalled()
             has_begun = rendezvous.has_begun([self._own, *others.values()])
-            is_newcomer = has_begun and not self._own.num_rounds
+            # The problems of a host that joins late must not end the job of those that train already.
+            joins_late = has_begun and not self._own.num_rounds
             if failure := script.failure:
-                raise _ExitError(failure, ends_job=not is_newcomer)
+                raise _ExitError(failure, ends_job=not joins_late)
             if script.has_crashed:
                 self._count_crash()
                 break
@@ -340,8 +364,8 @@ class Agent:
                 continue
             if self._own.phase == "loading":
                 self._publish_ready(ready)
-            if not is_newcomer:
-                self._compare_with(others, has_begun=has_begun)
+            if not joins_late:
+                self._end_if_facts_differ(others, has_begun=has_begun)
             proposed = self._proposal(others)
             if proposed and self._is_first_in(proposed) != self._own.reports:
                 self._say("the script starts again, because another host reports now")
@@ -350,7 +374,8 @@ class Agent:
             if group := rendezvous.agreed_group(self._own, others):
                 self._enter_group(script, group)
                 return True
-            if not self._lacks_hosts(others) and not proposed and script.seconds_ready > _SECONDS_TO_EXPLAIN:
+            lacks_hosts = self._lacks_hosts(others)  # If so, it has told the user what this host waits for.
+            if not lacks_hosts and not proposed and script.seconds_ready > _SECONDS_TO_EXPLAIN:
                 self._say("this host is ready, and waits for the others")
         return False
 
@@ -358,7 +383,7 @@ class Agent:
         """Enters the phase "ready", with the facts that the hosts compare and the script's way of resuming."""
         resumption = ready.resumption
         if resumption == "none" and self._options.script_resumes:
-            resumption = "checkpoints"
+            resumption = "checkpoints"  # The user has said that the script loads its own checkpoints.
         self._publish(phase="ready", facts={**self._facts(), **ready.facts}, resumption=resumption)
 
     def _proposal(self, others: Statuses) -> WorkerGroup:
@@ -368,7 +393,7 @@ class Agent:
         """
         for each in others.values():
             is_newcomer = not each.num_rounds and each.phase == "ready"
-            if is_newcomer and (reason := rendezvous.unreliability(self._recent_failures(each.identity))):
+            if is_newcomer and (reason := rendezvous.unreliability(self._num_recent_losses(each.identity))):
                 self._refuse(each, reason)
                 return ()
         return rendezvous.proposal(self._own, others.values(), self._options.min_hosts)
@@ -393,13 +418,17 @@ class Agent:
             "--script-resumes": str(options.script_resumes),
         }
 
-    def _compare_with(self, others: Statuses, *, has_begun: bool) -> None:
-        """Ends the job if another ready host has different facts. A newcomer cannot end a job that has begun."""
+    def _end_if_facts_differ(self, others: Statuses, *, has_begun: bool) -> None:
+        """Raises an `_ExitError` that ends the job if another ready host has different facts.
+
+        Once the job has begun, a newcomer's facts are not compared here, so that it cannot end the job.
+        """
         for each in others.values():
             if each.phase == "ready" and (each.num_rounds or not has_begun):
+                # Both hosts sort the pair alike, and so show the same message.
                 pair = sorted([self._own, each], key=lambda status: status.precedence)
                 if found := rendezvous.difference(*pair):
-                    raise _refusal(found, ends_job=True)
+                    raise _exit_error(found, ends_job=True)
 
     def _end_with_failed_host(self, others: Statuses) -> None:
         """Raises the error of another host that has failed, unless that is a newcomer to a job that has begun."""
@@ -412,9 +441,9 @@ class Agent:
         """Raises `_ExitError` if another host has refused this one, or has finished before this one could join."""
         for each in others.values():
             if reason := each.refusals.get(self._own.member.attempt_id):
-                raise _refusal(f"this host is left out, because {reason}")
+                raise _exit_error(f"this host is left out, because {reason}")
             if each.phase == "finished" and not self._own.num_rounds:
-                raise _refusal(
+                raise _exit_error(
                     f"the job has ended without this host: take the model from {each.member.label}"
                 )
 
@@ -423,10 +452,13 @@ class Agent:
 
         Whether the group may upload is settled first, so that a ban is in place before the script goes on.
         """
+        # A host may have announced its leaving and gone between two ticks, so that `_seen` lacks that news.
         known = [self._network.last_status(name) or status for name, status in self._seen.items()]
         members = rendezvous.statuses_of(group, [self._own, *known])
         self._partners.update(each.identity for each in members)
-        self._folder.remove_notes()
+        self._folder.remove_notes()  # They say how an earlier start has ended.
+        # The electorate is the last group that could upload. If this group has too few of its hosts, those
+        # that are missing may be training elsewhere, and may upload from there.
         electorate, self._missing_voters = rendezvous.election(group, [self._own, *known])
         if self._missing_voters:
             script.upload_ban.impose()
@@ -446,6 +478,7 @@ class Agent:
             self._say(f"the job may also be going on at {self._absent_hosts()}, so this side will not upload")
 
     def _absent_hosts(self) -> str:
+        """Returns the hosts because of which this group must not upload, as a phrase such as "a and b"."""
         return listed([each.label for each in self._missing_voters], "and")
 
     def _assign_ranks(self, script: Script, group: WorkerGroup) -> None:
@@ -455,19 +488,19 @@ class Agent:
         """
         if self._own.resumption == "none":  # A lost host would end the job, so an outage gets more time.
             self._network.patience_seconds = outage.given_seconds() or outage.DEFAULT_SECONDS
-        labels = dict(zip((each.name for each in group), rendezvous.labels_of(group), strict=True))
+        labels_by_name = dict(zip((each.name for each in group), rendezvous.labels_of(group), strict=True))
         addresses = [
             RankAddress(each.name, each.attempt_id, index)
             for each in group
             for index in range(each.num_ranks)
         ]
-        script.switchboard.workers = addresses
+        script.switchboard.workers = addresses  # The switchboard routes the ranks' messages by this list.
         run_id = " ".join(each.attempt_id for each in group)
-        hosts = [labels[each.host] for each in addresses]
+        hosts_by_rank = [labels_by_name[each.host] for each in addresses]
         for rank, address in enumerate(addresses):
             if address.host == self._network.name:
-                script.assign(address.local_rank, RendezvousInfo(run_id, rank, hosts))
-        line = f"training on {listed(labels.values(), 'and')}"
+                script.assign(address.local_rank, RendezvousInfo(run_id, rank, hosts_by_rank))
+        line = f"training on {listed(labels_by_name.values(), 'and')}"
         if len(group) == 1:
             line += " alone"
         if len(addresses) > len(group):
@@ -489,6 +522,7 @@ class Agent:
             self._publish(is_leaving=bool(self._signals))
             self._update_stop(stop, script, others)
             if stop.is_due:
+                # A script that has finished its training normally runs on, but not if this host ends.
                 is_final = bool(self._signals) or stop.error is not None
                 script.interrupt(Interruption(stop.has_lost_rank, is_final))
                 if script.has_stopped or len(self._signals) > 1:
@@ -496,31 +530,47 @@ class Agent:
         if stop.error is not None:
             raise stop.error
         if self._own.resumption == "none" and not self._signals:
-            raise _refusal(f"{stop.reason}, and {_CANNOT_RESUME}", ends_job=True)
+            raise _exit_error(f"{stop.reason}, and {_CANNOT_RESUME}", ends_job=True)
         self._count_lost_members()
         if script.has_crashed and not self._signals:
             self._count_crash()
 
     def _update_stop(self, stop: _Stop, script: Script, others: Statuses) -> None:
-        """Adds any new error, lost rank or reason to `stop`, and tells the other hosts."""
+        """Records in `stop` why the group has to stop, as far as this tick shows.
+
+        It sets up to three fields, each of which keeps its first value:
+
+        - `error`, if the script has failed on any member. This host then enters the phase "failed".
+        - `has_lost_rank`, if a script has failed or crashed, or a member is lost or has left the group.
+        - `reason`, unless there is an error. This host then enters the phase "stopping", and tells the user.
+
+        `stop.error` is not raised here, so that the ranks can save first. The only error raised here is the
+        `_ExitError` of `_planned_stop`, if this group has to give way to another one after a partition.
+        """
         if stop.error is None:
-            # After an interruption, an exit code is no error.
-            own_failure = script.reported_failure if stop.reason else script.failure
+            is_interrupted = bool(stop.reason)
+            # `reported_failure` is an error that the script's messages show, and `failure` also covers its
+            # exit codes. The interruption itself may cause a non-zero code, which must not end the job.
+            own_failure = script.reported_failure if is_interrupted else script.failure
             stop.error = self._error_in_group(own_failure)
             if stop.error is not None:
                 self._publish_failure(stop.error.failed)
         line_about_loss = self._own_crash(script) or self._lost_member(others)
         if line_about_loss or stop.error is not None:
             stop.has_lost_rank = True
+        # The first cause has been announced already. A later error or loss still had to be recorded above,
+        # because it changes whether the job goes on, and whether the ranks can wait for each other.
         if stop.is_due:
             return
+        # The order only chooses the message, because `has_lost_rank` records a loss in any case. A user who
+        # has sent a signal thus gets the answer to it, even if a member is lost too.
         stop.reason = self._planned_stop(script, others) or line_about_loss
         if stop.reason:
             self._publish(phase="stopping")
             self._say(stop.reason)
 
     def _count_lost_members(self) -> None:
-        """Notes a failure for each member that has disappeared without announcing it, unless most members are gone."""
+        """Counts a loss against each member that has gone without saying goodbye, unless most are gone."""
         gone = list(filter(self._is_gone, self._own.group))
         # If most members are gone, it is probably this host's own link that has failed.
         if 2 * len(gone) > len(self._own.group):
@@ -528,7 +578,7 @@ class Agent:
         for member in gone:
             if member.name in self._seen and not self._network.has_departed(member.name):
                 status = self._seen[member.name]
-                self._failures[status.identity].append(time.monotonic())
+                self._loss_times[status.identity].append(time.monotonic())
 
     def _error_in_group(self, own_failure: Failed | None) -> _ExitError | None:
         """Returns the error for this host's failure, or else for another member's, or None if none has failed."""
@@ -538,7 +588,11 @@ class Agent:
         return next((_failure_of(each) for each in members if each.phase == "failed"), None)
 
     def _is_gone(self, member: GroupMember) -> bool:
-        """Returns whether a member is out of reach for good. After a closed connection, it gets time to reconnect."""
+        """Returns whether a member is out of reach for good.
+
+        That holds at once if it has departed, which means that it has said goodbye. Any other member that
+        does not answer gets `_SECONDS_TO_RECONNECT`.
+        """
         if member == self._own.member or member.name in self._network.statuses():
             return False
         seen_at = self._seen_at.get(member.name, 0.0)
@@ -562,7 +616,7 @@ class Agent:
             status = others.get(member.name)
             if status is None:  # It may still reconnect.
                 continue
-            has_restarted = status.member != member
+            has_restarted = status.member != member  # Each start of the script has its own attempt ID.
             # A member that is still ready may not have seen yet that the group is agreed.
             has_other_group = status.phase != "ready" and status.group != group
             if has_restarted or has_other_group:
@@ -581,12 +635,16 @@ class Agent:
         for member, label in zip(group, rendezvous.labels_of(group), strict=True):
             status = others.get(member.name)
             if status and status.phase == "stopping" and status.group == group:
+                # That member may be stopping because of a loss, which then tells the user more.
                 return self._lost_member(others) or f"{label} has stopped its script"
         if not self._is_first_in(group):  # Only the first host decides about newcomers.
             return ""
         for each in others.values():
+            # This holds if two groups have refused to merge, and the other one has the right to go on.
             if rendezvous.has_to_leave(self._own, each):
-                raise _refusal(f"this host is left out, because {each.refusals[self._own.member.attempt_id]}")
+                raise _exit_error(
+                    f"this host is left out, because {each.refusals[self._own.member.attempt_id]}"
+                )
             if rendezvous.wants_to_join(each, group) and self._admits(each, script):
                 return f"{each.member.label} is ready to join"
         return ""
@@ -595,23 +653,28 @@ class Agent:
         """Returns whether the group should restart to take in a newcomer. If not, it tells the newcomer why, once."""
         if newcomer.member.attempt_id in self._own.refusals:
             return False
-        num_failures = self._recent_failures(newcomer.identity)
+        num_losses = self._num_recent_losses(newcomer.identity)
+        # There is an obstacle if the newcomer has other facts or is often lost, if the script cannot hand
+        # over its state, or if the restart would cost more time than the newcomer saves.
         reason = rendezvous.obstacle(
-            self._own, newcomer, num_failures, script.seconds_left, script.start_up_seconds
+            self._own, newcomer, num_losses, script.seconds_left, script.start_up_seconds
         )
         if reason:
             self._refuse(newcomer, reason)
         return not reason
 
-    def _recent_failures(self, identity: str) -> int:
-        """Returns how often a host has failed in the last `_SECONDS_TO_FORGIVE`."""
-        return sum(time.monotonic() < each + _SECONDS_TO_FORGIVE for each in self._failures[identity])
+    def _num_recent_losses(self, identity: str) -> int:
+        """Returns how often a host has been lost in the last `_SECONDS_TO_FORGIVE`.
+
+        For `_THIS_HOST`, it returns how often this host's script has crashed in that time.
+        """
+        return sum(time.monotonic() < each + _SECONDS_TO_FORGIVE for each in self._loss_times[identity])
 
     def _count_crash(self) -> None:
         """Notes a crash of this host's script, and raises `_ExitError` if there have been too many recently."""
-        self._failures[_THIS_HOST].append(time.monotonic())
-        if self._recent_failures(_THIS_HOST) >= MAX_FAILURES:
-            raise _refusal(
+        self._loss_times[_THIS_HOST].append(time.monotonic())
+        if self._num_recent_losses(_THIS_HOST) >= MAX_FAILURES:
+            raise _exit_error(
                 f"the script has been killed or has crashed {MAX_FAILURES} times on this host, which leaves the job: "
                 "check whether it has run out of memory"
             )
@@ -656,6 +719,7 @@ class Agent:
 
         The agent stays because the others may still need its messages, or reach each other only through this host.
         """
+        # This is true if the script has tried to upload while the group was banned from that.
         lacks_upload = script.upload_ban.has_stopped_upload
         self._publish(phase="finished", lacks_upload=lacks_upload)
         group = self._own.group
@@ -664,6 +728,7 @@ class Agent:
         elif not self._own.reports:
             self._say(f"finished. Any uploads and online logs are left to {rendezvous.labels_of(group)[0]}")
         for others in self._ticks():
+            # A host is active until it has finished, failed or announced its leaving.
             if self._signals or all(each.group != group for each in rendezvous.active(others.values())):
                 break
         members = rendezvous.statuses_of(group, [self._own, *self._seen.values()])
@@ -672,7 +737,8 @@ class Agent:
         if not any(each.lacks_upload for each in members):
             self._folder.remove_states()
         # An absent host may still have a state, from which it must not resume the finished job unnoticed.
-        if len(group) < max(len(self._partners), len(self._network.listed)):
+        num_known_hosts = max(len(self._partners), len(self._network.listed))
+        if len(group) < num_known_hosts:
             self._folder.add_note(self._folder.finished_note)
 
     def _finished_apart(self, *, lacks_upload: bool) -> str:
@@ -687,10 +753,11 @@ class Agent:
 
     def _publish_failure(self, failed: Failed) -> None:
         """Enters the phase "failed", and sends the end of the error's text to the other hosts."""
+        # The round trip replaces the characters that UTF-8 cannot encode, which could not be sent.
         text = failed.message[-_MAX_ERROR_LENGTH:].encode(errors="replace").decode()
         self._publish(phase="failed", error=text, exit_code=failed.exit_code)
 
-    def _report(self, error: _ExitError) -> None:
+    def _announce_end(self, error: _ExitError) -> None:
         """Shows why this host ends, and tells the others either that it leaves or that the job has failed.
 
         A host that leaves a running job notes that in a file. After a failure, it waits briefly for the others to end.

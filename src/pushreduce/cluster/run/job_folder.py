@@ -27,6 +27,7 @@ class JobFolder:
         return any(self.path.glob("[!.]*"))
 
     def add_note(self, note: Path) -> None:
+        """Creates `note`, which is `left_note` or `finished_note`."""
         with suppress(OSError):
             note.parent.mkdir(exist_ok=True)
             note.touch()

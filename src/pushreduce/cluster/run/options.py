@@ -89,9 +89,13 @@ class Options:
 
     @property
     def of_script(self) -> dict[str, str]:
-        """A digest of the value of each of the script's options, and of each configuration file."""
+        """A digest of the value of each of the script's options, and of each configuration file.
+
+        The keys name them in messages. The hosts exchange the result, and warn the user if it differs.
+        """
         values = _values_by_option(self.arguments)
         for name, content in self._config_files:
+            # Splitting the lines makes files equal that differ only in their line ends.
             values[f"the content of {os.path.basename(name)}"] = [ascii(content.splitlines())]
         # A weak password could be guessed from its digest.
         compared = (name for name in values if "password" not in name.lower())
@@ -120,7 +124,7 @@ def _values_by_option(words: Sequence[str]) -> dict[str, list[str]]:
     therefore counts as its value even if it begins with a single dash.
     """
     values: dict[str, list[str]] = {}
-    option = ""
+    option = ""  # This is the latest option, to which any following values belong.
     for index, word in enumerate(words):
         is_awaited_secret = _SECRET_OPTION.search(option) and not values[option] and not word.startswith("--")
         if not is_awaited_secret and (found := _OPTION.fullmatch(word)):
@@ -146,6 +150,9 @@ def command_of(words: Sequence[str]) -> list[str]:
     """Returns the command that runs a file or an installed program, with an interpreter in front if it needs one.
 
     It raises UsageError if the program is a launcher such as torchrun, or cannot be found.
+
+    A `.py` file always gets this Python. Any other file gets an interpreter only if it is not executable:
+    bash for `.sh`, and otherwise this Python.
     """
     name, *arguments = words
     if is_launcher(name):
@@ -167,7 +174,11 @@ def command_of(words: Sequence[str]) -> list[str]:
 
 
 def visible_gpus() -> list[str]:
-    """Returns the values of CUDA_VISIBLE_DEVICES that each select one GPU. Asking torch would take seconds."""
+    """Returns the values of CUDA_VISIBLE_DEVICES that each select one GPU, such as `["0", "1"]`.
+
+    If the variable is not set, it asks nvidia-smi, because asking torch would take seconds. It raises
+    UsageError if nvidia-smi does not answer.
+    """
     if (given := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
         # CUDA ignores a negative number and all that follow it.
         return list(takewhile(lambda each: not each.startswith("-"), given.replace(",", " ").split()))

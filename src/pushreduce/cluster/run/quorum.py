@@ -27,6 +27,7 @@ class Voter(Struct, frozen=True, array_like=True):
     identity: Name
     """A name that stays the same if the host's command is started again."""
     label: Label
+    """The name of the host in messages."""
 
 
 class Electorate(Struct, frozen=True, array_like=True):
@@ -41,15 +42,18 @@ def missing_voters(electorate: Electorate, group: Sequence[Voter], leavers: Coll
     """Returns the absent voters because of which `group` must not upload, or an empty list if it may upload.
 
     Args:
+        electorate: the last group that could upload.
+        group: the hosts of the new group.
         leavers: the names of the agents that have announced that they leave the job.
     """
     voters = [each for each in electorate.voters if each.name not in leavers]
-    names = {each.name for each in group}
-    absent = [each for each in voters if each.name not in names]
+    present_names = {each.name for each in group}
+    absent = [each for each in voters if each.name not in present_names]
     # A voter whose command was started again has a new name, and has forgotten the groups that it was in. It therefore
     # counts as present only if all absent voters are back in this way.
-    restarted = {each.identity for each in group} - {each.identity for each in voters if each.name in names}
-    if all(each.identity in restarted for each in absent):
+    identities_of_present_voters = {each.identity for each in voters if each.name in present_names}
+    identities_with_new_names = {each.identity for each in group} - identities_of_present_voters
+    if all(each.identity in identities_with_new_names for each in absent):
         return []
     is_majority = 2 * len(absent) < len(voters)
     wins_tie = 2 * len(absent) == len(voters) and voters[0] not in absent

@@ -23,6 +23,7 @@ _STDOUT = 1
 _STDERR = 2
 _CHUNK_BYTES = 1 << 16
 _WINDOW_SIZE_BYTES = 8
+"""The size of C's `struct winsize`, which holds a terminal's rows and columns."""
 _SECONDS_TO_DRAIN = 1.0
 """The longest wait for a relay to end. It lives on while a child of the script runs, such as an upload."""
 
@@ -44,7 +45,7 @@ class Outputs:
 
         If `target` is a terminal, the descriptor is one too, so that the script still draws its progress bars.
         """
-        if stat.S_ISREG(os.fstat(target).st_mode):
+        if stat.S_ISREG(os.fstat(target).st_mode):  # A file has no reader that could close it.
             return os.dup(target)
         if os.isatty(target):
             read_end, write_end = os.openpty()
@@ -52,6 +53,7 @@ class Outputs:
             _copy_window_size(target, read_end)
         else:
             read_end, write_end = os.pipe()
+        # With -I and -S, Python ignores PYTHONPATH and loads no site packages.
         relay = subprocess.Popen(
             [sys.executable, "-I", "-S", __file__],
             stdin=read_end,
@@ -96,6 +98,7 @@ def _relay() -> None:
         signal.signal(number, signal.SIG_IGN)
     with suppress(OSError):  # A terminal reports the end of its input as an error.
         while data := os.read(_STDIN, _CHUNK_BYTES):
+            # The input is the script's terminal, which must follow if the user resizes the real one.
             _copy_window_size(_STDOUT, _STDIN)
             with suppress(OSError):  # The output has been closed.
                 _write(data)

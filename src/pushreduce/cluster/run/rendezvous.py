@@ -4,6 +4,9 @@ The terms are torchelastic's, but there is no store, because any host may be los
 process of `pushreduce run`, publishes a `HostStatus`. A host whose script is ready proposes a group. It trains once all
 members propose that group, or once a member already trains in it. A group stands until one member is lost or stops. Its
 other members then stop too, and start their scripts again for the next round, which means the next rendezvous.
+
+A *newcomer* is a host that has not yet completed a rendezvous. A host's *facts* are the values that must be
+equal on all members, such as the seed.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ class GroupMember(Struct, frozen=True, array_like=True):
     label: Label
     """The name of the host in messages."""
     num_ranks: Annotated[int, Meta(ge=1, le=MAX_RANKS)]
+    """The number of the script's processes on the host."""
 
 
 WorkerGroup = tuple[GroupMember, ...]
@@ -134,6 +138,7 @@ def proposal(own: HostStatus, others: Collection[HostStatus], min_hosts: int) ->
     needed = [each for each in hosts if each.num_rounds or is_first_round]
     if any(each.phase != "ready" for each in needed) or (is_first_round and len(hosts) < min_hosts):
         return ()
+    # The host that will be first in the group is the one whose facts all others must match.
     first = min(needed, key=lambda each: each.precedence)
     candidates = hosts if first.resumption == "on demand" else needed
     members = [each for each in candidates if each.phase == "ready" and not difference(first, each)]
@@ -146,7 +151,7 @@ def agreed_group(own: HostStatus, others: Mapping[str, HostStatus]) -> WorkerGro
     """Returns the group with which a ready host now trains, or () if there is no agreement yet.
 
     That is a group which includes this host and in which another already trains, or else this host's proposal once all
-    its members propose the same.
+    its members propose the same. `others` has the other hosts' statuses by their members' names.
     """
     for each in others.values():
         if each.phase == "training" and own.member in each.group:
@@ -177,16 +182,16 @@ def election(group: WorkerGroup, known: Collection[HostStatus]) -> tuple[Elector
         has_held_election = each.phase == "training" and each.group == group and not each.is_apart
         if has_held_election:
             return each.electorate, []
-    before = max((each.electorate for each in known), key=lambda each: each.number)
+    previous = max((each.electorate for each in known), key=lambda each: each.number)
     voters = tuple(Voter(each.member.name, each.identity, each.member.label) for each in members)
     leavers = {each.member.name for each in known if each.is_leaving}
-    if missing := quorum.missing_voters(before, voters, leavers):
-        return before, missing
-    return Electorate(before.number + 1, voters), []
+    if missing := quorum.missing_voters(previous, voters, leavers):
+        return previous, missing
+    return Electorate(previous.number + 1, voters), []
 
 
 def difference(first: HostStatus, second: HostStatus) -> str:
-    """Returns why two hosts whose scripts are ready cannot train together, or ""."""
+    """Returns a message about how the facts of two ready hosts differ, or "" if they can train together."""
     return job_facts.difference(first.facts, second.facts, labels_of([first.member, second.member]))
 
 
@@ -205,6 +210,7 @@ def differing_options(members: Sequence[HostStatus]) -> str:
 def finished_before(statuses: Collection[HostStatus]) -> str:
     """Returns why hosts must not start, if one would resume a job that another has finished, or ""."""
     finished = next((each for each in statuses if each.finished_note), None)
+    # This host was absent when the job finished, and so still has a state from which it would resume.
     late = next((each for each in statuses if each.state_folder and not each.finished_note), None)
     if finished is None or late is None or has_begun(statuses):
         return ""
@@ -232,6 +238,7 @@ def obstacle(
     rank that joins three with 400 s left saves 100 s.
 
     Args:
+        own: the status of the group's first host, which decides.
         num_failures: how often the newcomer has recently been lost.
         seconds_left: the time that the job would still take without the newcomer.
         start_up_seconds: the time that the script needs to become ready.
@@ -257,7 +264,11 @@ def obstacle(
 
 
 def wants_to_join(other: HostStatus, group: WorkerGroup) -> bool:
-    """Returns whether a host waits to join `group`, or is first in a separate group, as forms during an outage."""
+    """Returns whether `other` is a host that `group` could take in.
+
+    That is a ready host outside the group, or the first host of a group that has no host in common with it.
+    Such a second group forms if hosts train on by themselves during an outage.
+    """
     if other.phase in ("training", "stopping"):
         are_apart = {each.name for each in group}.isdisjoint(each.name for each in other.group)
         leads_its_group = bool(other.group) and other.group[0] == other.member
@@ -270,9 +281,11 @@ def has_to_leave(own: HostStatus, other: HostStatus) -> bool:
 
     The group that may upload goes on. If both or neither may, the larger group goes on, and `precedence` breaks a tie.
     """
-    is_mutual = own.member.attempt_id in other.refusals and other.member.attempt_id in own.refusals
+    have_refused_each_other = (
+        own.member.attempt_id in other.refusals and other.member.attempt_id in own.refusals
+    )
     winner = min(own, other, key=lambda each: (each.is_apart, -len(each.group), each.precedence))
-    return is_mutual and winner is other
+    return have_refused_each_other and winner is other
 
 
 def labels_of(members: Sequence[GroupMember]) -> list[str]:

@@ -120,18 +120,21 @@ class Script:
 
     def __init__(self, options: Options, network: EncryptedNetwork, socket: str, *, reports: bool) -> None:
         self.switchboard = Switchboard(network, socket)
+        """Carries the processes' messages, both to and from the agent and to the other ranks."""
         self.seconds_left = math.inf
         """The script's latest estimate of the remaining training time."""
         self.start_up_seconds = 0.0
-        """The time from the start until the latest process became ready."""
+        """The time from the start until the latest process became ready, or 0 before any has."""
         self.reported_failure: Failed | None = None
         """The error that the processes' messages have shown, if any. Unlike `failure`, it ignores exit codes."""
         self._started_at = time.monotonic()
         self._interruption: Interruption | None = None
+        """The last request to stop that the processes have been sent, if any."""
         self._was_terminated = False
         """Whether a process has stopped although the agent had not interrupted it."""
         self.upload_ban = UploadBan(socket)
-        self.upload_ban.lift()
+        """A file beside the socket whose presence keeps the script and its children from uploading."""
+        self.upload_ban.lift()  # An earlier start of the script may have left it.
         self._outputs = Outputs()
         self._options = options
         self._socket = socket
@@ -180,6 +183,7 @@ class Script:
         """Records what one message from a process says."""
         match message:
             case Ready() if rank.ready is not None:
+                # Each process sends it once, so the command has started a second one that trains.
                 self.reported_failure = Failed(_SECOND_PROCESS, BAD_INPUT, is_printed=False)
             case Ready():
                 rank.ready = message
@@ -239,6 +243,7 @@ class Script:
                     is_printed=False,
                 )
             if rank.exit_code == 0 and rank.ready is None:
+                # `UNATTACHED` says that pushreduce has found no trainer in the script, and what to do.
                 cause = _WITHOUT_GROUP if self._options.is_ddp else UNATTACHED
                 return Failed(f"error: the script has ended, but {cause}", BAD_INPUT, is_printed=False)
         return None
@@ -251,11 +256,13 @@ class Script:
     @property
     def fatal_signal(self) -> int | None:
         """The number of the signal that has ended a process, if any."""
+        # `subprocess` gives a process that a signal has ended the signal's negated number as its code.
         codes = (each.exit_code or 0 for each in self._ranks)
         return next((-code for code in codes if code < 0), None)
 
     @property
     def has_finished(self) -> bool:
+        """Whether all processes have exited with code 0. Under DDP, it means nothing before `assign`."""
         return all(each.exit_code == 0 for each in self._ranks)
 
     @property
@@ -280,6 +287,7 @@ class Script:
             has_succeeded = rank.process.poll() == 0
             if not has_succeeded:
                 with suppress(ProcessLookupError):
+                    # The process has its own session, so its ID is also that of its process group.
                     os.killpg(rank.process.pid, signal.SIGKILL)
                 rank.process.wait()
         self.switchboard.close()
@@ -288,6 +296,7 @@ class Script:
 
 def _for_one_gpu(options: Options, socket: str, local_rank: int, *, reports: bool) -> dict[str, str]:
     """Returns the environment of a process that sees at most one GPU, and believes that it trains alone."""
+    # If there are more processes than GPUs, several share one.
     gpu = options.gpus[local_rank % len(options.gpus)] if options.gpus else ""
     variables = _common_variables(options, socket, local_rank, gpu, reports=reports)
     # A script may number its labels in the order of a set, which must then be the same on all ranks.
@@ -315,18 +324,18 @@ def _common_variables(
     process's `RankEnvironment`, and the start-up folder through which Python loads pushreduce into the script.
     """
     assignment = RankEnvironment(
-        socket,
-        local_rank,
-        reports,
-        options.seed,
-        options.algorithm,
-        options.settings,
-        str(options.folder),
-        options.typed,
-        options.command_id,
-        options.command_facts,
-        gpu,
-        options.job_id,
+        socket=socket,
+        local_rank=local_rank,
+        reports=reports,
+        seed=options.seed,
+        algorithm=options.algorithm,
+        settings=options.settings,
+        folder=str(options.folder),
+        command=options.typed,
+        command_id=options.command_id,
+        command_facts=options.command_facts,
+        gpu=gpu,
+        job_id=options.job_id,
     )
     variables = {
         name: value

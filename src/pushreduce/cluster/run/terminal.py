@@ -41,7 +41,10 @@ class Terminal:
         """Receives the host's status whenever it has changed. Only a subclass shows it."""
 
     def update(self, network: EncryptedNetwork, utilisation: Utilisation | None) -> None:
-        """Does the terminal's periodic work. The agent calls it several times a second."""
+        """Lets a subclass do periodic work. The agent calls it several times a second.
+
+        `utilisation` says how busy this host's ranks have recently been, if that is known.
+        """
 
 
 def printable(text: str) -> str:

@@ -27,12 +27,15 @@ def become_script(words: Sequence[str], algorithm: str, settings: dict[str, Any]
     MASTER_PORT that is already set is kept. `words` is the script's command, and `settings` are the algorithm's.
     """
     job = launch.this_launch()
-    variables = with_startup_folder(os.environ)
-    given = {name: variables[name] for name in _ADDRESS_VARIABLES if name in variables}
-    placeholders = tuple(name for name in _ADDRESS_VARIABLES if name not in given)
+    variables = with_startup_folder(os.environ)  # This makes Python load pushreduce into the script.
+    given_address = {name: variables[name] for name in _ADDRESS_VARIABLES if name in variables}
+    # These get dummy values, because libraries insist on them. The request tells the script not to use them.
+    placeholders = tuple(name for name in _ADDRESS_VARIABLES if name not in given_address)
     variables.update(RankRequest(algorithm, settings, job.rank, job.num_ranks, placeholders).variables())
-    if job.variable != launch.SIZE_OF_TORCHRUN:  # Torchrun has set its variables itself.
-        variables.update(position_in(job, os.environ).variables() | given)
+    # `job.variable` is the variable that has given the number of ranks, and so identifies the launcher.
+    has_torchrun_variables = job.variable == launch.SIZE_OF_TORCHRUN
+    if not has_torchrun_variables:
+        variables.update(position_in(job, os.environ).variables() | given_address)
     if job.num_local_ranks > 1:
         variables.setdefault("OMP_NUM_THREADS", "1")
     os.execvpe(words[0], list(words), variables)
@@ -46,7 +49,7 @@ def position_in(job: launch.Launch, environment: Mapping[str, str]) -> RankPosit
     """
     given_local_ranks = (environment[name] for name in _LOCAL_RANK_VARIABLES if name in environment)
     local_size = job.num_local_ranks
-    if not job.has_local_size:
+    if not job.has_local_size:  # The launcher has not said how many ranks this host has.
         local_size = math.ceil(job.num_ranks / int(environment.get("SLURM_STEP_NUM_NODES", 1)))
     return RankPosition(
         rank=job.rank,
