@@ -42,6 +42,7 @@ class Cut(NamedTuple):
     """All that must be known about a loss in order to compute it in pieces."""
 
     layout: Layout
+    """How the rows are arranged in the inputs of a micro-batch."""
     gradient: Reduction
     """How the gradients of the pieces combine to the gradient of the micro-batch."""
     values: Mapping[str, Reduction]
@@ -73,7 +74,10 @@ class Piece(NamedTuple):
     def inputs(self) -> Any:
         """Returns the piece's inputs in new containers, so that a pass may add or remove entries."""
         if self.cut is None:
-            return Layout().take(self.whole, range(Layout().num_rows(self.whole)))
+            # Taking all rows only copies the containers, so any layout will do.
+            any_layout = Layout()
+            all_rows = range(any_layout.num_rows(self.whole))
+            return any_layout.take(self.whole, all_rows)
         return self.cut.layout.take(self.whole, self.rows)
 
     @property
@@ -89,11 +93,11 @@ class Piece(NamedTuple):
         if self.cut is None or reduction.divisor is None:
             return 1.0
         layout = self.cut.layout
-        by_row = None if reduction.divisor == "rows" else layout.by_row(self.whole, reduction.divisor)
-        if by_row is None:
+        count_by_row = None if reduction.divisor == "rows" else layout.by_row(self.whole, reduction.divisor)
+        if count_by_row is None:
             return len(self.rows) / layout.num_rows(self.whole)
-        total = sum(by_row)
-        in_piece = sum(by_row[self.rows.start : self.rows.stop])
+        total = sum(count_by_row)
+        in_piece = sum(count_by_row[self.rows.start : self.rows.stop])
         return in_piece / total if total else 0.0
 
 
@@ -119,7 +123,7 @@ def weighing_gradients(model: nn.Module, weight: float) -> Iterator[None]:
     """
     parameters = [each for each in model.parameters() if each.requires_grad]
     if weight == 0:  # The gradient of a mean over nothing is not finite.
-        with without_gradients(parameters):
+        with without_gradients(parameters):  # On exit, it puts the earlier gradients back.
             yield
         return
     _scale_gradients(parameters, 1 / weight)

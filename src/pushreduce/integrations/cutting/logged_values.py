@@ -31,8 +31,10 @@ class _Term(NamedTuple):
 
     origin: MicroBatchId
     first_row: int
+    """The index of the piece's first row in its micro-batch."""
     num_rows: int
     is_whole: bool
+    """Whether the piece is the whole micro-batch."""
     name: str
     operation: Operation | None
     """How the terms of a value combine, or None if the cut has no reduction for this value."""
@@ -54,6 +56,9 @@ class LoggedValues:
     For example, one rank logs an accuracy of 1.0 for 3 rows of a micro-batch, and another logs 0.0 for the fourth row.
     If the accuracy is a mean over the rows, `merge` gives both ranks 0.75. Numbers become tensors of float64 on the
     CPU.
+
+    Args:
+        source: Divides the micro-batches among the ranks, and tells the user what differs from one machine.
     """
 
     def __init__(self, source: DividedMicroBatches) -> None:
@@ -61,19 +66,21 @@ class LoggedValues:
         self._terms: list[_Term] = []
 
     def add(self, step: int, piece: Piece, values: Mapping[str, Any]) -> None:
-        """Notes what one of this rank's passes has logged."""
+        """Notes what one of this rank's passes has logged. `values` has the logged values by their names."""
         if self._source.is_repeated_everywhere and self._source.ranks.rank > 0:
             return  # Rank 0 has computed the same micro-batch, which must count only once.
         origin = MicroBatchId(step, piece.number)
         for name, given in values.items():
-            value = as_logged(given)
+            value = as_logged(given)  # A number becomes a tensor, and anything like a text stays as it is.
             if piece.cut is not None and isinstance(value, torch.Tensor):
-                known = piece.cut.values.get(name)
+                known_reduction = piece.cut.values.get(name)
             else:
-                known = Reduction("first")
-            reduction = known or MEAN_OVER_ROWS
+                # A whole micro-batch has only one term, and a value that is no number cannot be combined.
+                known_reduction = Reduction("first")
+            # An unknown reduction is weighted as a mean over the rows, in case `_guessed` takes it for one.
+            reduction = known_reduction or MEAN_OVER_ROWS
             weight = None if reduction.divisor is None else piece.weight_in(reduction)
-            operation = known.operation if known else None
+            operation = known_reduction.operation if known_reduction else None
             term = _Term(
                 origin=origin,
                 first_row=piece.rows.start,
@@ -99,7 +106,9 @@ class LoggedValues:
 
         Args:
             call: The name of this collective call, which appears in the error if a rank makes a different one.
+            own: Any further value of this rank. The second result lists these values in rank order.
         """
+        # `meet` is an all-gather: it returns what every rank has passed, in the order of the ranks.
         by_rank = self._source.worker.coordinator.meet(call, (self._terms, own))
         terms_by_rank, gathered = zip(*by_rank, strict=True)
         self._terms = []
@@ -126,6 +135,7 @@ class LoggedValues:
             return whole.value
         first = terms[0]
         if first.operation is None:
+            # Zeros give zeros under any reduction, so a guess cannot make them inexact.
             if not all(is_zero(each.value) for each in terms):
                 self._source.note_inexact_value(first.name)
             return _guessed(terms)
@@ -142,7 +152,8 @@ def _guessed(terms: Sequence[_Term]) -> Any:
     """
     shapes = [each.value.shape for each in terms]
     has_rows = all(shape[:1] == (each.num_rows,) for shape, each in zip(shapes, terms, strict=True))
-    if has_rows and len({each[1:] for each in shapes}) == 1:
+    shapes_of_one_row = {each[1:] for each in shapes}
+    if has_rows and len(shapes_of_one_row) == 1:
         return combined("concatenate", [each.value for each in terms])
     if len(set(shapes)) == 1:
         return combined("sum", [each.weighted() for each in terms])

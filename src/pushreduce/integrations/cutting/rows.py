@@ -47,6 +47,7 @@ class Layout(NamedTuple):
         """Returns the number of rows. Inputs of another layout count as one row, and so are never cut."""
         lengths = {len(each) for _, each in _columns(inputs)}
         num_rows = max(lengths, default=0) // self.num_blocks
+        # Each column must have either one entry for each row, or one for each row in each block.
         fits_layout = num_rows > 0 and lengths <= {num_rows, num_rows * self.num_blocks}
         return num_rows if fits_layout else 1
 
@@ -56,13 +57,15 @@ class Layout(NamedTuple):
         The containers are copied, because a pass may change them. For example, a trainer removes the labels.
         """
         num_rows = self.num_rows(inputs)
-        return _rows_of(inputs, None if len(rows) == num_rows else rows, num_rows)
+        takes_all = len(rows) == num_rows
+        return _rows_of(inputs, None if takes_all else rows, num_rows)
 
     def counts_in(self, inputs: Any) -> list[Count]:
         """Returns all that a loss might be a mean over, apart from the rows themselves."""
         num_rows = self.num_rows(inputs)
         counts = []
         for path, column in _columns(inputs):
+            # None counts all blocks together. A column with several blocks may also be counted in one.
             blocks = [None] if len(column) == num_rows else [None, *range(self.num_blocks)]
             counts += [Count(path, kind, block) for kind in _kinds_of(column) for block in blocks]
         return counts
@@ -115,11 +118,15 @@ def _columns(inputs: Any, path: tuple[object, ...] = ()) -> Iterator[tuple[str, 
 
 
 def _rows_of(value: Any, rows: range | None, num_rows: int) -> Any:
-    """Copies the containers in a value, and selects the rows of its columns unless `rows` is None."""
+    """Copies the containers in a value, and selects the rows of its columns unless `rows` is None.
+
+    `num_rows` is the number of rows in the whole micro-batch, and so the length of one block of a column.
+    """
     if _is_column(value):
         if rows is None:
             return value
-        blocks = [value[first + rows.start : first + rows.stop] for first in range(0, len(value), num_rows)]
+        block_starts = range(0, len(value), num_rows)
+        blocks = [value[start + rows.start : start + rows.stop] for start in block_starts]
         if isinstance(value, torch.Tensor):
             return torch.cat(blocks)
         empty = value[:0]  # The texts stay in a list or in a tuple, whichever they came in.
@@ -153,7 +160,8 @@ def _kinds_of(column: Any) -> list[Kind]:
 def _count_by_row(column: torch.Tensor, count: Count, num_rows: int) -> torch.Tensor:
     """Returns a vector with the count of each row of the column."""
     entries = _counted_entries(column, count.kind)
-    by_block = entries.reshape(len(column) // num_rows, num_rows, -1).sum(-1, dtype=torch.float64)
+    num_blocks = len(column) // num_rows
+    by_block = entries.reshape(num_blocks, num_rows, -1).sum(-1, dtype=torch.float64)
     return by_block.sum(0) if count.block is None else by_block[count.block]
 
 

@@ -49,6 +49,7 @@ class CutRule:
 
     Args:
         source: Divides the work by the ranks' speeds. Its batch size is the number of micro-batches in a step.
+        layout: How the rows are arranged in the inputs of a micro-batch.
         known: The cut of a known loss. If it is None, trials must find one.
         owners: The objects besides the model whose attributes a trial must not change, such as the trainer.
         accumulation_option: The trainer's name for the number of micro-batches in a step, for messages.
@@ -70,14 +71,14 @@ class CutRule:
         self._num_micro_batches = source.batch_size
         self._is_whole = self._num_micro_batches >= _ENOUGH_MICRO_BATCHES * source.ranks.size
         self._num_steps = 0
-        self._next_trial = 1
+        self._next_trial_step = 1
         """The step from which the next trial is due."""
-        self._last_trial = 0
-        """The step of the last trial that has passed."""
+        self._last_passed_step = 0
+        """The step of the last trial that has passed, or 0 if none has."""
         self._has_cut_untried = False
         """Whether micro-batches have been cut in a step that had no trial."""
         self._passed: Verdict | None = None
-        """The reductions that have fitted in all trials."""
+        """The reductions that have fitted in all trials, or None until a trial has passed."""
         self._tested_counts: set[Count] = set()
         """The counts whose effect on the loss a trial has tested, because its pieces differed in them."""
         self.cut: Cut | None = None
@@ -110,6 +111,7 @@ class CutRule:
         self._source.note_sizes([size_of(each) for each in micro_batches])
         # The ranks compare their batches at the start of each epoch, and in steps 1, 2, 4, 8 and so on.
         is_compared = begins_epoch or self._num_steps.bit_count() == 1
+        # The comparison covers the sizes noted since the last one, and a hash of the first micro-batch.
         is_alike = not is_compared or self._source.have_same_batches(describe_sample(micro_batches[0]))
         if self._is_whole:
             return
@@ -123,26 +125,40 @@ class CutRule:
             if max(num_rows) == 1:
                 self._keep_whole("they have a single row, or tensors whose first dimensions differ")
                 return
+            # From here on, the source divides a step's rows among the ranks, and not its micro-batches.
             self._source.count_rows(self._num_micro_batches * max(num_rows))
         if self._known is not None:
             self.cut = self._known
             return
         for number, inputs in enumerate(micro_batches):
-            is_due = self._num_steps >= self._next_trial or (is_last and self._last_trial < self._num_steps)
+            # A trial changes the rule's state, so each micro-batch needs these conditions anew.
+            is_scheduled = self._num_steps >= self._next_trial_step
+            lacks_final_trial = is_last and self._last_passed_step < self._num_steps
+            is_due = is_scheduled or lacks_final_trial
             if not self._is_whole and num_rows[number] > 1 and (is_due or self._uneven_counts(inputs)):
                 self._run_trial(inputs, partial(run, number))
-        self._has_cut_untried |= self.cut is not None and self._last_trial < self._num_steps
+        has_passed_in_this_step = self._last_passed_step == self._num_steps
+        self._has_cut_untried |= self.cut is not None and not has_passed_in_this_step
 
     def compute(self, micro_batches: Sequence[Any], run: Callable[[Piece], object], factor: float) -> None:
-        """Runs this rank's pieces. See `DividedMicroBatches.accumulate` for the result and for `factor`."""
+        """Runs this rank's pieces of a step, and leaves the gradients as DDP's last pass would.
+
+        It is collective.
+
+        Args:
+            run: Runs the forward and backward pass of a piece, and weights its gradient with `Piece.weight`.
+            factor: The step's gradient is `factor` x the sum over all ranks' passes / the number of ranks.
+        """
         num_rows = [1 if self._is_whole else self._layout.num_rows(each) for each in micro_batches]
 
         def run_rows(number: int, rows: range) -> None:
+            """Runs the rows that the source has given this rank of the micro-batch with this number."""
             if self.cut is not None and len(rows) < num_rows[number]:
                 run(Piece(number, micro_batches[number], rows, self.cut))
             elif rows.start == 0:  # The rank with the first row computes the whole micro-batch.
                 run(Piece.uncut(number, micro_batches[number]))
 
+        # The source balances the ranks' work by the number of elements in a row, which must be positive.
         pairs = zip(micro_batches, num_rows, strict=True)
         row_sizes = [max(size_of(each) // count, 1) for each, count in pairs]
         self._source.accumulate_rows(num_rows, row_sizes, run_rows, factor)
@@ -156,17 +172,20 @@ class CutRule:
     def _run_trial(self, inputs: Any, run: Callable[[Any], Any]) -> None:
         """Tries to cut one micro-batch, and changes the rule's state by all ranks' verdicts. It is collective."""
         worker = self._source.worker
-        with worker.no_sync():
+        with worker.no_sync():  # The trial's gradients must not be averaged between the ranks.
             local_verdict = try_cut(self._layout, inputs, run, worker.model, self._owners)
+        # `meet` is an all-gather, so all ranks decide from the same verdicts.
         verdicts: list[Verdict] = worker.coordinator.meet("the trial of a cut", local_verdict)
+        # A verdict has an obstacle if the trial had to stop early, as after an error in a pass.
         if failed := next((each for each in verdicts if each.obstacle), None):
-            if failed.changes_weights:
+            if failed.changes_weights:  # The trial could not undo that.
                 self._source.note_difference(f"{failed.obstacle}, and a trial has added one such pass")
             self._keep_whole(failed.obstacle, changes_buffers=failed.changes_buffers)
             return
+        # A trial is inconclusive if the gradient of the whole micro-batch is 0 or not finite.
         if not all(each.is_conclusive for each in verdicts):
             self.cut = None
-            self._next_trial = self._num_steps
+            self._next_trial_step = self._num_steps  # The next micro-batch with several rows gets a trial.
             return
         passed = _common_to(verdicts if self._passed is None else [self._passed, *verdicts])
         if obstacle := self._mismatch_in(passed):
@@ -175,27 +194,31 @@ class CutRule:
         self._accept(passed, inputs)
 
     def _accept(self, passed: Verdict, inputs: Any) -> None:
-        """Adopts the cut that a trial of these inputs has confirmed, and schedules the next trial."""
+        """Adopts the cut that a trial of these inputs has confirmed, and schedules the next trial.
+
+        `passed` lists the reductions that have fitted in all trials, for the gradient and each logged value.
+        """
         self._passed = passed
-        # A trial computes one micro-batch twice: whole, and in pieces.
+        # The automatic choice of the algorithm counts the cost of all trials, in whole batches. A trial
+        # computes one micro-batch twice: whole, and in pieces.
         num_passes = 2 * _num_trials(self._source.num_expected_steps)
         self._source.rely_on_trials(num_passes / self._num_micro_batches)
         # Where several reductions fit, the first is the one that losses use most often.
         value_reductions = {name: fits[0] for name, fits in passed.values.items()}
         self.cut = Cut(self._layout, passed.gradient[0], value_reductions)
-        self._last_trial = self._num_steps
-        if self._num_steps >= self._next_trial:
-            self._next_trial = _trial_after(self._num_steps)
+        self._last_passed_step = self._num_steps
+        if self._num_steps >= self._next_trial_step:
+            self._next_trial_step = _trial_after(self._num_steps)
         # A mean over a count differs from one over the rows only if the pieces differ in their count per row.
-        pieces = rows_of_pieces(self._layout.num_rows(inputs))
+        pieces_of_trial = rows_of_pieces(self._layout.num_rows(inputs))
         for count, by_row in self._uneven_counts(inputs).items():
-            means_of_pieces = {fmean(by_row[each.start : each.stop]) for each in pieces}
+            means_of_pieces = {fmean(by_row[each.start : each.stop]) for each in pieces_of_trial}
             if len(means_of_pieces) > 1:
                 self._tested_counts.add(count)
 
     def _mismatch_in(self, verdict: Verdict) -> str:
         """Returns a clause that names the gradient or the value which no reduction fits, or "" if there is none."""
-        if not verdict.gradient:
+        if not verdict.gradient:  # This is the list of the reductions that fit the gradient.
             has_low_precision = any(
                 each.element_size() < 4 for each in self._source.worker.model.parameters()
             )
@@ -223,12 +246,13 @@ class CutRule:
         source = self._source
         self._is_whole = True
         self.cut = None
-        source.count_rows(self._num_micro_batches)
+        source.count_rows(self._num_micro_batches)  # Each whole micro-batch counts as one row.
         if self._has_cut_untried:
             source.note_difference(
                 f"earlier micro-batches were cut by rows, which a trial in step {self._num_steps} showed to be inexact"
             )
-        if self._num_micro_batches >= source.ranks.size:
+        has_work_for_all_ranks = self._num_micro_batches >= source.ranks.size
+        if has_work_for_all_ranks:
             return
         # An idle rank's buffers would be outdated, so it is better that it computes the same as the others.
         if changes_buffers or has_batch_statistics(source.worker.model):
@@ -253,7 +277,10 @@ def _trial_after(step: int) -> int:
 
 
 def _common_to(verdicts: Sequence[Verdict]) -> Verdict:
-    """Returns the reductions that have fitted wherever they were tried."""
+    """Returns a verdict with the reductions that fit in all verdicts, for the gradient and each value.
+
+    A value that only some of the verdicts have is judged by those alone.
+    """
 
     def common(lists: Sequence[list[Reduction]]) -> list[Reduction]:
         return [reduction for reduction in lists[0] if all(reduction in each for each in lists)]

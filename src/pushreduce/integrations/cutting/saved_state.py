@@ -31,6 +31,7 @@ _MAX_COPIED_INTEGERS = 1 << 20
 _MAX_COPIED_FLOATS = 1 << 26
 """The sizes up to which tensors of integers and of floats are copied. Larger ones hold quantised weights or data."""
 _NUM_SAMPLED_WEIGHTS = 64
+"""About how many elements of each parameter are kept in order to notice a change."""
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 """The names of the attributes that torch itself keeps in every module."""
 
@@ -57,6 +58,7 @@ class SavedState:
         self._model = model
         roots = [model, *owners]
         self._owners = _reachable_from(roots)
+        """The roots, and all torch modules and objects of the script that they lead to."""
         self._of_script = [
             each for each in self._owners if _is_of_script(each) or any(each is root for root in roots)
         ]
@@ -73,7 +75,7 @@ class SavedState:
         ]
         """The name, the cell and the saved value of each variable that the script's functions enclose."""
         for _, _, value in self._variables:
-            self._save(value, _MAX_DEPTH - 1)
+            self._save(value, _MAX_DEPTH - 1)  # A variable is saved as deeply as one attribute.
         self._buffers = self._watched_buffers()
         self._weights = self._sample_of_weights()
 
@@ -84,6 +86,7 @@ class SavedState:
                 self._tensors[id(value)] = value, value.detach().to("cpu", copy=True)
         elif isinstance(value, _CONTAINERS) and depth and id(value) not in self._containers:
             self._containers[id(value)] = value, _shallow_copy(value)
+            # Only an owner's `vars()` has the full depth. Its attributes are visited, however many they are.
             holds_attributes = depth == _MAX_DEPTH
             if holds_attributes or len(value) <= _MAX_VISITED_ITEMS:
                 for each in _items_of(value):
@@ -95,26 +98,28 @@ class SavedState:
         Non-persistent buffers may be caches, and are left out. With `has_filled_caches`, those of the script's own
         modules and of the model's top module are included.
         """
-        unsaved = torch_private.unsaved_buffer_names(self._model)
-        modules = [
+        non_persistent_names = torch_private.unsaved_buffer_names(self._model)
+        script_modules = [
             each for each in self._of_script if isinstance(each, nn.Module) and self._has_filled_caches
         ]
-        script_buffer_ids = {id(buffer) for each in modules for buffer in each.buffers(recurse=False)}
+        script_buffer_ids = {id(buffer) for each in script_modules for buffer in each.buffers(recurse=False)}
         return {
             name: each
             for name, each in self._model.named_buffers()
-            if name not in unsaved or id(each) in script_buffer_ids
+            if name not in non_persistent_names or id(each) in script_buffer_ids
         }
 
     def _sample_of_weights(self) -> list[tuple[str, nn.Parameter, torch.Tensor]]:
-        """Returns each parameter with its name and a copy of some elements.
+        """Returns a name, the parameter and a copy of some elements, for each parameter of the owners.
 
         Comparing torch's version counters would be cheaper, but they do not show a write to `.data`.
         """
         names = {each: name for name, each in self._model.named_parameters()}
+        # A module outside the model, such as a teacher in a loss, lends its class's name to its parameters.
         for module in (each for each in self._owners if isinstance(each, nn.Module)):
-            for name, each in module.named_parameters(type(module).__name__, recurse=False):
+            for name, each in module.named_parameters(prefix=type(module).__name__, recurse=False):
                 names.setdefault(each, name)
+        # `is_plain` leaves out what is no ordinary array in memory, such as a lazy or quantised parameter.
         return [(name, each, _some_elements_of(each)) for each, name in names.items() if is_plain(each)]
 
     def changed_buffers(self) -> list[str]:
@@ -129,12 +134,17 @@ class SavedState:
         ]
 
     def changed_attributes(self, ignored: Collection[str] = ()) -> list[str]:
-        """Returns the numbers, tensors and containers that have changed, with names such as `Model.outputs`."""
+        """Returns the numbers, tensors and containers that have changed, with names such as `Model.outputs`.
+
+        It covers the attributes and variables that existed when the state was saved, apart from the
+        attributes whose names are `ignored`.
+        """
         names = []
+        # After the first step, a change in a library's layer is taken to be a cache.
         watched = self._of_script if self._has_filled_caches else self._owners
         for owner in watched:
-            _, before = self._containers[id(vars(owner))]
-            for name, value in before.items():
+            _, saved_attributes = self._containers[id(vars(owner))]
+            for name, value in saved_attributes.items():
                 is_of_torch = isinstance(owner, nn.Module) and name in _OF_EVERY_MODULE
                 if not is_of_torch and name not in ignored and self._differs(value, vars(owner).get(name)):
                     is_global = isinstance(owner, ModuleType)
@@ -146,6 +156,7 @@ class SavedState:
         """Returns whether `now` differs from the contents that the object `before` had when it was saved.
 
         Only numbers and the saved tensors and containers are compared. Anything else counts as unchanged.
+        `before` is the original object and not its copy, which is looked up by the object's identity.
         """
         if id(before) in self._tensors:
             _, values = self._tensors[id(before)]
@@ -161,13 +172,16 @@ class SavedState:
         return not (isinstance(now, int | float) and before == now)
 
     def restore(self) -> None:
-        """Gives all attributes their saved values."""
+        """Gives all saved attributes, variables and tensors their earlier values, but not the parameters."""
+        # The containers include each owner's `vars()`, so this also restores attributes that were assigned.
         for container, items in self._containers.values():
             _refill(container, items)
         for _, cell, value in self._variables:
             cell.cell_contents = value
         for tensor, values in self._tensors.values():
             if not _are_equal(values, tensor):
+                # Assigning to `.data` keeps the tensor object, to which others may refer. Unlike
+                # `copy_`, it also works if the shape has changed.
                 tensor.data = values.to(tensor.device, copy=True)
 
 
@@ -188,15 +202,13 @@ def _neighbours_of(owner: object) -> list[object]:
     """Returns what an object's code can reach in one step: its attributes, its methods and its variables."""
     found = list(vars(owner).values())
     if isinstance(owner, FunctionType):
-        return [
-            *found,
-            sys.modules.get(owner.__module__),
-            *(cell.cell_contents for _, cell in _cells_of(owner)),
-        ]
+        module_with_globals = sys.modules.get(owner.__module__)
+        enclosed_values = [cell.cell_contents for _, cell in _cells_of(owner)]
+        return [*found, module_with_globals, *enclosed_values]
     if isinstance(owner, ModuleType):
         return found
     for kind in filter(_is_script_class, type(owner).__mro__):
-        found += vars(kind).values()
+        found += vars(kind).values()  # These are the methods and class attributes that the script defines.
     return [*found, *owner.children()] if isinstance(owner, nn.Module) else found
 
 
@@ -209,6 +221,7 @@ def _cells_of(owner: object) -> list[tuple[str, CellType]]:
 
 
 def _is_filled(cell: CellType) -> bool:
+    """Returns whether an enclosed variable has a value. It has none before its assignment or after `del`."""
     try:
         cell.cell_contents  # noqa: B018  # Reading is the only way to find out.
     except ValueError:
@@ -232,6 +245,7 @@ def _is_of_script(value: object) -> bool:
 
 @cache
 def _is_script_module(name: str | None) -> bool:
+    """Returns whether the imported Python module of this name is the user's own code, and no library."""
     return name is not None and is_own_module(name)
 
 
@@ -243,11 +257,14 @@ def _some_elements_of(parameter: nn.Parameter) -> torch.Tensor:
     """Returns a copy of some evenly spaced elements of a parameter."""
     # `| 1` makes the stride odd, so that it does not stay in a few columns of a matrix whose width is a power of two.
     stride = (parameter.numel() // _NUM_SAMPLED_WEIGHTS) | 1
-    return parameter.data.flatten()[::stride].clone()
+    return parameter.data.flatten()[::stride].clone()  # `.data` keeps the copy out of autograd.
 
 
 def _is_copied(tensor: torch.Tensor) -> bool:
-    """Returns whether a tensor is saved: it must be a plain tensor of moderate size, and no parameter."""
+    """Returns whether a tensor is saved: it must be of moderate size, no parameter, and plain.
+
+    A plain tensor is an ordinary array in memory, unlike a sparse, quantised, lazy or meta tensor.
+    """
     if isinstance(tensor, nn.Parameter) or not is_plain(tensor):
         return False
     return tensor.numel() <= (_MAX_COPIED_FLOATS if tensor.is_floating_point() else _MAX_COPIED_INTEGERS)
@@ -263,6 +280,7 @@ def _are_equal(values: torch.Tensor, tensor: torch.Tensor) -> bool:
 
 
 def _items_of(container: Any) -> Any:
+    """Returns the values of a dictionary, without its keys, or the elements of any other container."""
     return container.values() if isinstance(container, dict) else container
 
 

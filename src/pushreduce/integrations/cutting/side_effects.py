@@ -47,6 +47,12 @@ class SideEffects:
 
         Dropout on a CPU would otherwise make the next epoch's order depend on the ranks' speeds, and equal GPUs would
         all draw the same masks.
+
+        It seeds torch's generators of the CPU and of `device`, and restores only the CPU's afterwards. In a
+        watched step, it also notes whether the pass has drawn from them, or from Python's or NumPy's.
+
+        Args:
+            numbers: The integers that identify the pass, such as the job's seed, the step and the piece.
         """
         with torch.random.fork_rng(devices=[]):
             seed = hash(numbers)
@@ -64,6 +70,9 @@ class SideEffects:
 
         Copying the state takes time, so only steps 1, 2, 4, 8 and so on are watched. In those steps, leaving the
         context is collective: the ranks exchange what their passes have changed.
+
+        Args:
+            source: Divides the micro-batches among the ranks, and reports what differs from one machine.
         """
         self._num_steps += 1
         self._is_watching = self._num_steps.bit_count() == 1
@@ -78,6 +87,7 @@ class SideEffects:
             state.changed_weights(),
             state.changed_attributes(self._merged),
         )
+        # `meet` is an all-gather, so each of the four names below has one entry for each rank.
         by_rank = source.worker.coordinator.meet("the side effects of a step", local_effects)
         have_drawn, buffers, weights, attributes = zip(*by_rank, strict=True)
         if any(have_drawn):
