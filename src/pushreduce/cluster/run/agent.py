@@ -9,7 +9,7 @@ if one of its processes is killed, so that another start may succeed. A member i
 reach.
 
 A host's `num_rounds` counts the rendezvous that it has completed, and so is 0 until it has trained. Its
-`name` changes with each start of the agent, its `identity` does not, and its `label` is what messages call it.
+`name` changes with each start of the agent, its `identity` does not, and its `label` names it in messages.
 """
 
 from __future__ import annotations
