@@ -3,6 +3,9 @@
 Most candidates are streaming Local SGD: the workers take local steps, and average one fragment of the model at a time
 in the background. An outer step, the step of a second optimizer, then applies the workers' mean change to that
 fragment. `LocalSGDSettings` explains the settings, and experiments/slow_links/task_suite validates the candidates.
+
+Workers "at their own pace" take further steps instead of waiting for an average, so a fast one takes more
+steps than a slow one. The period and the staleness of a candidate then count the slowest worker's steps.
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ The floor lengthens the whitened outer step while the workers' change keeps its 
 change keeps its direction even past a minimum, so a higher floor would feed an oscillation.
 """
 _FRAGMENTS_OF_ONLY_WORKER = 8
+"""The number of fragments in the candidates that `only_worker` returns."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -76,11 +80,13 @@ class Candidate:
 
     @property
     def compression(self) -> str:
+        """The value of --compression, where "none" is float32."""
         return str(self.settings.get("compression", "none"))
 
     @property
     def bits(self) -> int:
         """The number of bits per element in the candidate's messages."""
+        # A prefix is enough, because the Nesterov candidates use "4bit" without ":hadamard".
         return next(bits for bits, name in FORMATS.items() if name.startswith(self.compression))
 
     @property
@@ -99,7 +105,9 @@ class Candidate:
 
 
 ALL_REDUCE = Candidate("allreduce", {})
+"""Uncompressed all-reduce SGD. A copy with a compression is another object, so `is` tells the two apart."""
 FORECAST = Candidate("pipesgd", {"forecast": True})
+"""Each rank goes on from a provisional step with its own gradient, while the mean gradient is in flight."""
 
 
 def streaming(period: int, staleness: int, bits: int, offload: bool, /, *, outer: str = SCALED) -> Candidate:
@@ -108,6 +116,7 @@ def streaming(period: int, staleness: int, bits: int, offload: bool, /, *, outer
     For example, a period of 12 and a staleness of 3 give 4 fragments, of which one leaves every 3 steps. With
     `offload`, the algorithm keeps its state in host memory.
     """
+    # Passing every argument by position gives one key in the cache, whether or not the caller gave `outer`.
     return _streaming(period, staleness, bits, offload, outer)
 
 
@@ -132,12 +141,20 @@ def with_low_floor(candidate: Candidate) -> Candidate:
 
 def only_worker(worker: int, staleness: int, *, offload: bool) -> Candidate:
     """Returns Local SGD in which one worker takes the steps of one machine, and streams its weights to the others."""
-    usual = streaming(_FRAGMENTS_OF_ONLY_WORKER * staleness, staleness, 4, offload, outer=NESTEROV)
-    return usual.with_settings(compression=FORMATS[4], outer_lr=1.0, outer_momentum=0.0, only_worker=worker)
+    period = _FRAGMENTS_OF_ONLY_WORKER * staleness
+    bits = 4
+    usual = streaming(period, staleness, bits, offload, outer=NESTEROV)
+    # With a learning rate of 1 and no momentum, the outer step applies the worker's change as it is.
+    return usual.with_settings(
+        compression=FORMATS[bits], outer_lr=1.0, outer_momentum=0.0, only_worker=worker
+    )
 
 
 def all_streaming(*, offload: bool = False, outer: str = SCALED, speed_ratio: float = 1.0) -> list[Candidate]:
     """Returns the candidates for slow links, of which the first is the least lossy.
+
+    They combine each period that is long enough, each staleness that cuts it into enough equal fragments, and
+    each number of bits. The first has the shortest period, a staleness of 1 and the most bits.
 
     Args:
         speed_ratio: the speed of the fastest worker over that of the slowest, if each takes its own pace.
@@ -167,12 +184,14 @@ def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 
     until the other workers see a step, and with the share of the progress that comes from them.
 
     Args:
-        speed_ratio: the steps that the fastest worker takes for each step of the schedule.
+        speed_ratio: the steps that the fastest worker takes for each step of the slowest.
     """
     if candidate is ALL_REDUCE:
         return 1.0
-    # This is the age of a step when the others see it. It is 1 for `_MIN_PERIOD`, a staleness of 1 and equal speeds.
+    # A step waits for about half a period until its fragment leaves, and is then in flight for the staleness.
+    # This age is scaled so that it is 1 for `_MIN_PERIOD`, a staleness of 1 and equal speeds.
     relative_age = (speed_ratio * (candidate.period + 2 * candidate.staleness) - 2) / _MIN_PERIOD
+    # The age counts more with more workers: the exponent is 0.1 for 2, 0.2 for 4, and 0.3 for 8 or more.
     exponent = 0.1 * min(math.log2(num_workers), 3)
     rounding_factor = 1.05 if candidate.compression.startswith("2bit") else 1.0
     # The divisor lets all-reduce SGD win as long as it waits for at most `MAX_BLOCKED_SHARE` of the time.
@@ -191,8 +210,10 @@ def too_many_workers(family: str, algorithm: str, settings: Mapping[str, Any], n
         family: the optimizer, as a value of --optimizer.
         settings: the algorithm's settings, under the names that the candidates use.
     """
-    is_same = (family, algorithm) == ("muon", "lasgd") and _MUON_ON_FEW.settings.items() <= settings.items()
-    if not is_same or num_workers <= _FEW:
+    is_muon_with_lasgd = (family, algorithm) == ("muon", "lasgd")
+    # `<=` tests for a subset, so the run may have further settings.
+    uses_muon_on_few = is_muon_with_lasgd and _MUON_ON_FEW.settings.items() <= settings.items()
+    if not uses_muon_on_few or num_workers <= _FEW:
         return ""
     return (
         f"with this optimizer, `{_MUON_ON_FEW.options}` suits at most {_FEW} workers, and may end at a much higher "

@@ -3,6 +3,10 @@
 A worker is what takes local steps: a single rank, or all ranks of a host together. An outer step applies the workers'
 mean change to the model. Its state, the outer state, is offloaded to host memory if a GPU has no room for it. A
 forecast is a provisional step with a rank's own gradient, while the mean gradient is in flight.
+
+A `Job` describes a run whose ranks divide the batches that one machine would train on. Without one, each rank
+has batches of its own. An obstacle is a phrase for the user that says why something cannot be used, or "" if
+it can. A collective method must be called by all ranks together.
 """
 
 from __future__ import annotations
@@ -52,11 +56,14 @@ _MAX_EXTRA_COPIES = 4
 """The most memory that local steps need, with their intermediate results, in copies of the float32 weights."""
 _COPIES_OF_FORECAST = 6
 """The memory that a forecast needs, in copies of the float32 weights."""
-_FOR_ONE_SHARDED_HOST = Candidate("lasgd", {"worker": "host"})  # With one worker, it only runs the optimizer.
+_FOR_ONE_SHARDED_HOST = Candidate("lasgd", {"worker": "host"})
+"""The choice if a single host shards the model. With one worker, this algorithm only runs the optimizer."""
 _NEGLIGIBLE_MEMORY_SHARE = 0.05
 """The share of a GPU's spare memory that counts as available before a step has shown how much training needs."""
 _MAX_PLAIN_MOMENTUM = 0.5
+"""The highest momentum of SGD without Nesterov's method for which `may_oscillate` is false."""
 _MAX_NESTEROV_MOMENTUM = 0.9
+"""The highest Nesterov momentum of SGD for which `may_oscillate` is false."""
 _LOCAL_OPTIMIZER = re.compile(
     r"(Distributed|Fused|Hybrid|Paged|DeepSpeedCPU)*(Adam|SGD)W?(\d+bit|Fp8)?|SingleDeviceMuon(WithAuxAdam)?"
     r"|(Fused|Paged)?(?i:Lion|Lamb|Lars|Adafactor|Adagrad|AdaBelief|Adan|AdEMAMix|RMSprop(TF)?|SOAP)(\d+bit)?"
@@ -98,13 +105,15 @@ class Chooser:
     """Measures a job, and chooses an algorithm for it. Every rank has one, and uses it in this order:
 
     1. The constructor inspects the model, the optimizer and the hosts, and times the link. It is collective.
-    2. The caller sets `job`, `is_timed` and `is_review` as it learns them. `Facts` explains them.
+    2. The caller sets `job`, `is_timed` and `is_review` as it learns them.
     3. `choose` returns the choice for given step times. It does not communicate, and may be called repeatedly.
 
     Three collective methods bring the measurements up to date: `measure` once a step has shown how much memory is left,
     `measure_new_model` if other parameters have become trainable, and `time_link` if the link may have changed.
 
     Args:
+        pace: Whether a fast worker must ("own"), may ("any") or must not ("equal") take more steps than a
+            slow one.
         outer: The outer step, in case it chooses local steps.
         is_sharded: Whether the ranks of each host shard the model. The hosts are then the workers in any case.
     """
@@ -125,14 +134,18 @@ class Chooser:
         self._pace = pace
         self.outer = outer
         self._is_sharded = is_sharded
-        # The caller updates the next four attributes as it learns them. See `Facts`.
+        # The caller updates the next four attributes as it learns them.
         self.job: Job | None = None
         self.is_timed = False
+        """Whether the step times that `choose` gets are measured, and not assumed."""
         self.is_review = False
+        """Whether a part of the job has been trained with an earlier choice."""
         self.start_up_seconds = 0.0
+        """The time that measuring and waiting have cost the job so far."""
         self.measuring_seconds = 0.0
         """The time that the last measurement of the link has taken."""
         self._ranks_on_host = communicator.allgather(communicator.local_size)
+        """The number of ranks on each rank's host. Hosts with two ranks and with one give [2, 2, 1]."""
         self._has_large_hosts = 1 < max(self._ranks_on_host) < communicator.size
         """Whether there are several hosts, and at least one of them has several ranks."""
         self._split = self._split_by_host()
@@ -144,6 +157,7 @@ class Chooser:
         self.obstacle_to_forecast = ""
         """The reason why some rank cannot use a forecast, or ""."""
         self._link: Link | None = None
+        """The measured link. It stays None if there is only one worker or no trainable parameter."""
         self._offloads = False
         self._may_oscillate = False
         self.measure_new_model()
@@ -151,12 +165,14 @@ class Chooser:
     def _split_by_host(self) -> HostSplit | None:
         """Groups the ranks by host, or returns None if each rank is to be a worker. It is collective."""
         communicator = self._communicator
+        # `group_of` keeps the split, so that the communicator is split only once for all of its users.
         if self._is_sharded:
             return group_of(communicator).split_by_host(communicator)
         if not (self._has_large_hosts and communicator.can_split_by_host):
             return None
         hosts = group_of(communicator).split_by_host(communicator)
         num_hosts = max(hosts.host_of_rank) + 1
+        # The split groups the ranks that share memory, which need not be the hosts that `local_size` counts.
         return hosts if 1 < num_hosts < communicator.size else None
 
     @property
@@ -182,13 +198,17 @@ class Chooser:
         return "", measure_within_hosts(self._communicator, hosts, self._parameters)
 
     def _spare_copies(self, *, has_trained: bool) -> float:
-        """Returns how many copies of the float32 weights every GPU has room for. It is collective."""
+        """Returns how many copies of the float32 weights every GPU has room for. It is collective.
+
+        The result is infinite if no rank uses a GPU. `measure` explains `has_trained`.
+        """
         if self._is_sharded:
-            # A GPU that holds only shards has no room for the whole outer state. A result of 1 makes it offload.
+            # A GPU that holds only shards has no room for the whole outer state. A result of 1 makes
+            # `measure` offload, and is just enough for it to let the hosts be workers.
             return 1.0 if self._device.type == "cuda" else math.inf
-        room = spare_bytes(self._device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
-        num_bytes = 4 * sum(each.numel() for each in self._parameters)
-        return float(min(self._communicator.allgather(room))) / num_bytes
+        own_spare_bytes = spare_bytes(self._device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
+        bytes_per_copy = 4 * sum(each.numel() for each in self._parameters)
+        return float(min(self._communicator.allgather(own_spare_bytes))) / bytes_per_copy
 
     def measure_new_model(self) -> None:
         """Measures everything afresh, for the parameters that are trainable now. It is collective."""
@@ -214,6 +234,7 @@ class Chooser:
             reserved_copies: the copies of the weights that the optimizer has yet to allocate.
         """
         communicator = self._communicator
+        # Only a sharded model has a split with a single host, in which every rank's host has the index 0.
         is_one_sharded_host = self._split is not None and not any(self._split.host_of_rank)
         if communicator.size == 1 or is_one_sharded_host or not self._parameters:
             return
@@ -221,7 +242,7 @@ class Chooser:
         spare_copies = self._spare_copies(has_trained=has_trained) - reserved_copies
         obstacles = communicator.allgather(self._own_obstacle_to_forecast(spare_copies, num_elements))
         self.obstacle_to_forecast = next(filter(None, obstacles), "")
-        # Ranks at their own pace may be at different points of a schedule for the momentum.
+        # The ranks must agree, but at their own pace they may be at different points of a momentum schedule.
         self._may_oscillate = any(communicator.allgather(may_oscillate(self._optimizer)))
         self._obstacle = self._lasting_obstacle
         if self._split is not None and spare_copies < 1:
@@ -250,6 +271,8 @@ class Chooser:
         state_device = torch.device("cpu") if self._offloads else self._device
         # Only the least lossy candidate is timed. The times of the other formats are estimated from it.
         timed = candidates[0]
+        # If hosts are workers, only one rank of each sends. Timing an average among all ranks gives that
+        # traffic only if the communicator sums within each host first.
         if self._hosts and not communicator.sums_within_hosts:
             link = measure_links_of_hosts(
                 communicator, self._hosts, num_elements, self._device, [timed.compression], state_device
@@ -260,23 +283,28 @@ class Chooser:
         if keeps_faster and self._link is not None:
             link = min(self._link, link, key=lambda each: each.average_seconds(num_elements))
         self._link = link
-        self._seconds_per_element = measure_arithmetic(
+        self._arithmetic_seconds_per_element = measure_arithmetic(
             communicator, num_elements, timed, self._device, state_device
         )
         self.measuring_seconds = max(communicator.allgather(communicator.clock.now() - start))
         self.start_up_seconds += self.measuring_seconds
 
     def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
-        """Returns an earlier choice's settings, with `worker` and `offload` adapted to the last measurement."""
+        """Returns an earlier choice's settings, with `worker` and `offload` adapted to the last measurement.
+
+        It removes `worker="host"` if hosts cannot be workers, and adds `offload` if a GPU lacks room. It
+        never does the reverse.
+        """
         adapted = dict(settings)
         if not self._hosts:
             adapted.pop("worker", None)
-        if self._offloads and is_lean(adapted):
+        if self._offloads and is_lean(adapted):  # Only the low-memory form of Local SGD can offload.
             adapted["offload"] = True
         return adapted
 
     def warning_about(self, algorithm: str, settings: dict[str, Any]) -> str:
         """Returns a warning if an earlier choice was made for fewer workers and does not suit these, or else ""."""
+        # The only such choice is one for Muon, which may be one of several combined optimizers.
         is_muon = any("Muon" in type(each).__name__ for each in parts_of(self._optimizer))
         family = "muon" if is_muon else ""
         return too_many_workers(family, algorithm, settings, self._communicator.size)
@@ -300,11 +328,12 @@ class Chooser:
         Raises:
             UsageError: if the workers must take their own pace, but the optimizer may not work that way.
         """
-        if self._link is None:
+        if self._link is None:  # There is only one worker, or nothing to synchronise.
             only = _FOR_ONE_SHARDED_HOST if self._is_sharded else ALL_REDUCE
             return Choice(only, f"auto chose `{only.options}`, because there is only one worker")
         num_elements = sum(each.numel() for each in (self._parameters if parameters is None else parameters))
-        unknown = (type(each).__name__ for each in parts_of(self._optimizer) if not is_local(type(each)))
+        optimizers = parts_of(self._optimizer)  # There are several if the optimizer is a combined one.
+        unknown_names = (type(each).__name__ for each in optimizers if not is_local(type(each)))
         facts = Facts(
             self._link,
             num_elements,
@@ -313,7 +342,7 @@ class Chooser:
             self.job,
             is_timed=self.is_timed,
             is_review=self.is_review,
-            arithmetic_seconds=self._seconds_per_element * num_elements,
+            arithmetic_seconds=self._arithmetic_seconds_per_element * num_elements,
             num_passes=num_passes,
             start_up_seconds=self.start_up_seconds,
             pace=self._pace,
@@ -324,7 +353,7 @@ class Chooser:
             host_seconds=self._host_seconds_per_element * num_elements if self._hosts else 0.0,
             obstacle_to_hosts=self._obstacle,
             obstacle_to_forecast=self.obstacle_to_forecast,
-            unknown_optimizer=next(unknown, ""),
+            unknown_optimizer=next(unknown_names, ""),
             may_oscillate=self._may_oscillate,
         )
         option = best_option(facts)
@@ -337,15 +366,22 @@ class Chooser:
         return _choice_of(option, facts, self)
 
     def _own_obstacle_to_forecast(self, spare_copies: float, num_elements: int) -> str:
-        """Returns the reason why this rank cannot use a forecast, or ""."""
+        """Returns the reason why this rank cannot use a forecast, or "".
+
+        A forecast takes an extra optimizer step and undoes it, so that step must leave no other trace.
+
+        Args:
+            spare_copies: the copies of the weights that every GPU has room for. It is ignored on a CPU.
+            num_elements: the number of trainable weights.
+        """
         if name := irreversible_part(self._optimizer):
             return f"the steps of {name} may not be reversible"
         if any(map(torch_private.has_scripts_code_in_step, parts_of(self._optimizer))):
             return "the script has a pre-hook or a wrapper on the optimizer's step"
         if self._device.type == "cpu":
-            spare_copies = psutil.virtual_memory().available / (
-                4 * num_elements * self._communicator.local_size
-            )
+            # All ranks of the host take their float32 copies from the same memory.
+            bytes_per_copy = 4 * num_elements * self._communicator.local_size
+            spare_copies = psutil.virtual_memory().available / bytes_per_copy
         if spare_copies < _COPIES_OF_FORECAST:
             return f"a rank has no memory for {_COPIES_OF_FORECAST} more copies of the trained weights"
         return ""
@@ -365,34 +401,45 @@ class Chooser:
         choices = [self.choose(max(each), seconds_by_rank=each) for each in variants]
         if self.job is not None:  # The bits may differ, because they change the time of a step by little.
             return {each.candidate.algorithm for each in choices} == {ALL_REDUCE.algorithm}
-        first = choices[0]
-        options = {each.candidate.options for each in choices}
+        as_measured = choices[0]
+        are_all_same = len({each.candidate.options for each in choices}) == 1
+        has_stragglers = bool(as_measured.num_fast_ranks)
         # All-reduce SGD is not accepted this early, because choosing it wrongly would cost too much.
-        return len(options) == 1 and not first.num_fast_ranks and first.candidate is not ALL_REDUCE
+        return are_all_same and not has_stragglers and as_measured.candidate is not ALL_REDUCE
 
 
 def _choice_of(option: Option, facts: Facts, chooser: Chooser) -> Choice:
-    """Returns the `Choice` for the option that the rule has picked."""
+    """Returns the `Choice` for the option that the rule has picked.
+
+    With a `Job`, it adds the predicted times. Without one, it adds the number of fast ranks if some workers
+    fall behind at their own pace.
+    """
     choice = Choice(option.candidate, reason_for(option, facts), warning_about(option, facts), facts.link)
     if (job := facts.job) is not None:
+        # The ranks may have been timed on only a part of a batch, of `timed_rows` rows.
         to_whole_batch = job.batch_size / (job.timed_rows or job.batch_size)
-        computing = facts.batch.divided
+        computing = facts.batch.divided  # This is the time of a divided batch without communication.
         return replace(
             choice,
             seconds_by_rank=[to_whole_batch * each for each in facts.seconds_by_rank],
-            step=StepTime(computing, option.seconds - computing),
+            step=StepTime(computing=computing, waiting=option.seconds - computing),
             speeds=facts.batch.speeds,
             chooser=chooser,
         )
+    # No rank falls behind if all wait for the mean gradient, or if their speeds count as equal.
     if option.kind is OptionKind.WAITING or facts.speeds == EQUAL:
         return choice
-    seconds = facts.seconds_of_workers
+    seconds = facts.seconds_of_workers  # This has one entry for each rank: the step time of its worker.
     num_fast = sum(each <= _MAX_FAST_RATIO * min(seconds) for each in seconds)
     return replace(choice, num_fast_ranks=num_fast if num_fast < len(seconds) else None)
 
 
 def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
-    """Returns whether the optimizer is SGD with so much momentum that whitened outer steps need a low `outer_floor`."""
+    """Returns whether the optimizer is SGD with so much momentum that whitened outer steps need a low `outer_floor`.
+
+    That setting lengthens an outer step while the workers' change keeps its direction. With high momentum,
+    the change does so even past a minimum, so the usual floor would make the weights oscillate.
+    """
     return any(
         group.get("momentum", 0.0)
         > (_MAX_NESTEROV_MOMENTUM if group.get("nesterov") else _MAX_PLAIN_MOMENTUM)
@@ -402,7 +449,11 @@ def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def is_local(optimizer_class: type) -> bool:
-    """Returns whether an optimizer is known to take a step from its own rank's gradient, without the other ranks."""
+    """Returns whether an optimizer is known to take a step from its own rank's gradient, without the other ranks.
+
+    That is so if the class or one of its base classes is an optimizer of `torch.optim`, other than their
+    common base, or has a name that `_LOCAL_OPTIMIZER` matches.
+    """
     return any(
         (each.__module__.startswith("torch.optim") and each is not torch.optim.Optimizer)
         or _LOCAL_OPTIMIZER.fullmatch(each.__name__)

@@ -4,6 +4,9 @@ A row is the unit in which ranks divide a batch: a sample, or a group of samples
 single rank, or all ranks of a host together. An outer step applies the workers' mean change to the model. A forecast is
 a provisional step with a rank's own gradient, while the mean gradient is in flight. A trial computes a micro-batch both
 whole and in pieces, to check that dividing it gives the same gradients.
+
+A `Speed` predicts the time of one rank's step, as a fixed time plus a time for each row. `Speeds` is not its
+plural, but a summary of how much the workers differ.
 """
 
 from __future__ import annotations
@@ -128,6 +131,7 @@ class Facts:
 
     @property
     def is_one_host(self) -> bool:
+        """Whether all ranks are on the same host."""
         return self.ranks_on_host[0] == len(self.ranks_on_host)
 
     @property
@@ -137,7 +141,7 @@ class Facts:
 
     @property
     def seconds_of_workers(self) -> list[float]:
-        """The step time of each rank's worker, which is that of its slowest rank."""
+        """The step time of each rank's worker, which is that of its slowest rank. It is indexed by rank."""
         slowest: dict[int, float] = {}
         for worker, seconds in zip(self.worker_of_rank, self.seconds_by_rank, strict=True):
             slowest[worker] = max(seconds, slowest.get(worker, seconds))
@@ -163,17 +167,18 @@ class Facts:
         assert self.job is not None
         size = self.job.batch_size
         speeds = _fit_speeds(self.job, self.seconds_by_rank)
-        counts = divide(self.job.computed_rows or size, speeds, 1, self.job.least_rows)
+        # `divide` gives each rank a number of rows, such that the last one finishes as early as possible.
+        counts = divide(self.job.computed_rows or size, speeds, min_rows=1, least=self.job.least_rows)
         # A host that trains alone divides the batch equally among its own ranks.
         pairs = zip(speeds, self.ranks_on_host, strict=True)
-        alone = [speed.seconds_for(math.ceil(size / num_ranks)) for speed, num_ranks in pairs]
+        seconds_alone = [speed.seconds_for(math.ceil(size / num_ranks)) for speed, num_ranks in pairs]
         return BatchTimes(
             speeds=speeds,
             divided=seconds_of_step(counts, speeds),
             largest_part=max(counts),
             by_rank=[each.seconds_for(size) for each in speeds],
-            alone=min(alone),
-            fastest_rank=alone.index(min(alone)),
+            alone=min(seconds_alone),
+            fastest_rank=seconds_alone.index(min(seconds_alone)),
         )
 
 
@@ -212,10 +217,11 @@ def _fit_speeds(job: Job, seconds_by_rank: Sequence[float]) -> tuple[Speed, ...]
     size = job.batch_size
     timed_rows = job.timed_rows or size
     if not job.whole_seconds or timed_rows >= size:
-        return tuple(Speed(each / timed_rows) for each in seconds_by_rank)
+        return tuple(Speed(seconds_per_row=each / timed_rows) for each in seconds_by_rank)
     speeds = []
     for seconds, whole_seconds in zip(seconds_by_rank, job.whole_seconds, strict=True):
-        slope = max((whole_seconds - seconds) / (size - timed_rows), _MIN_SHARE_OF_ROWS * seconds / size)
+        measured_slope = (whole_seconds - seconds) / (size - timed_rows)
+        slope = max(measured_slope, _MIN_SHARE_OF_ROWS * seconds / size)
         per_row = min(slope, seconds / timed_rows)  # The fixed time must not be negative.
-        speeds.append(Speed(per_row, seconds - timed_rows * per_row))
+        speeds.append(Speed(seconds_per_row=per_row, fixed_seconds=seconds - timed_rows * per_row))
     return tuple(speeds)

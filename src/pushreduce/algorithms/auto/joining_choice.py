@@ -3,6 +3,9 @@
 The hosts always run Local SGD, which averages one fragment of the model in each round. A host may start before it has a
 link to measure. A round lasts as long as it needs, so the number of local steps adapts to the link by itself. Only the
 number of bits per element is left to choose, from the first rounds after each change in the set of hosts.
+
+The outer step applies the hosts' mean change to a fragment. `SCALED` and `WHITENED` are two kinds of it, and
+`outer` names the kind. A `Candidate` is an algorithm with a dictionary of its settings.
 """
 
 from __future__ import annotations
@@ -32,25 +35,34 @@ from pushreduce.compression.formats import format_named
 
 _NUM_FRAGMENTS = 4
 _FIRST_BITS: Final = 4
+"""The number of bits per element with which every host starts."""
 _FEWER_BITS: Final = 2
+"""The number of bits per element for a link that is too slow for `_FIRST_BITS`."""
 
 
 def first_choice(optimizer: torch.optim.Optimizer, outer: str) -> Choice:
     """Returns the choice with which every host starts."""
+    # At its own pace, a host takes further steps until a round ends. `measure_link` makes the hosts time
+    # their first rounds, and call `choose_bits`.
     candidate = _candidate(_FIRST_BITS, outer).with_settings(pace="own", measure_link=True)
+    # SGD with high momentum needs a low `outer_floor`, or the whitened outer step may make it oscillate.
     candidate = with_low_floor(candidate) if may_oscillate(optimizer) else candidate
-    model = different_model(candidate, "one machine's")
-    return Choice(candidate, f"you get {model}. auto starts with `{candidate.options}`")
+    description_of_result = different_model(candidate, "one machine's")
+    return Choice(candidate, f"you get {description_of_result}. auto starts with `{candidate.options}`")
 
 
 def _candidate(bits: int, outer: str) -> Candidate:
     """Returns streaming Local SGD with `_NUM_FRAGMENTS` fragments, a staleness of 1 and no offloading."""
-    return streaming(_NUM_FRAGMENTS, 1, bits, False, outer=outer)
+    staleness = 1
+    period = _NUM_FRAGMENTS  # One fragment leaves in each step.
+    offload = False
+    return streaming(period, staleness, bits, offload, outer=outer)
 
 
 def with_bits(settings: LocalSGDSettings, bits: int) -> LocalSGDSettings:
     """Returns the settings with the compression and the outer step that `auto` has for this number of bits."""
     chosen = _candidate(bits, settings.outer).settings
+    # The scaled outer step has no learning rate and no momentum, so only its compression changes.
     names = chosen.keys() & {"compression", "outer_lr", "outer_momentum"}
     return replace(settings, **{name: chosen[name] for name in names})
 
@@ -62,7 +74,8 @@ def with_outer(settings: LocalSGDSettings, *, is_scaled: bool) -> LocalSGDSettin
     two outer steps to the other.
     """
     outer = SCALED if is_scaled else WHITENED
-    if not settings.measure_link or {settings.outer, outer} != {SCALED, WHITENED}:
+    has_other_of_the_two = {settings.outer, outer} == {SCALED, WHITENED}
+    if not (settings.measure_link and has_other_of_the_two):
         return settings
     # The defaults supply the values that the candidate does not set.
     chosen = vars(LocalSGDSettings()) | _candidate(_FIRST_BITS, outer).settings
@@ -78,7 +91,11 @@ def choose_bits(
 ) -> tuple[Literal[2, 4], str]:
     """Returns the number of bits that `decide` chooses from the times of a round, and a line that gives the reason.
 
+    `decide` weighs the time that a candidate waits for the link against the extra steps that it is assumed
+    to need, which are more with fewer bits.
+
     Args:
+        settings: the current settings, of which only the kind of outer step is read.
         num_elements: the length of a fragment.
         latency_seconds, seconds_per_byte: the time of a round without a message, and for each byte of one.
         seconds_by_host: the time of each host's step.
@@ -93,13 +110,14 @@ def choose_bits(
         / num_elements
         for each in candidates
     }
+    # `decide` looks up the time of float32, "none", for all-reduce SGD, even though it may not choose that.
     link = Link(latency_seconds, {"none": 0.0, **seconds_per_element})
-    least_lossy = candidates[0]
+    least_lossy = candidates[0]  # It has `_FIRST_BITS`.
     best = least_lossy
-    seconds = link.average_seconds(num_elements, best.compression)
+    round_seconds = link.average_seconds(num_elements, best.compression)
     # `_FIRST_BITS` is kept if the transfer is so short that it cannot be told from the latency's jitter. Fewer bits
     # would hardly shorten such a round.
-    if seconds - latency_seconds >= max(NEGLIGIBLE_SECONDS, latency_seconds / 2):
+    if round_seconds - latency_seconds >= max(NEGLIGIBLE_SECONDS, latency_seconds / 2):
         best = decide(
             link,
             candidates,
@@ -113,5 +131,5 @@ def choose_bits(
     bits: Literal[2, 4] = _FIRST_BITS if best.compression == least_lossy.compression else _FEWER_BITS
     return bits, (
         f"auto chose `--compression {best.compression}`, because a round in {_FIRST_BITS} bits waits "
-        f"{duration(seconds)} for the link, and the slowest host's step takes {duration(step_seconds)}"
+        f"{duration(round_seconds)} for the link, and the slowest host's step takes {duration(step_seconds)}"
     )

@@ -2,6 +2,10 @@
 
 An average is an all-reduce that returns the mean. Its format is a value of --compression, where "none" is float32. The
 arithmetic is that of streaming Local SGD, which compresses and updates one fragment of the model at a time.
+
+A size is a number of elements. A `Staging` allocates messages and state, either on the model's device or,
+if they are offloaded, in host memory. A `HostSplit` has two groups of ranks: `host` is those of this rank's
+host, and `leaders` is the first rank of every host. `leaders` is None on the other ranks.
 """
 
 from __future__ import annotations
@@ -23,13 +27,17 @@ from pushreduce.compression.formats import format_named
 _FIRST_ELEMENTS = 1 << 10
 """The size of the first message with which the bandwidth is timed. Later sizes are rounded up to multiples of it."""
 _MAX_ELEMENTS = 1 << 24
+"""The largest size that is timed, however large the model is."""
 _GROWTH = 4
 """The largest factor by which a message grows from one timing to the next."""
 _ENOUGH_SECONDS = 0.25
+"""The least time that an average must take to show the bandwidth."""
 _ENOUGH_LATENCIES = 5.0
+"""The least multiple of the latency that an average must take to show the bandwidth."""
 _MARGIN = 1.2
 """The factor by which a message is made larger than seems necessary, so that it need not grow once more."""
 _NUM_TRIALS = 2
+"""The number of timings of the arithmetic, or of a host's exchange, of which the fastest counts."""
 _SUSPECT_RATIO = 1.5
 """An average that takes this many times as long as the one before may have met a busy moment, and is timed again."""
 _FIRST_WINDOW_BYTES = 14_600
@@ -39,6 +47,7 @@ _USABLE_SHARE = 0.85
 _SAMPLE_COLUMNS = 2048
 """The width of the matrix on which the arithmetic is timed."""
 _MAX_ELEMENTS_ON_CPU = 1 << 21
+"""The largest size that a CPU is taken to encode quickly."""
 _ELEMENTWISE_OPERATIONS = 16
 """The approximate number of elementwise operations on a fragment, from its snapshot to the end of its outer step."""
 
@@ -60,8 +69,10 @@ class Link:
         """Returns a link that also has times for `compressions`, estimated from the measured format `timed`.
 
         Encoding takes about as long in all formats, so only the transfer is scaled by the size of a message.
+        A format that has been measured keeps its time.
         """
         known = self.seconds_per_element
+        # The transfer of `timed` follows from that of float32, and the rest of its time counts as encoding.
         transfer = min(known["none"] * _relative_size(timed), known[timed])
         coding = known[timed] - transfer
         estimates = {
@@ -74,7 +85,7 @@ class Link:
 
         The window doubles in every round trip, until it holds half the message or fills the link.
         """
-        # An uncompressed element has 4 bytes.
+        # The latency stands for a round trip, and the bandwidth follows from the 4 bytes of a float32.
         bandwidth_delay_bytes = 4 * self.latency_seconds / max(self.seconds_per_element["none"], 1e-15)
         window_bytes = min(num_bytes / 2, bandwidth_delay_bytes)
         num_doublings = math.log2(max(window_bytes / _FIRST_WINDOW_BYTES, 1.0))
@@ -96,11 +107,11 @@ def measure_link(
         compressed_on: where the values of the compressed averages are stored, if that is not `device`.
         with_uncompressed: whether to time float32 too, before the `compressions`.
     """
-    latency_seconds = _Averages(communicator, Staging(device), "none").sustained_seconds(1)
+    latency_seconds = _Averages(communicator, Staging(device), "none").sustained_seconds(size=1)
     largest = min(num_elements, _MAX_ELEMENTS)
     seconds_per_element: dict[str, float] = {}
     formats = ["none", *compressions] if with_uncompressed else list(compressions)
-    for compression in dict.fromkeys(formats):
+    for compression in dict.fromkeys(formats):  # This drops duplicates and keeps the order.
         is_on_device = compression == "none" or compressed_on in (None, device)
         staging = Staging(device, offloaded_elements=None if is_on_device else num_elements)
         averages = _Averages(communicator, staging, compression)
@@ -122,14 +133,20 @@ def measure_links_of_hosts(
     compressions: Iterable[str],
     compressed_on: torch.device,
 ) -> Link:
-    """Works like `measure_link`, but only each host's first rank, its leader, takes part in compressed averages."""
-    all_reduce_seconds = measure_link(communicator, num_elements, device, []).average_seconds(num_elements)
+    """Works like `measure_link`, but only each host's first rank, its leader, takes part in compressed averages.
+
+    The time of float32 is that among all ranks, as in all-reduce SGD. The latency and the compressed formats
+    are timed among the leaders, which send the messages of local steps if each host is one worker.
+    """
+    link_of_all_ranks = measure_link(communicator, num_elements, device, compressions=[])
+    all_reduce_seconds = link_of_all_ranks.average_seconds(num_elements)
     leaders_link = None
     if hosts.leaders is not None:
         leaders_link = measure_link(
             hosts.leaders, num_elements, device, compressions, compressed_on, with_uncompressed=False
         )
     link: Link = communicator.allgather(leaders_link)[0]  # Rank 0 is always a leader.
+    # A `Link` has only one latency. With the leaders' latency, this rate reproduces `all_reduce_seconds`.
     uncompressed = max(all_reduce_seconds - link.latency_seconds, 0.0) / num_elements
     return Link(link.latency_seconds, {"none": uncompressed, **link.seconds_per_element})
 
@@ -153,12 +170,16 @@ def _large_enough(seconds_per_element: float, latency_seconds: float) -> int:
 def _time_large_average(
     averages: _Averages, size: int, largest: int, latency_seconds: float
 ) -> tuple[int, float]:
-    """Enlarges a message until it shows the bandwidth, and returns its size and its sustained time."""
+    """Enlarges a message until it shows the bandwidth, and returns its size and its sustained time.
+
+    The message begins with `size` elements. It stops at `largest`, even if its average is still too short.
+    """
     enough = _enough_seconds(latency_seconds)
     while (seconds := averages.sustained_seconds(size)) < enough and size < largest:
         # The last message should be only just large enough, because a short job may send little more.
-        needed = _MARGIN * (enough - latency_seconds) / max(seconds - latency_seconds, 1e-9)
-        size = min(_FIRST_ELEMENTS * math.ceil(size * min(needed, _GROWTH) / _FIRST_ELEMENTS), largest)
+        needed_growth = _MARGIN * (enough - latency_seconds) / max(seconds - latency_seconds, 1e-9)
+        grown_size = size * min(needed_growth, _GROWTH)
+        size = min(_FIRST_ELEMENTS * math.ceil(grown_size / _FIRST_ELEMENTS), largest)
     return size, seconds
 
 
@@ -201,7 +222,7 @@ class _Averages:
 
     def _average(self, message: torch.Tensor, mean: torch.Tensor) -> None:
         """Averages `message` over the ranks into `mean`, and waits until the result is there."""
-        name = f"auto.{self.compression}.{len(message)}"
+        name = f"auto.{self.compression}.{len(message)}"  # The ranks match their averages by name.
         if self.compression == "none":
             self.communicator.average(message, name, out=mean)
         else:
@@ -228,11 +249,12 @@ def measure_arithmetic(
         state_device: where the algorithm's state and messages are stored. The arithmetic runs on `device` in any case.
     """
     size = min(num_elements, _MAX_ELEMENTS_ON_CPU if state_device.type == "cpu" else _MAX_ELEMENTS)
+    # The sample is shaped as a matrix, because the whitened outer step works on singular values.
     shape = (math.ceil(size / _SAMPLE_COLUMNS), _SAMPLE_COLUMNS)
     wire_format = format_named(candidate.compression)
     values = _random_values(math.prod(shape)).to(device)
-    staging = Staging(device, None if state_device == device else num_elements)
-    stored = staging.empty(len(values) if staging.is_offloaded else 0, values.dtype)
+    staging = Staging(device, offloaded_elements=None if state_device == device else num_elements)
+    in_host_memory = staging.empty(len(values) if staging.is_offloaded else 0, values.dtype)
     mean = torch.empty_like(values)
     payload = values.new_empty(wire_format.num_bytes(len(values)), dtype=torch.uint8)
 
@@ -247,8 +269,8 @@ def measure_arithmetic(
         if candidate.settings["outer"] == "whitened":
             whiten(mean.view(shape), values.view(shape), staging)
         if staging.is_offloaded:  # Of a round's copies to and from host memory, only two delay the steps.
-            stored.copy_(mean, non_blocking=True)
-            mean.copy_(stored, non_blocking=True)
+            in_host_memory.copy_(mean, non_blocking=True)
+            mean.copy_(in_host_memory, non_blocking=True)
         mean[-1].item()  # This waits for a GPU.
         return (communicator.clock.now() - start) / len(values)
 
@@ -259,10 +281,16 @@ def measure_arithmetic(
 def obstacle_within_hosts(
     communicator: Communicator, hosts: HostSplit, parameters: Sequence[torch.Tensor]
 ) -> str:
-    """Returns why the ranks of some host cannot average their gradients, or "". It is collective."""
+    """Returns why the ranks of some host cannot average their gradients, or "". It is collective.
+
+    GPUs need a working NCCL among them, and ranks on CPUs need enough shared memory. All ranks get the first
+    reason that any of them has found.
+    """
     # Each rank needs room for its gradients. The host's first rank also needs it for the weights, and twice while one
     # algorithm replaces another, which gives the 2.
-    num_bytes = (hosts.host.size + 2) * sum(each.numel() * max(each.element_size(), 4) for each in parameters)
+    num_copies = hosts.host.size + 2
+    bytes_per_copy = sum(each.numel() * max(each.element_size(), 4) for each in parameters)
+    num_bytes = num_copies * bytes_per_copy
     obstacle = hosts.host.obstacle_to_averages(parameters[0].device, num_bytes) if hosts.host.size > 1 else ""
     return next(filter(None, communicator.allgather(obstacle)), "")
 
@@ -292,14 +320,19 @@ def measure_within_hosts(
 
 
 def spare_bytes(device: torch.device) -> float:
-    """Returns the memory that a GPU had left at this process's peak so far, less a reserve for larger batches."""
+    """Returns the memory that a GPU had left at this process's peak so far, less a reserve for larger batches.
+
+    The result is infinite for a device other than a CUDA GPU.
+    """
     if device.type != "cuda":
         return math.inf
     free_bytes, _ = torch.cuda.mem_get_info(device)
+    # The driver does not count the memory of PyTorch's allocator as free, but this process can use it.
     usable = free_bytes + torch.cuda.memory_reserved(device)
     return _USABLE_SHARE * usable - torch.cuda.max_memory_allocated(device)
 
 
 def _random_values(size: int) -> torch.Tensor:
+    """Returns random float32 values on the CPU, without advancing the script's random number generator."""
     generator = torch.Generator().manual_seed(0)
     return torch.rand(size, generator=generator, dtype=torch.float32, device="cpu")

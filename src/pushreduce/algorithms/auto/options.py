@@ -10,6 +10,18 @@ A `Job` trains on the batches of one machine. Its options are these, beginning w
 A later option must be clearly faster. The fastest host computes everything if no option shortens the job.
 A script under `run --ddp` has the same options, but its ranks' parts are fixed, and its reference is DDP.
 Otherwise, if each rank has batches of its own, the options are all-reduce SGD and local steps.
+
+A worker is what takes local steps: a single rank, or all ranks of a host together. An outer step applies the
+workers' mean change to a fragment. A candidate's staleness is the number of steps for which a fragment is in
+flight. A row is the unit in which batches are divided. The functions often read these facts:
+
+- `facts.batch.divided` is the time of a step on a divided batch, and `facts.batch.alone` is that of the
+  fastest host on a whole batch. Neither includes communication.
+- `facts.arithmetic_seconds` is the time to compress the whole model and take an outer step.
+- `facts.host_seconds` is the time that the exchange within a host adds to a step, if hosts are workers.
+- `facts.unknown_optimizer` is the optimizer's name if it may need averaged gradients, and otherwise "".
+- `facts.offloads` says that some GPU has no room for an algorithm's state.
+- `facts.can_compare_hosts` says that there are several hosts, and that their step times are measured.
 """
 
 from __future__ import annotations
@@ -47,6 +59,7 @@ _GAIN_OF_LOCAL_STEPS = 1.3
 _GAIN_OVER_ONE_HOST = 1.1
 """The speed-up over the fastest host alone that local steps must reach."""
 _BITS_OF_WAITING = (32, 16, 8, 4)
+"""The numbers of bits per element in which all-reduce SGD may send gradients."""
 _BITS_OF_FORECAST = (16, 8, 4, 3)
 """The numbers of bits in which a forecast may send gradients.
 
@@ -98,10 +111,12 @@ class Option(NamedTuple):
 
 def best_option(facts: Facts) -> Option:
     """Returns the option that `auto` takes."""
-    if facts.job is None:
-        return _with_own_batches(facts, may_all_reduce=not facts.is_sharded and facts.pace != "own")
+    if facts.job is None:  # Each rank has batches of its own.
+        may_all_reduce = not facts.is_sharded and facts.pace != "own"
+        return _with_own_batches(facts, may_all_reduce=may_all_reduce)
     best = best_together(facts, facts.job)
-    # The more an option changes the model, the more it must gain over the fastest host alone.
+    # The more an option changes the model, the more it must gain over the fastest host alone. All-reduce SGD
+    # may even be slightly slower.
     needed_speed_up = {
         OptionKind.WAITING: 1 / TOLERANCE,
         OptionKind.FORECAST: TOLERANCE,
@@ -118,18 +133,21 @@ def best_together(facts: Facts, job: Job) -> Option:
     is_link_slow = best.seconds - facts.batch.divided > NEGLIGIBLE_SECONDS
     # The other options change the result, so they need measured step times. The exception is a job whose GPUs have no
     # room for the residuals of compression, which would otherwise have to wait for gradients in float32.
-    if facts.unknown_optimizer or job.compares_ranks or not (facts.is_timed or facts.offloads):
+    may_change_result = facts.is_timed or facts.offloads
+    # A loss that compares features from several ranks needs the same weights on all of them.
+    needs_equal_weights = job.compares_ranks
+    if facts.unknown_optimizer or needs_equal_weights or not may_change_result:
         return best
     # A user who names an outer step other than the default wants local steps with it, so no forecast is considered.
     if is_link_slow and facts.outer == SCALED and not facts.obstacle_to_forecast:
         forecast = _forecast(facts, job)
         if _GAIN_OF_FORECAST * forecast.seconds <= best.seconds:
             best = forecast
-    local = [_local_steps(facts, job)] if is_link_slow else []
+    local_options = [_local_steps(facts, job)] if is_link_slow else []
     # Whole batches save time but lose updates, so they must also be faster after their `price` is counted.
     if (whole := _whole_batches(facts, job)) and whole.price * whole.seconds < best.seconds:
-        local.append(whole)
-    faster = [each for each in local if _GAIN_OF_LOCAL_STEPS * each.seconds <= best.seconds]
+        local_options.append(whole)
+    faster = [each for each in local_options if _GAIN_OF_LOCAL_STEPS * each.seconds <= best.seconds]
     return min(faster, key=lambda each: each.seconds * each.price, default=best)
 
 
@@ -140,15 +158,17 @@ def _waiting(facts: Facts, job: Job) -> Option:
     """Returns the option of all-reduce SGD, with as many bits as the link allows."""
     link = facts.link
     divided = facts.batch.divided
-    # Gradients can travel only during a step's last backward pass.
+    # Gradients can travel only during a step's last backward pass. That pass has at most `sending_rows` rows,
+    # which is 0 if the job sends nothing during it. `largest_part` is the rows of the busiest rank.
     share_of_last_pass = min(job.sending_rows / facts.batch.largest_part, 1.0)
     overlap_seconds = OVERLAPPED_SHARE * divided * share_of_last_pass
-    # Compression needs room on the GPU for its residuals.
+    # Compression needs room on the GPU for its residuals, the rounding errors that it carries forward.
     allowed_bits = (32,) if facts.offloads else _BITS_OF_WAITING
     seconds = {}
     for bits in allowed_bits:
         transfer = _transfer_seconds(facts, bits)
-        # The last bucket is ready only at the end of the backward pass.
+        # The gradients leave in about `MIN_BUCKETS` messages or more. The last of these buckets is ready only
+        # at the end of the backward pass, so its transfer cannot be hidden.
         hidden = min(overlap_seconds, transfer - transfer / MIN_BUCKETS)
         seconds[bits] = divided + gradient_seconds(facts, bits) - hidden
         if job.follows_ddp and bits == 32:  # Like DDP, it averages after each pass outside `no_sync()`.
@@ -167,11 +187,14 @@ def _forecast(facts: Facts, job: Job) -> Option:
     computing = facts.batch.divided + facts.arithmetic_seconds
 
     def seconds_with(bits: int, factor: float = 1.0) -> float:
+        """Returns the time of a step if an average takes `factor` times as long as predicted."""
         average = factor * gradient_seconds(facts, bits)
         return max(computing, average) + average / job.num_steps  # No step hides the last average.
 
     headroom = _HEADROOM_OF_UNEVEN_STEPS if job.has_uneven_steps else _HEADROOM
-    bits = _most_bits({each: seconds_with(each, headroom) for each in _BITS_OF_FORECAST}, facts.batch.divided)
+    # The headroom affects only the choice of bits, and not the time that the option predicts.
+    cautious_seconds = {each: seconds_with(each, headroom) for each in _BITS_OF_FORECAST}
+    bits = _most_bits(cautious_seconds, facts.batch.divided)
     return Option(OptionKind.FORECAST, FORECAST.with_settings(compression=FORMATS[bits]), seconds_with(bits))
 
 
@@ -182,8 +205,8 @@ def _most_bits(seconds: dict[int, float], divided: float) -> int:
         seconds: the time of a step for each number of bits.
         divided: the time of a step without communication.
     """
-    longest = max(TOLERANCE * min(seconds.values()), divided + NEGLIGIBLE_SECONDS)
-    return max(each for each in seconds if seconds[each] <= longest)
+    longest_accepted = max(TOLERANCE * min(seconds.values()), divided + NEGLIGIBLE_SECONDS)
+    return max(each for each in seconds if seconds[each] <= longest_accepted)
 
 
 def gradient_seconds(facts: Facts, bits: int) -> float:
@@ -197,7 +220,8 @@ def gradient_seconds(facts: Facts, bits: int) -> float:
 
 def _transfer_seconds(facts: Facts, bits: int) -> float:
     """Returns the time that an average of the whole model spends on the link, without latency and encoding."""
-    return facts.num_elements * facts.link.seconds_per_element["none"] * bits / 32
+    float32_seconds = facts.num_elements * facts.link.seconds_per_element["none"]
+    return float32_seconds * bits / 32
 
 
 # -- local steps ---------------------------------------------------------------------------------------------------
@@ -205,8 +229,9 @@ def _transfer_seconds(facts: Facts, bits: int) -> float:
 
 def _local_steps(facts: Facts, job: Job) -> Option:
     """Returns the option of local steps on divided batches, whose parts take all ranks equally long."""
-    equal = [facts.batch.divided] * len(facts.seconds_by_rank)
-    option = _with_own_batches(replace(facts, seconds_by_rank=equal), may_all_reduce=False)
+    equal_seconds = [facts.batch.divided] * len(facts.seconds_by_rank)
+    option = _with_own_batches(replace(facts, seconds_by_rank=equal_seconds), may_all_reduce=False)
+    # The averages at the end of the job are spread over its steps.
     return option._replace(seconds=option.seconds + _drain_seconds(facts, option.candidate) / job.num_steps)
 
 
@@ -222,12 +247,14 @@ def _whole_batches(facts: Facts, job: Job) -> Option | None:
     total_speed = sum(min(by_rank) / each for each in by_rank)
     # The ranks are busy with parts if whole batches would not come much faster than divided ones.
     are_busy = min(by_rank) / total_speed >= _MIN_USEFUL_SHARE * facts.batch.divided
-    if are_busy or job.num_steps / total_speed < _MIN_OWN_STEPS:
+    steps_of_fastest_rank = job.num_steps / total_speed
+    if are_busy or steps_of_fastest_rank < _MIN_OWN_STEPS:
         return None
     option = _with_own_batches(replace(facts, seconds_by_rank=by_rank, pace="own"), may_all_reduce=False)
     return option._replace(
         kind=OptionKind.WHOLE_BATCHES,
-        # The overhead is taken to slow all ranks down by the same factor as the slowest.
+        # Without overhead, the ranks together finish a batch every `min(by_rank) / total_speed` seconds. The
+        # overhead is taken to slow all by the same factor as the slowest, `option.seconds / max(by_rank)`.
         seconds=min(by_rank) * option.seconds / max(by_rank) / total_speed,
         # The ranks act like one batch that is k = `total_speed` times as large. That is assumed to divide the steps
         # by only the square root of k, so the job needs the square root of k times as many batches.
@@ -238,15 +265,18 @@ def _whole_batches(facts: Facts, job: Job) -> Option | None:
 def _one_host(facts: Facts, job: Job) -> Option | None:
     """Returns the option in which the fastest host computes every batch, or None if the job does not allow that."""
     rank = facts.batch.fastest_rank
+    # Only a single worker can be told to compute alone. `host_of_rank` is None unless hosts are workers.
     is_host_one_worker = facts.host_of_rank is not None or facts.ranks_on_host[rank] == 1
-    if job.least_rows or facts.unknown_optimizer or not (is_host_one_worker and facts.can_compare_hosts):
+    must_all_compute = bool(job.least_rows)
+    if must_all_compute or facts.unknown_optimizer or not (is_host_one_worker and facts.can_compare_hosts):
         return None
     # This candidate only supplies the number of fragments and their format, which the staleness does not change.
-    template = only_worker(0, 1, offload=False)
+    template = only_worker(worker=0, staleness=1, offload=False)
     # A period must be long enough for all fragments to arrive, and for their arithmetic to be negligible.
     period_seconds = max(
         _ARRIVAL_MARGIN * _drain_seconds(facts, template), facts.arithmetic_seconds / _MAX_ARITHMETIC_SHARE
     )
+    # Each fragment gets an equal part of the period, rounded up to whole steps.
     staleness = max(math.ceil(period_seconds / template.num_fragments / facts.batch.alone), 1)
     candidate = _adapted(facts, only_worker(facts.worker_of_rank[rank], staleness, offload=facts.offloads))
     # On a fast link, rounding would change the model and save no time.
@@ -258,12 +288,18 @@ def _one_host(facts: Facts, job: Job) -> Option | None:
 
 def _drain_seconds(facts: Facts, candidate: Candidate) -> float:
     """Returns the time to average all fragments one after the other, as the workers do at the end of a job."""
-    count = candidate.num_fragments
-    return count * facts.link.average_seconds(facts.num_elements / count, candidate.compression)
+    num_fragments = candidate.num_fragments
+    return num_fragments * facts.link.average_seconds(
+        facts.num_elements / num_fragments, candidate.compression
+    )
 
 
 def _with_own_batches(facts: Facts, *, may_all_reduce: bool) -> Option:
-    """Returns the best local steps, or all-reduce SGD if that is allowed and better, for the ranks' step times."""
+    """Returns the best local steps, or all-reduce SGD if that is allowed and better, for the ranks' step times.
+
+    It ignores `facts.job`, and treats `facts.seconds_by_rank` as the times of the ranks' own batches. An
+    optimizer that may need averaged gradients gets all-reduce SGD whenever that is allowed.
+    """
     step_seconds = max(facts.seconds_by_rank)
     candidates = all_streaming(offload=facts.offloads, outer=facts.outer, speed_ratio=facts.speeds.ratio)
     decision = decide(
@@ -289,11 +325,12 @@ def _with_own_batches(facts: Facts, *, may_all_reduce: bool) -> Option:
 
 def _adapted(facts: Facts, candidate: Candidate) -> Candidate:
     """Returns a candidate for local steps with the settings that the job's optimizer, pace and hosts call for."""
-    if facts.may_oscillate:
+    if facts.may_oscillate:  # SGD with high momentum may oscillate unless `outer_floor` is low.
         candidate = with_low_floor(candidate)
-    if facts.pace != "equal":
+    if facts.pace != "equal":  # The caller requires or allows that fast workers take more steps.
         candidate = candidate.with_settings(pace="own")
-    return candidate.with_settings(worker="host") if facts.host_of_rank else candidate
+    are_hosts_workers = bool(facts.host_of_rank)
+    return candidate.with_settings(worker="host") if are_hosts_workers else candidate
 
 
 @dataclass(frozen=True)
@@ -322,8 +359,9 @@ def decide(
 ) -> Decision:
     """Chooses among all-reduce SGD and `candidates`, by the time in which they are expected to reach the same loss.
 
-    That time is the step time multiplied by `relative_steps`. The candidates first compete by their waiting alone. The
-    winner is then compared with all-reduce SGD, with all of its overhead.
+    That time is the step time multiplied by `relative_steps`, the number of steps that a candidate is assumed
+    to need as a multiple of all-reduce SGD's. When the candidates compete with each other, waiting is the
+    only overhead that counts. The winner is then compared with all-reduce SGD, with all of its overhead.
 
     It takes single values instead of `Facts`, because `pushreduce plan` and hosts that join know only some of them.
 
@@ -344,21 +382,28 @@ def decide(
     local_steps = []
     for each in candidates:
         transfer = link.average_seconds(num_elements / each.num_fragments, each.compression)
+        # A fragment has `staleness` steps to arrive, so each step must hide that share of its transfer.
         blocked = max(transfer / each.staleness - step_seconds - host_seconds, 0.0)
         lost = blocked + arithmetic_seconds / each.period + host_seconds
         local_steps.append(Decision(each, _blocked_share(blocked, step_seconds + host_seconds), lost))
 
-    def price(decision: Decision) -> float:
+    def steps_of_slowest(decision: Decision) -> float:
+        """Returns the steps that the slowest rank must take, as a multiple of those under all-reduce SGD."""
+        # At their own pace, the workers train on `speeds.gain` times as many samples in each of those steps.
         gain = 1.0 if decision.candidate is ALL_REDUCE else speeds.gain
         return relative_steps(decision.candidate, num_workers, speeds.ratio) / gain
 
     finalists = [all_reduce] if may_all_reduce else []
     if local_steps:
         # The arithmetic is left out here: a longer period just to save some would cost a short run more than it saves.
-        best_for_link = min(local_steps, key=lambda each: price(each) / max(1 - each.blocked_share, 1e-12))
+        # Waiting stretches a step by 1 / (1 - `blocked_share`).
+        best_for_link = min(
+            local_steps, key=lambda each: steps_of_slowest(each) / max(1 - each.blocked_share, 1e-12)
+        )
         finalists.append(best_for_link)
-    return min(finalists, key=lambda each: (step_seconds + each.lost_seconds) * price(each))
+    return min(finalists, key=lambda each: (step_seconds + each.lost_seconds) * steps_of_slowest(each))
 
 
 def _blocked_share(blocked_seconds: float, compute_seconds: float) -> float:
+    """Returns the share of a step that is spent waiting. It is 0 if both times are 0."""
     return blocked_seconds / (blocked_seconds + compute_seconds) if blocked_seconds > 0 else 0.0

@@ -10,11 +10,13 @@ from pushreduce.algorithms.base.shares import StepTime
 _MIN_CHANGE = 0.25
 """A step counts as changed if its computing and waiting together differ by more than this share of its prediction."""
 _MIN_CHANGED_STEPS = 10
+"""The fewest changed steps in a row that can lead to a review."""
 _FIRST_PATIENCE = 4.0
 """The patience before the first review. See `Reviews`."""
 _MAX_PATIENCE = 32.0
 """The limit up to which the patience doubles with each review."""
 _MIN_MEASURING_SECONDS = 1.0
+"""The least time that measuring the link is taken to cost."""
 _PATIENCE_OF_PROBES = 6.0
 """The factor on the patience for a probe, which is a review without any sign of a change."""
 
@@ -47,6 +49,7 @@ class Reviews:
         self._measuring_seconds = 0.0
         self._drain_steps = 0
         self._review_seconds = 0.0
+        """The estimated time for which a review would interrupt the training."""
         self.tally = Tally()
 
     def expect(self, step: StepTime, measuring_seconds: float, drain_steps: int) -> None:
@@ -71,11 +74,12 @@ class Reviews:
         if (expected := self._expected) is None:
             return
         step = step or expected
-        step_seconds = sum(step)
+        step_seconds = sum(step)  # A `StepTime` is the seconds of computing and those of waiting.
         self._review_seconds = self._measuring_seconds + self._drain_steps * step_seconds
         seconds, changed_seconds, changed_steps = self.tally
         difference = abs(step.computing - expected.computing) + abs(step.waiting - expected.waiting)
-        if difference > max(_MIN_CHANGE * sum(expected), NEGLIGIBLE_SECONDS):
+        is_changed = difference > max(_MIN_CHANGE * sum(expected), NEGLIGIBLE_SECONDS)
+        if is_changed:
             self.tally = Tally(seconds + step_seconds, changed_seconds + step_seconds, changed_steps + 1)
         else:
             self.tally = Tally(seconds + step_seconds, changed_seconds=0.0, changed_steps=0)

@@ -20,12 +20,12 @@ EQUAL = Speeds()
 
 
 def speeds_of(seconds_by_rank: Sequence[float]) -> Speeds:
-    """Compares the times that the ranks take for a step.
+    """Summarises how much the ranks' step times differ. It returns `EQUAL` unless all times are positive.
 
     For example, times of 1 s and 3 s give a ratio of 3 and a gain of 2: in 3 s, the two ranks take 4 steps at their own
     pace, and 2 if the fast one waits.
     """
     if min(seconds_by_rank) <= 0:
         return EQUAL
-    relative = [max(seconds_by_rank) / each for each in seconds_by_rank]
-    return Speeds(max(relative), fmean(relative))
+    speeds_over_slowest = [max(seconds_by_rank) / each for each in seconds_by_rank]
+    return Speeds(ratio=max(speeds_over_slowest), gain=fmean(speeds_over_slowest))
