@@ -8,6 +8,8 @@ same division from those times. A loader may have drawn some batches ahead, so e
 it can still change, and the new division begins at the latest of these batches.
 
 A rank that is too slow for any part is no longer timed. It therefore gets a part now and then, which is a *retry*.
+
+A *worker* is what takes an algorithm's steps: a single rank, or all ranks of a host together.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from pushreduce.communication.interface.communicator import Handle
 _MEMORY = 0.5
 """The weight that the earlier times keep at each exchange."""
 _SECONDS_BETWEEN_EXCHANGES = 1.0
+"""The target time between two exchanges. `settle` converts it to a number of steps."""
 _MAX_STEPS_BETWEEN_EXCHANGES = 50
 _MIN_GAIN = 1.03
 """The factor by which a new division must speed up a step, so that noise leaves the parts of equal ranks equal."""
@@ -60,10 +63,12 @@ class Speed(NamedTuple):
 
 
 class StepTime(NamedTuple):
-    """The seconds of a step that the ranks take together."""
+    """The time of a step that the ranks take together, in two portions that add up to it."""
 
     computing: float
+    """The seconds until the last rank has computed its part."""
     waiting: float
+    """The seconds that communication adds to that."""
 
 
 @lru_cache
@@ -74,25 +79,27 @@ def divide(num_rows: int, speeds: tuple[Speed, ...], min_rows: int = 1, least: i
     needs 100 s for a row, the result is (32, 0), or (30, 2) with `least=2`.
 
     Args:
-        min_rows: The size of the smallest part. A rank gets at least this many rows, or none.
+        min_rows: The size of the smallest part. A rank gets at least this many rows or none, unless `least`
+            gives it fewer.
         least: The rows that even the slowest rank gets, as far as there are enough. A large value gives equal parts.
     """
     min_rows = min(min_rows, num_rows)
-    counts = _divide_greedily(num_rows, speeds, min_rows, min(least, num_rows // len(speeds)))
+    counts = _divide_greedily(num_rows, speeds, min_rows, least=min(least, num_rows // len(speeds)))
     if all(counts) or min_rows <= 1:
         return counts
     # Some rank is idle, perhaps only because faster ranks took single rows until fewer than `min_rows` were left. So
     # try again, and begin by giving `min_rows` to each rank that could compute them before this division would end.
-    seconds = seconds_of_step(counts, speeds)
-    by_time = sorted((each.seconds_for(min_rows), rank) for rank, each in enumerate(speeds))
+    step_seconds = seconds_of_step(counts, speeds)
+    fastest_first = sorted((each.seconds_for(min_rows), rank) for rank, each in enumerate(speeds))
     max_num_parts = num_rows // min_rows
-    useful = [rank for seconds_of_part, rank in by_time[:max_num_parts] if seconds_of_part < seconds]
+    useful_ranks = [rank for seconds, rank in fastest_first[:max_num_parts] if seconds < step_seconds]
     num_busy_ranks = len(counts) - counts.count(0)
-    if len(useful) <= num_busy_ranks:
+    if len(useful_ranks) <= num_busy_ranks:
         return counts
-    rows = _divide_greedily(num_rows, tuple(speeds[rank] for rank in useful), min_rows, min_rows)
-    by_rank = dict(zip(useful, rows, strict=True))
-    return tuple(by_rank.get(rank, 0) for rank in range(len(speeds)))
+    useful_speeds = tuple(speeds[rank] for rank in useful_ranks)
+    useful_counts = _divide_greedily(num_rows, useful_speeds, min_rows, least=min_rows)
+    count_of_rank = dict(zip(useful_ranks, useful_counts, strict=True))
+    return tuple(count_of_rank.get(rank, 0) for rank in range(len(speeds)))
 
 
 def _divide_greedily(num_rows: int, speeds: tuple[Speed, ...], min_rows: int, least: int) -> tuple[int, ...]:
@@ -103,7 +110,8 @@ def _divide_greedily(num_rows: int, speeds: tuple[Speed, ...], min_rows: int, le
     counts = [least] * len(speeds)
     num_left = num_rows - least * len(speeds)
     next_count = least + 1 if least else min_rows
-    # This heap holds the time at which each rank would finish if it got the next rows.
+    # This heap holds the time at which each rank would finish if it got the next rows. A sorted list is a
+    # valid heap. An idle rank for which too few rows are left is not pushed back.
     finish_times = sorted((speed.seconds_for(next_count), rank) for rank, speed in enumerate(speeds))
     while num_left:
         _, rank = heapq.heappop(finish_times)
@@ -116,7 +124,7 @@ def _divide_greedily(num_rows: int, speeds: tuple[Speed, ...], min_rows: int, le
 
 
 def seconds_of_step(counts: tuple[int, ...], speeds: tuple[Speed, ...]) -> float:
-    """Returns the time until the last rank has computed its rows."""
+    """Returns the time until the last rank has computed its rows. A rank without rows takes no time."""
     return max(speed.seconds_for(count) for count, speed in zip(counts, speeds, strict=True) if count)
 
 
@@ -126,7 +134,10 @@ def has_batch_statistics(model: nn.Module) -> bool:
 
 
 def fewest_rows(model: nn.Module, equal_rows: int) -> int:
-    """Returns the size of the smallest part that a rank may get, where equal parts would have `equal_rows`."""
+    """Returns the size of the smallest part that a rank may get, where equal parts would have `equal_rows`.
+
+    That is one row, unless the model has BatchNorm, whose statistics suffer in small parts.
+    """
     # BatchNorm cannot always compute its statistics from a single row.
     return max(min(equal_rows, _MIN_NORMALISED_ROWS), 2) if has_batch_statistics(model) else 1
 
@@ -183,7 +194,8 @@ class Shares:
     Args:
         typical_rows: The size of the batch by which two divisions are compared.
         min_rows: The size of the smallest part. See `divide`.
-        wait: Waits for an exchange, and may raise if it knows that a rank will not take part.
+        wait: Is called before each wait for an exchange. It may wait itself, and raise if it knows that a
+            rank will not take part.
     """
 
     def __init__(
@@ -194,7 +206,7 @@ class Shares:
         *,
         wait: Callable[[Handle], object] = lambda _: None,
     ) -> None:
-        self._ranks = algorithm.communicator
+        self._communicator = algorithm.communicator
         self._wait = wait
         self.typical_rows = typical_rows
         self.min_rows = min_rows
@@ -202,12 +214,14 @@ class Shares:
         """The rows that even the slowest rank gets. See `divide`."""
         self.continue_with(algorithm)
 
-        equal_speeds = (Speed(),) * self._ranks.size
+        equal_speeds = (Speed(),) * self._communicator.size
         self._divisions = deque([_Division(0, equal_speeds)], _NUM_KEPT_DIVISIONS)
         self._agreed_speeds = equal_speeds
         """The newest speeds that all ranks are sure to know at this step. `_divisions` may have newer ones."""
         self.num_drawn = 0
+        """The number of the next batch, which is one more than the highest that has been drawn."""
         self.num_steps = 0
+        """The number of calls of `end_step`."""
         self.first_timed_batch: int | None = None
         """The number of the first batch that is divided by the times of steps, once the ranks have agreed on it."""
 
@@ -225,11 +239,13 @@ class Shares:
         # These are sums over this rank's timed steps, in which older steps count less.
         self._rows = 0.0
         self._seconds = 0.0
+        """The time that grows with the rows, as opposed to `_fixed_seconds`."""
         self._steps = 0.0
         self._fixed_seconds = 0.0
 
         self._num_timed = 0
-        self._timed_at = self._ranks.clock.now()
+        """The number of steps in which this rank has been timed."""
+        self._timed_at = self._communicator.clock.now()
         """The time at which this rank was last timed, or last asked for a retry."""
         self._has_retried = False
         """Whether this rank has asked for a retry because only its warm-up had been timed."""
@@ -251,14 +267,18 @@ class Shares:
         """Adopts an algorithm, which may replace an earlier one. All ranks call it before they draw the same batch."""
         self._algorithm = algorithm
         settings = getattr(algorithm, "settings", None)  # Only some algorithms have the options read below.
-        workers = algorithm.worker_of_rank
+        worker_of_rank = algorithm.worker_of_rank
         self._forced_speeds: tuple[Speed, ...] = ()
         """Speeds that give all rows to one worker if the option `only_worker` names one, and otherwise empty."""
         only_worker = getattr(settings, "only_worker", None)
         if only_worker is not None:
-            only_worker = min(only_worker, max(workers))  # The run may have been resumed with fewer workers.
-            self._forced_speeds = tuple(Speed(1.0 if each == only_worker else math.inf) for each in workers)
-        self.follow_speeds = algorithm.follows_shares and len(workers) > 1 and only_worker is None
+            # The run may have been resumed with fewer workers.
+            only_worker = min(only_worker, max(worker_of_rank))
+            self._forced_speeds = tuple(
+                Speed(seconds_per_row=1.0 if each == only_worker else math.inf) for each in worker_of_rank
+            )
+        num_ranks = len(worker_of_rank)
+        self.follow_speeds = algorithm.follows_shares and num_ranks > 1 and only_worker is None
         """Whether the ranks exchange their speeds and divide by them."""
         # An exchange may queue behind the algorithm's messages, which may be in flight for `delay_steps` steps.
         self._lag = 1 + int(getattr(settings, "delay_steps", 0))
@@ -271,17 +291,18 @@ class Shares:
 
     def of_own_worker(self, algorithm: Algorithm) -> float:
         """Returns the sum of `recent_shares` over the ranks that form one worker with this one."""
-        workers = algorithm.worker_of_rank
-        pairs = zip(workers, self.recent_shares, strict=True)
-        return sum(share for worker, share in pairs if worker == workers[self._ranks.rank])
+        worker_of_rank = algorithm.worker_of_rank
+        own_worker = worker_of_rank[self._communicator.rank]
+        pairs = zip(worker_of_rank, self.recent_shares, strict=True)
+        return sum(share for worker, share in pairs if worker == own_worker)
 
     def by_latest_speeds(self, num_rows: int) -> tuple[int, ...]:
         """Returns each rank's rows of an evaluation, which has none of a step's fixed costs."""
-        return self._divide(
-            num_rows, tuple(Speed(each.seconds_per_row) for each in self._divisions[-1].speeds)
-        )
+        without_fixed_seconds = tuple(Speed(each.seconds_per_row) for each in self._divisions[-1].speeds)
+        return self._divide(num_rows, without_fixed_seconds)
 
     def _divide(self, num_rows: int, speeds: tuple[Speed, ...]) -> tuple[int, ...]:
+        """Returns each rank's number of rows. It ignores `speeds` if one worker must compute all rows."""
         return divide(num_rows, self._forced_speeds or speeds, self.min_rows, self.least)
 
     @property
@@ -293,7 +314,7 @@ class Shares:
 
     def change_unit(self, typical_rows: int) -> None:
         """Changes what a row is, say from a micro-batch to a sample. The same batch now has `typical_rows` rows."""
-        self._rows *= typical_rows / self.typical_rows
+        self._rows *= typical_rows / self.typical_rows  # This converts `own_speed` to the new unit.
         self.typical_rows = typical_rows
 
     def begin_with(self, seconds_by_rank: Sequence[float]) -> None:
@@ -305,9 +326,9 @@ class Shares:
             speeds = tuple(Speed(each / self.typical_rows) for each in seconds_by_rank)
             # The estimate counts as one timed step of one row.
             self._rows = 1.0
-            self._seconds = speeds[self._ranks.rank].seconds_per_row
+            self._seconds = speeds[self._communicator.rank].seconds_per_row
             self._steps = 1.0
-            self._add_division(0, speeds)
+            self._add_division(first_step=0, speeds=speeds)
 
     def draw(self, num_rows: int, step: int | None = None) -> tuple[int, ...]:
         """Returns each rank's number of rows in a batch. It may wait for the exchange in flight, and so for all ranks.
@@ -315,20 +336,25 @@ class Shares:
         Args:
             step: The batch's number, if it is not the next. All ranks get the same result for the same number.
         """
-        step = self.num_drawn if step is None else step
-        self.num_drawn = max(self.num_drawn, step + 1)
-        if step >= self._first_open_step:
+        batch_number = self.num_drawn if step is None else step
+        self.num_drawn = max(self.num_drawn, batch_number + 1)
+        if batch_number >= self._first_open_step:  # The exchange in flight may change this batch's division.
             self.settle()
-        begun = (each for each in reversed(self._divisions) if each.first_step <= step)
+        # The newest division that has begun applies. If it has been discarded, the oldest kept one stands in.
+        begun = (each for each in reversed(self._divisions) if each.first_step <= batch_number)
         division = next(begun, self._divisions[0])
         counts = list(self._divide(num_rows, division.speeds))
-        if step == division.first_step and self.follow_speeds:
+        # The retries may date from before `continue_with` adopted an algorithm that does not follow speeds.
+        if batch_number == division.first_step and self.follow_speeds:
             for rank in sorted(division.retried):
                 self._give_part_if_idle(rank, counts)
         return tuple(counts)
 
     def _give_part_if_idle(self, rank: int, counts: list[int]) -> None:
-        """Moves `min_rows` of the largest part to an idle rank, or the whole part if the rest would be too small."""
+        """Moves `min_rows` of the largest part to an idle rank, or the whole part if the rest would be too small.
+
+        It changes `counts`, which holds each rank's number of rows, in place.
+        """
         if not counts[rank] and max(counts) >= self.min_rows:
             donor = counts.index(max(counts))
             counts[rank] = self.min_rows if counts[donor] >= 2 * self.min_rows else counts[donor]
@@ -343,7 +369,7 @@ class Shares:
         if not num_rows:
             return
         self._num_timed += 1
-        self._timed_at = self._ranks.clock.now()
+        self._timed_at = self._communicator.clock.now()
         # The first step replaces the estimate of `begin_with`, and the second replaces the first. Both of the replaced
         # times include a warm-up.
         if self._num_timed <= 2:
@@ -377,13 +403,15 @@ class Shares:
         if not self.follow_speeds or self.num_steps < self._next_exchange:
             return
         self.settle()
+        # All ranks have settled at this point, even if some did so earlier in `draw`, so these values agree.
         self.recent_step = self._latest_step
         self._agreed_speeds = self._divisions[-1].speeds
         # The first divisions are guesses, so waiting for a better one costs less than another step with them.
         lag = self._lag if self.num_steps > _NUM_HURRIED_STEPS else 0
         self._first_open_step = after(self.num_drawn, lag)
         self._start_exchange(self._take_report())
-        self._next_exchange = self.num_steps + (self._interval if self.num_steps >= _NUM_HURRIED_STEPS else 1)
+        is_next_step_hurried = self.num_steps < _NUM_HURRIED_STEPS
+        self._next_exchange = self.num_steps + (1 if is_next_step_hurried else self._interval)
         if self._steps > 1e-9:  # The times of an idle rank must not underflow.
             self._decay_times(_MEMORY)
 
@@ -408,9 +436,10 @@ class Shares:
 
     def _start_exchange(self, report: _Report) -> None:
         """Starts to gather the reports, by averaging a table of zeros in which each rank fills its own line."""
-        table = torch.zeros(self._ranks.size, len(report), dtype=torch.float64, device="cpu")
-        table[self._ranks.rank] = table.new_tensor(list(report))
-        self._pending = self._ranks.average_async(table.flatten(), f"shares.{self._algorithm.number}")
+        table = torch.zeros(self._communicator.size, len(report), dtype=torch.float64, device="cpu")
+        table[self._communicator.rank] = table.new_tensor(list(report))
+        # The ranks match their averages by name, and `number` tells apart the algorithms of one communicator.
+        self._pending = self._communicator.average_async(table.flatten(), f"shares.{self._algorithm.number}")
 
     def _asks_for_retry(self) -> bool:
         """Decides whether this rank asks for a part in order to be timed again, and records the request.
@@ -418,13 +447,15 @@ class Shares:
         The answer matters only while the rank is too slow to get a part. If its smallest part would delay a step by
         1 s, it asks every 50 s (`_RETRY_SHARE`). It also asks once if only its warm-up has been timed.
         """
-        now = self._ranks.clock.now()
+        now = self._communicator.clock.now()
+        # This is how much longer a step would take if this rank had the smallest part. It may be negative.
         delay = self.own_speed.seconds_for(self.min_rows) - self._step_seconds
-        is_cold = self._num_timed == 1 and not self._has_retried
-        asks = is_cold or _RETRY_SHARE * (now - self._timed_at) >= delay
+        has_only_warm_up = self._num_timed == 1 and not self._has_retried
+        affordable_delay = _RETRY_SHARE * (now - self._timed_at)
+        asks = has_only_warm_up or affordable_delay >= delay
         if asks:
             self._timed_at = now  # The retry may be many steps away, and the rank should not keep asking.
-        self._has_retried |= is_cold
+        self._has_retried |= has_only_warm_up
         return asks
 
     def settle(self) -> None:
@@ -448,7 +479,8 @@ class Shares:
         self.first_timed_batch = self.first_timed_batch or first_step
         self._add_division(first_step, self._speeds_from(reports), retried)
         # The rank that finishes last waits only for the link.
-        self._latest_step = StepTime(self._step_seconds, min(each.waiting_seconds for each in reports))
+        link_seconds = min(each.waiting_seconds for each in reports)
+        self._latest_step = StepTime(computing=self._step_seconds, waiting=link_seconds)
 
         wanted_interval = math.ceil(_SECONDS_BETWEEN_EXCHANGES / self._step_seconds)
         # Early in a job, the interval grows with the number of steps so far.
@@ -458,8 +490,8 @@ class Shares:
     def _wait_for_reports(self, exchange: Handle) -> list[_Report]:
         """Returns the reports of an exchange in rank order, and counts the wait as blocked time."""
         algorithm = self._algorithm
-        num_ranks = self._ranks.size
-        with Timed(algorithm.stats, "blocked_seconds", self._ranks.clock, algorithm.device_timer):
+        num_ranks = self._communicator.size
+        with Timed(algorithm.stats, "blocked_seconds", self._communicator.clock, algorithm.device_timer):
             self._wait(exchange)
             # The average has divided each rank's line by the number of ranks.
             table = (num_ranks * exchange.wait()).view(num_ranks, -1).tolist()
@@ -468,6 +500,7 @@ class Shares:
     def _speeds_from(self, reports: Sequence[_Report]) -> tuple[Speed, ...]:
         """Returns the speed to assume for each rank. At least one rank must have been timed."""
         # A rank that has had no part yet is assumed to be as slow as the slowest, until it has been timed.
+        # A `Speed` holds times and compares by `seconds_per_row` first, so the largest is the slowest.
         slowest = max(each.speed for each in reports if each.is_timed)
         speeds = [each.speed if each.is_timed else slowest for each in reports]
         # If a host's ranks form one worker, all wait while one of them updates the weights. Each of them therefore gets
@@ -481,8 +514,13 @@ class Shares:
     def _add_division(
         self, first_step: int, speeds: tuple[Speed, ...], retried: frozenset[int] = frozenset()
     ) -> None:
-        """Adopts new speeds from `first_step` on if they shorten a step enough, and schedules the retries."""
+        """Adopts new speeds from `first_step` on if they shorten a step enough, and schedules the retries.
+
+        Args:
+            retried: The ranks that get a part of the batch `first_step` even if they are too slow for one.
+        """
         old_speeds = self._divisions[-1].speeds
+        # The old and the new division of a typical batch are both judged by the new speeds.
         old_seconds = seconds_of_step(self._divide(self.typical_rows, old_speeds), speeds)
         new_seconds = seconds_of_step(self._divide(self.typical_rows, speeds), speeds)
         is_better = old_seconds >= max(_MIN_GAIN * new_seconds, new_seconds + _MIN_SAVED_SECONDS)
