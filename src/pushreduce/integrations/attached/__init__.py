@@ -35,6 +35,10 @@ UNATTACHED = (
 
 
 def with_startup_folder(variables: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variables with which Python attaches pushreduce to a process, and to all its children."""
+    """Returns a copy of the environment variables with `STARTUP_FOLDER` at the front of PYTHONPATH.
+
+    Python then imports that folder's `sitecustomize`, which attaches pushreduce to a process and to all its
+    children.
+    """
     folders = filter(None, [str(STARTUP_FOLDER), variables.get("PYTHONPATH")])
     return {**variables, "PYTHONPATH": os.pathsep.join(folders)}

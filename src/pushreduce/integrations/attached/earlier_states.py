@@ -33,6 +33,7 @@ class EarlierStates:
     def __init__(self, assignment: RankEnvironment) -> None:
         self._assignment = assignment
         self._folder = Path(assignment.folder)
+        """The folder with this command's states. Its siblings hold those of other commands."""
         self._calls = itertools.count()
         self._of_first_trainer: Facts = {}
         """The trainer's facts at the first call. The file names of all calls depend on them."""
@@ -43,7 +44,7 @@ class EarlierStates:
         Of the states with this job's facts, it chooses the one with the most steps.
 
         Args:
-            of_trainer: The result of `facts.of_trainer`.
+            of_trainer: The facts of the trainer's arguments, weights and data, from `facts.of_trainer`.
             of_job: All facts of the job, including `of_trainer`.
 
         Raises:
@@ -52,6 +53,7 @@ class EarlierStates:
         call = next(self._calls)
         self._of_first_trainer = self._of_first_trainer or of_trainer
         origin = Origin(self._assignment.command_id, call, dict(of_job), self._assignment.command_facts)
+        # The stem covers only some of the facts, so states that differ in the others share it.
         script_facts = {**self._of_first_trainer, job_facts.SCRIPT: of_job[job_facts.SCRIPT]}
         stem = digest(ascii([script_facts, of_trainer, call]).encode())
         # A file's name is the stem and a digest of its origin. Files of version 0.5.0 have only the stem, and no facts.
@@ -60,7 +62,8 @@ class EarlierStates:
             path = self._folder / f"{stem}-{digest(ascii(origin).encode())}"
             return state_file.StateChoice(path, origin, if_unused=" ".join(self._reasons(origin)))
         path = max(usable, key=state_file.step_of)
-        if state_file.origin_of(path) is not None:
+        has_recorded_facts = state_file.origin_of(path) is not None
+        if has_recorded_facts:
             return state_file.StateChoice(path, origin)
         caveat = (
             f"{path} is from an earlier version of pushreduce, which did not record the script's modules or the "
@@ -79,6 +82,7 @@ class EarlierStates:
                 if saved is None and path.parent == self._folder and origin.call == 0:
                     changed = "the script, its arguments, its model or its data"
                 elif saved is not None and (saved.command_id, saved.call) == (origin.command_id, origin.call):
+                    # The command's facts choose the folder, so they can explain only a state in another one.
                     command_changes = job_facts.differing_subjects(saved.command_facts, origin.command_facts)
                     subjects = [] if path.parent == self._folder else command_changes
                     changed = _in_words(subjects + _changes(path, origin))
@@ -100,7 +104,10 @@ def _changes(path: Path, origin: Origin) -> list[str]:
 
 
 def _in_words(subjects: list[str]) -> str:
-    """Returns a phrase for what has changed, such as "a, b, c and 2 more". If no fact has, it blames the folder."""
+    """Returns a phrase for the names of the changed facts, such as "a, b, c and 2 more".
+
+    If no fact has changed, the state is unused only because it is in another folder, so the phrase says that.
+    """
     if not subjects:
         return "the name of its folder"
     more = [f"{len(subjects) - _MAX_LISTED} more"] if len(subjects) > _MAX_LISTED else []

@@ -3,6 +3,8 @@
 A *fact* is a name with a short text, such as "learning_rate" with "0.001". If two hosts differ in a fact, the error
 shows its name and both texts. A model's *settings* are the entries of its configuration and its layers' classes and
 plain attributes, such as a dropout rate. Each of them is a fact.
+
+A *rank* is one of the job's training processes. A *collective* function must be called by all ranks.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ _ARGUMENTS = (
 ).split()
 """The names of the training arguments that are compared."""
 _ADAPTER_OPTIONS = ("lora_alpha", "lora_dropout", "use_rslora")
+"""The names of the options of PEFT's adapters that are compared."""
 _MAX_ROWS = 10_000
 """The largest number of a table's rows that enter its digest."""
 _VALUES_PER_WEIGHT = 64
@@ -47,6 +50,7 @@ _MAX_SETTINGS = 2000
 """The largest number of a model's settings that are compared. All facts must fit into a host's status message."""
 
 _first_settings: WeakKeyDictionary[nn.Module, dict[str, str]] = WeakKeyDictionary()
+"""The settings of each model, as the first call of `of_model` has found them."""
 
 
 def of_model(model: nn.Module) -> dict[str, str]:
@@ -76,15 +80,15 @@ def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
         own: This rank's facts.
         call: The name of the script's call, such as "train()". An error quotes it if some rank makes another call.
     """
-    by_rank = coordinator_of(ranks).meet(call, dict(own))
+    by_rank = coordinator_of(ranks).meet(call, dict(own))  # This gathers the facts of all ranks.
     # Of all ranks with identical facts, only the first needs to be compared.
     first_ranks: dict[tuple[object, ...], int] = {}
     for rank, facts in enumerate(by_rank):
         first_ranks.setdefault(tuple(facts.items()), rank)
     for first, second in itertools.combinations(first_ranks.values(), 2):
         labels = _labels_of((first, second), ranks)
-        if difference := job_facts.difference(by_rank[first], by_rank[second], labels):
-            raise UsageError(difference)
+        if error_message := job_facts.difference(by_rank[first], by_rank[second], labels):
+            raise UsageError(error_message)
     hyperparameters = (name for name in own if name.startswith(job_facts.HYPERPARAMETER))
     differing = [name for name in hyperparameters if len({each.get(name) for each in by_rank}) > 1]
     if differing and ranks.rank == 0:
@@ -105,6 +109,9 @@ def _warn_of_hyperparameters(names: str) -> None:
 def compare_code_and_model(model: object, ranks: Communicator) -> None:
     """Compares the ranks' code and the model that they give to a `DistributedOptimizer`. It is collective.
 
+    It raises UsageError on all ranks if two differ in the digest of the script or of one of the user's own
+    modules, or in the facts from `of_model`.
+
     If `model` is no module, only the code is compared. The optimizer refuses such an argument itself.
     """
     model_facts = of_model(model) if isinstance(model, nn.Module) else {}
@@ -113,6 +120,7 @@ def compare_code_and_model(model: object, ranks: Communicator) -> None:
 
 def _labels_of(pair: tuple[int, ...], ranks: Communicator) -> list[str]:
     """Returns the names of two ranks' hosts, or the ranks' numbers if those names do not tell them apart."""
+    # Only `pushreduce run` knows the hosts' names. Its `rendezvous.hosts` has one for each rank of the job.
     rendezvous = client().rendezvous if has_agent() else None
     if rendezvous is not None and len(rendezvous.hosts) == ranks.size:  # `ranks` has the whole job.
         hosts = [rendezvous.hosts[rank] for rank in pair]
@@ -130,6 +138,7 @@ def of_trainer(trainer: Any) -> dict[str, str]:
     values = _arguments_in(trainer.args)
     adapters = getattr(trainer.model, "peft_config", {}).values()
     read = describe_in_worker if trainer.args.dataloader_num_workers else describe_samples
+    # `getattr(..., "value", ...)` turns a member of an enum into its value, and keeps anything else.
     return {
         **_version_of_trl(trainer),
         **{name: str(getattr(value, "value", value)) for name, value in values.items()},
@@ -171,6 +180,7 @@ def describe_model(model: nn.Module) -> str:
     parameters = list(model.parameters())
     chunks = [repr([(list(each.shape), each.dtype, each.requires_grad) for each in parameters]).encode()]
     if getattr(model, "name_or_path", ""):  # Transformers sets this when it loads a pretrained model.
+        # `is_plain` excludes tensors whose values are no ordinary array, such as quantised or meta tensors.
         matrices = [
             each for each in parameters if each.dim() > 1 and each.is_floating_point() and is_plain(each)
         ]
@@ -191,14 +201,15 @@ def describe_data(dataset: Any, read: Callable[[Any], dict[str, str]]) -> str:
     A stream, which is a data set that is iterable or has no length, is not read.
 
     Args:
-        read: Describes some samples of a data set. It is `describe_samples` or `describe_in_worker`.
+        read: Returns a checksum of a few samples. It is `describe_samples` or `describe_in_worker`.
     """
     if isinstance(dataset, Mapping):
         return ", ".join(describe_data(each, read) for each in dataset.values())
     if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
         return "missing" if dataset is None else "a stream"
     samples = read(dataset) if len(dataset) else {}
-    content = [describe_split(dataset), samples, _digests_of_tokens(dataset)]
+    digest_of_indices = describe_split(dataset)  # It is "" unless the data set is a `Subset`.
+    content = [digest_of_indices, samples, _digests_of_tokens(dataset)]
     return f"{len(dataset):,} samples (digest {short_hash(content)})"
 
 

@@ -2,6 +2,10 @@
 
 This module imports no large library. It registers patches that take effect when the script imports one. The *agent*
 is the process of `pushreduce run` that has started the script on this host, and `client()` is the connection to it.
+Its `assignment` holds what the agent has decided for this process, such as the seed. A *rank* is one of the
+job's training processes.
+
+A function that takes `original` replaces a library's function, which it receives in that argument.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ _UPLOADS = (
     "huggingface_hub.hf_api:HfApi.create_commit",
     "huggingface_hub.hf_api:HfApi.upload_folder",
 )
+"""The methods that only the uploading process may run, each as "module:Class.method"."""
 _PUSH_OF_TRAINER = "transformers.trainer:Trainer.push_to_hub"
 _MAX_LONE_PASSES = 100
 """The number of backward passes that a script may run before it has connected to the other hosts.
@@ -44,7 +49,7 @@ the weights without an optimizer.
 
 def install() -> None:
     """Registers the patches for this process: those for a DDP program, or those for a script for one device."""
-    if is_under_ddp():
+    if is_under_ddp():  # The command is `pushreduce run --ddp`.
         import_module("pushreduce.integrations.ddp.hooks").install()
     elif has_agent():
         _attach_to_trainers()
@@ -62,7 +67,7 @@ def _attach_to_trainers() -> None:
     patches.after_import("torch", _LoneTraining)
     for library, module in _TRAINERS.items():
         patches.after_import(library, partial(_attach, module))
-    patches.after_import("pushreduce.engine.trainers", _compare_before_each_optimizer)
+    patches.after_import("pushreduce.engine.trainers", _register_comparison_of_ranks)
 
 
 def _guard_uploads() -> None:
@@ -75,13 +80,16 @@ def _guard_uploads() -> None:
 
 
 def _attach(module: str) -> None:
+    """Imports the module of this package that has this name, and lets it patch its library's trainer."""
     import_module(f"pushreduce.integrations.attached.{module}").install()
 
 
-def _compare_before_each_optimizer() -> None:
-    """Makes the ranks compare their code and models whenever they create a `DistributedOptimizer`.
+def _register_comparison_of_ranks() -> None:
+    """Registers a check that runs on all ranks whenever they create a `DistributedOptimizer`.
 
-    A plain loop cannot compare them when it connects, because it may not have built its model yet.
+    The check raises UsageError if the ranks differ in the script's source files, or in the model's
+    configuration, layers or dtypes. A script with its own training loop connects to the other hosts in
+    `pushreduce.init()`. That is too early for the check, because the model may not have been built yet.
     """
 
     def compare(model: object, ranks: Any) -> None:
@@ -90,7 +98,9 @@ def _compare_before_each_optimizer() -> None:
 
         facts.compare_code_and_model(model, ranks)
 
-    sys.modules["pushreduce.engine.trainers"].model_checks.append(compare)
+    trainers = sys.modules["pushreduce.engine.trainers"]  # This function runs right after that import.
+    # The constructor of `DistributedOptimizer` calls each entry with its model and the ranks' communicator.
+    trainers.model_checks.append(compare)
 
 
 def _if_uploading(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
@@ -105,6 +115,7 @@ def _push_or_only_save(original: Callable[..., Any], trainer: Any, *arguments: A
     """
     if client().may_upload():
         return original(trainer, *arguments, **keywords)
+    # Without `_internal_call`, `save_model` would call `push_to_hub` again if the arguments ask for uploads.
     trainer.save_model(_internal_call=True)
     return None
 
@@ -119,7 +130,9 @@ class _LoneTraining:
     def __init__(self) -> None:
         self._num_passes = 0
         self._has_trained_together = False
+        """Whether some step has been taken while a `DistributedOptimizer` was open."""
         import_module("torch.optim.optimizer").register_optimizer_step_pre_hook(self._before_step)
+        # With its own layer, this patch goes around any other that pushreduce has for the same function.
         patches.install("torch.autograd:backward", self._backward, in_all_modules=False, layer="run")
 
     def _backward(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
@@ -139,12 +152,14 @@ class _LoneTraining:
             _refuse()
         from pushreduce.engine import process, trainers
 
-        if not process.is_initialised():  # This is `pushreduce train`.
+        # `pushreduce train` connects without `pushreduce.init()`, and needs no such optimizer.
+        if not process.is_initialised():
             return
-        optimizers: list[Any] = list(trainers.optimizers)
-        if running := [each for each in optimizers if not each.is_closed]:
+        distributed_optimizers: list[Any] = list(trainers.optimizers)
+        if open_optimizers := [each for each in distributed_optimizers if not each.is_closed]:
             self._has_trained_together = True
-            if process.size() > 1 and not any(each.batches.has_source for each in running):
+            # `has_source` says whether pushreduce gives each rank its batches.
+            if process.size() > 1 and not any(each.batches.has_source for each in open_optimizers):
                 _warn(
                     "the loader has not been through optimizer.prepare(), so each rank must load its own data"
                 )
@@ -156,9 +171,9 @@ class _LoneTraining:
 
 def _refuse() -> None:
     """Ends the process with an error that tells the user how to make the hosts train together."""
-    client().end_with(
-        Failed(f"error: the script trains, but {UNATTACHED}", BAD_INPUT, is_printed=False), BAD_INPUT
-    )
+    failure = Failed(f"error: the script trains, but {UNATTACHED}", exit_code=BAD_INPUT, is_printed=False)
+    # This sends the message to the agent, and exits without an exception that the script could catch.
+    client().end_with(failure, BAD_INPUT)
 
 
 @cache

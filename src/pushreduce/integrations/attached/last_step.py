@@ -7,6 +7,11 @@ state therefore always belong to some complete step. That need not be the traine
 The rest of the state, such as the counters, the scheduler and the generators, is small. It is copied after every step,
 and such a copy is called a *note*. A save writes the weights and the optimizer's state with the note of their step. For
 example, if the trainer has counted 8 steps but the gradient of the eighth is still in flight, note 7 is saved.
+
+`client()` is the connection to the process of `pushreduce run` that has started the script on this host. That
+process *interrupts* the ranks when the job has to stop or to restart, for example after the loss of a host.
+`client().stop_if_interrupted()` then calls `client().save` and ends the rank. The *consensus* model is the
+one that is the same on all ranks, whose own weights may differ during training.
 """
 
 from __future__ import annotations
@@ -70,6 +75,7 @@ class LastStep:
        takes no step, and `finish` returns the saved result.
 
     A method that takes `original` wraps a method of the trainer, which it receives in that argument.
+    `_stages.serving` installs such wrappers for the duration of a context.
 
     Args:
         file: This host's file for the saved state.
@@ -99,15 +105,18 @@ class LastStep:
         """The latest step after which `on_epoch_end` is known to be no longer due."""
         self._next_save_at = time.monotonic() + _SECONDS_BETWEEN_SAVES
         self._changes = ExitStack()
+        """The hooks and temporary changes that are undone when `watching` ends."""
 
     @property
     def _optimizer(self) -> DistributedOptimizer:
+        """The trainer's `DistributedOptimizer`, without Accelerate's wrapper. The loop creates it."""
         optimizer = distributed_optimizer_in(self._trainer.optimizer)
         assert optimizer is not None
         return optimizer
 
     @property
     def _stateful_callbacks(self) -> list[Any]:
+        """The callbacks that have a state to save, such as the counter of `EarlyStoppingCallback`."""
         return [
             each for each in self._trainer.callback_handler.callbacks if isinstance(each, ExportableState)
         ]
@@ -134,7 +143,7 @@ class LastStep:
             UsageError: If no host has a state, and the hosts' checkpoints are from different steps.
         """
         trainer = self._trainer
-        saved_step = state_file.fetch_newest(self._file, self._ranks)
+        saved_step = state_file.fetch_newest(self._file, self._ranks)  # It is 0 if no host has a state.
         checkpoint_step = 0
         if own_checkpoint:
             checkpoint_state = TrainerState.load_from_json(f"{own_checkpoint}/{TRAINER_STATE_NAME}")
@@ -159,16 +168,19 @@ class LastStep:
             say(f"pushreduce: {action}. To start afresh, delete {self._path.parent} on all hosts")
         tensors = dict([*trainer.model.named_parameters(), *trainer.model.named_buffers()])
         for name, values in self._restored.pop("weights").items():
-            tensors[name].data.copy_(values)
+            tensors[name].data.copy_(values)  # Autograd forbids an in-place change of a parameter itself.
+        # `pushreduce run` removes its socket's folder when it ends, even if this process could not clean up.
         with (
             tempfile.TemporaryDirectory(dir=Path(client().assignment.socket).parent) as folder,
             self._stages.serving(
                 "last step",
                 _load_optimizer_and_scheduler=lambda *_: self._load_optimizer(),
+                # The folder lacks the trainer's own file. `DividedTrainer` loads STATES_FILE instead.
                 _load_rng_state=lambda *_: None,
                 _load_callback_state=lambda _: self._load_callbacks(),
             ),
             self._stages.at_resumption("last step", self._position_in_data),
+            # A restart must add no evaluation, and must skip the batches that have been trained on.
             overriding(trainer.args, eval_on_start=False, ignore_data_skip=False),
         ):
             self._trainer_state().save_to_json(f"{folder}/{TRAINER_STATE_NAME}")
@@ -204,7 +216,7 @@ class LastStep:
         if not self._is_stream:
             return found
         state = self._trainer.state
-        return DataPosition(int(state.epoch), round(state.epoch % 1 * state.max_steps))
+        return DataPosition(num_epochs=int(state.epoch), num_steps=round(state.epoch % 1 * state.max_steps))
 
     def _load_optimizer(self) -> None:
         """Gives the optimizer, the scheduler and the gradient scaler their restored states."""
@@ -216,6 +228,7 @@ class LastStep:
             trainer.accelerator.scaler.load_state_dict(self._restored["scaler"])
 
     def _load_callbacks(self) -> None:
+        """Gives the stateful callbacks their restored attributes, which were saved in the same order."""
         for callback, attributes in zip(self._stateful_callbacks, self._restored["callbacks"], strict=True):
             vars(callback).update(attributes)
 
@@ -226,6 +239,8 @@ class LastStep:
         loss = torch.zeros((), device=trainer.args.device)
 
         def evaluate_and_save_if_due() -> None:
+            # This run has taken no step, so the loss is a placeholder. The three Nones are the gradient
+            # norm, the trial of a hyperparameter search, and the epoch.
             trainer._maybe_log_save_evaluate(
                 loss, None, trainer.model, None, None, self._ignored_keys, time.time()
             )
@@ -245,7 +260,7 @@ class LastStep:
     @contextmanager
     def watching(self, divided: DividedTrainer) -> Iterator[None]:
         """Returns the context for the trainer's loop, in which steps are noted and an interruption saves the state."""
-        self._divided = divided
+        self._divided = divided  # The notes take the states of the data's generators from it.
         with (
             self._stages.serving(
                 "last step",
@@ -259,6 +274,7 @@ class LastStep:
         ):
             # A machine that shuts down sends SIGTERM to every process. Only the main thread can set a handler.
             if threading.current_thread() is threading.main_thread():
+                # These flags make the rank stop without waiting for the others, as its host leaves the job.
                 stop = Interruption(has_lost_rank=True, is_final=True)
                 previous_handler = signal.signal(signal.SIGTERM, lambda *_: client().interrupt(stop))
                 self._changes.callback(signal.signal, signal.SIGTERM, previous_handler)
@@ -274,10 +290,12 @@ class LastStep:
         """
         trainer = self._trainer
         self._first_step = trainer.state.global_step
+        """The number of steps that were complete when this run of the loop began."""
         self._num_applied = self._first_step
         self._changes.enter_context(self._optimizer.wrapped.register_step_post_hook(self._count_update))
         with _continuing_wandb_run(self._restored.get("wandb_run")):
             trainer.control = original(*arguments)
+        # Only one rank reports to W&B. All hosts save its run's ID, since a restart may use any host's state.
         run = getattr(sys.modules.get("wandb"), "run", None) if client().assignment.reports else None
         run_ids_by_rank = coordinator_of(self._ranks).meet("the start of train()", run and run.id)
         self._wandb_run = run_ids_by_rank[0]
@@ -294,6 +312,7 @@ class LastStep:
         return trainer.control
 
     def _count_update(self, *_: object) -> None:
+        """Counts an update as soon as the wrapped optimizer has applied it."""
         self._num_applied += 1
 
     def _end_epoch(self, original: Callable[..., Any], *arguments: Any) -> Any:
@@ -349,6 +368,7 @@ class LastStep:
         if self._was_finished:
             vars(trainer.state).update(vars(self._trainer_state()))
             return TrainOutput(*self._restored["result"])
+        # If this run has taken no step, the restored state serves as the note of the final step.
         if note := self._last_note or self._restored:
             ended = {
                 "control": {"should_training_stop": True},
@@ -366,12 +386,13 @@ class LastStep:
         state = trainer.state
         control = trainer.control
         step = state.global_step
+        # With a forecast, the step's real update is applied only once its mean gradient has arrived.
         is_update_pending = algorithm.forecasts and algorithm.is_in_flight
         self._num_applied = step - 1 if is_update_pending else step
         if step == self._first_step:  # This run has taken no step yet, so there is nothing new to save.
             return
         is_last_of_epoch = control.should_training_stop or float(state.epoch).is_integer()
-        self._notes.pop(step - 2, None)
+        self._notes.pop(step - 2, None)  # The weights are at most one step behind the trainer.
         self._notes[step] = {
             "trainer": {**vars(state), "log_history": list(state.log_history)},
             "control": {name: getattr(control, name) for name in _FLAGS},
@@ -392,7 +413,8 @@ class LastStep:
         """Saves the last step that the weights include, if this rank has all of its state. It does not communicate."""
         if not self._notes or not self._has_current_state():
             return
-        if self._num_applied > self._trainer.state.global_step:
+        is_update_uncounted = self._num_applied > self._trainer.state.global_step
+        if is_update_uncounted:
             self._complete_step()
         if (note := self._notes.get(self._num_applied)) is not None:
             self._write(self._num_applied, note)
@@ -402,6 +424,7 @@ class LastStep:
         if self._ranks.local_rank > 0:
             return
         try:
+            # This sets any provisional step aside, so that the weights are those of a complete step.
             with self._optimizer.algorithm.without_forecast():
                 state_file.write(self._path, step, self._state_with(note), self._file.origin)
         except (OSError, UsageError) as error:
@@ -416,9 +439,13 @@ class LastStep:
         """
         algorithm = self._optimizer.algorithm
         source = self._optimizer.batches.source
-        if algorithm.replicas_are_identical or not isinstance(source, DividedScript):
+        all_apply_same_gradients = algorithm.replicas_are_identical
+        # Only a `DividedScript` divides the batches by speed, and so may give a host no rows.
+        if all_apply_same_gradients or not isinstance(source, DividedScript):
             return True
-        return source.shares.of_own_worker(algorithm) > 0
+        # A worker is the group of ranks that train one copy of the model together.
+        share_of_rows = source.shares.of_own_worker(algorithm)
+        return share_of_rows > 0
 
     def _complete_step(self) -> None:
         """Counts and notes a step whose update was applied, but which the trainer had not counted when interrupted.
@@ -435,6 +462,7 @@ class LastStep:
         # Rounding removes the floating-point error, so that `_take_note` sees an integer at the end of an epoch.
         state.epoch = round(max(state.epoch, self._epoch) + epochs_per_step, 9)
         state.global_step += 1
+        # This sets the flags that say whether an evaluation, a checkpoint or the end is due after the step.
         DefaultFlowCallback().on_step_end(trainer.args, state, trainer.control)
         self._take_note()
         self._num_applied = state.global_step
@@ -443,12 +471,15 @@ class LastStep:
         """Returns all that is saved: the note, the trained weights, the buffers, and the optimizer's state."""
         model = self._trainer.model
         scaler = self._trainer.accelerator.scaler
-        optimizer_state = self._optimizer.consensus_state_dict()
-        # This entry is the algorithm's own state. A restarted job may have other hosts.
+        optimizer_state = self._optimizer.consensus_state_dict()  # It omits what only this rank has.
+        # This entry is the algorithm's state. A restarted job may have other hosts, for which the algorithm
+        # `auto` should choose again. Its choice is therefore dropped, unless that would lose an outer
+        # momentum.
         optimizer_state[STATE_KEY] = for_other_hosts(optimizer_state[STATE_KEY])
         # The scheduler may have moved on since the noted step, so the learning rates come from the note.
         for group, noted in zip(optimizer_state["param_groups"], note["groups"], strict=True):
             group.update(noted)
+        # Frozen weights are left out, because the restarted script creates or loads them again.
         trained = {*self._optimizer.algorithm.parameters.parameters}
         persistent_names = model.state_dict().keys()
         weights = {name: each for name, each in model.named_parameters() if each in trained}
@@ -468,12 +499,12 @@ def _continuing_wandb_run(run: str | None) -> Iterator[None]:
     wandb = sys.modules.get("wandb")
     # Setting WANDB_RUN_ID could be too late: W&B reads the environment only once, perhaps in `wandb.login()`.
     settings = wandb.setup().settings if wandb and run else None
-    if settings is None or settings.run_id:
+    if settings is None or settings.run_id:  # There is no run to continue, or the user has named one.
         yield
         return
-    resume = settings.resume
+    previous_resume = settings.resume
     settings.run_id = run
-    settings.resume = resume or "allow"
+    settings.resume = previous_resume or "allow"
     yield
     settings.run_id = None
-    settings.resume = resume
+    settings.resume = previous_resume

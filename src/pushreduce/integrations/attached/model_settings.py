@@ -37,6 +37,7 @@ _HOST_SPECIFIC_NAME = re.compile(
 "rank" also matches the rank of a low-rank layer, but a difference in that shows in the weights' shapes.
 """
 _SECRET_NAME = re.compile("token|key|secret|password|auth|credential")
+"""Matches the names whose values are left out if they are strings. A number such as `max_tokens` is kept."""
 _PATH_OR_DEVICE = re.compile(r"[/\\]|^(cpu|cuda|mps)(:\d+)?$")
 _VERSION_SPECIFIC_NAME = re.compile(r"(^|\.)(head_dim|tie_word_embeddings|[be]os_token_id)$|\.model_type$")
 """Matches the entries that are left out because Transformers 4 and 5 fill them in differently.
@@ -44,6 +45,7 @@ _VERSION_SPECIFIC_NAME = re.compile(r"(^|\.)(head_dim|tie_word_embeddings|[be]os
 They either show in the weights' shapes, or do not affect the weights.
 """
 _ADAPTER_OPTIONS = ("r", "lora_alpha", "lora_dropout", "use_rslora")
+"""The names of the options of PEFT's adapters that count as settings."""
 _MAX_ENTRIES = 200
 """The size of the largest collection that is read. A larger one holds data, such as a vocabulary."""
 _MAX_DEPTH = 4
@@ -56,11 +58,12 @@ def settings_of(model: nn.Module) -> dict[str, str]:
 
     A `*` stands for any index, so that one entry covers that setting in all repeated layers.
     """
+    # Both map a setting's name to its text in each layer that has it.
     of_configs: defaultdict[str, list[str]] = defaultdict(list)
     of_layers: defaultdict[str, list[str]] = defaultdict(list)
     # These are the paths of the layers that have a Transformers configuration, which also describes their children.
     configured_prefixes: list[str] = []
-    rank_local = rank_local_tensors(model)
+    unsynchronised_tensors = rank_local_tensors(model)
     for path, layer in model.named_modules():
         prefix = f"{path}." if path else ""
         is_configured = prefix.startswith(tuple(configured_prefixes))
@@ -70,14 +73,14 @@ def settings_of(model: nn.Module) -> dict[str, str]:
             for name, text in _of_config(config, getattr(layer, "peft_config", {})):
                 of_configs[_without_indices(prefix) + name].append(text)
         # A layer is left out if it has parameters that the ranks do not synchronise.
-        if not any(each in rank_local for each in layer.parameters(recurse=False)):
+        if not any(each in unsynchronised_tensors for each in layer.parameters(recurse=False)):
             for name, text in _of_layer(layer, is_configured=is_configured):
                 of_layers[_without_indices(prefix) + name].append(text)
     return {name: _summary(texts) for name, texts in (of_configs | of_layers).items()}
 
 
 def _without_indices(prefix: str) -> str:
-    """Returns a layer's path without its indices, and without what `torch.compile` adds."""
+    """Returns a layer's path with `*` for each index, and without the `_orig_mod` of `torch.compile`."""
     return ".".join("*" if each.isdigit() else each for each in prefix.split(".") if each != "_orig_mod")
 
 
@@ -95,9 +98,13 @@ def _is_config(value: object) -> bool:
 
 
 def _of_config(config: Any, adapters: Mapping[str, Any]) -> _Settings:
-    """Yields the entries of a configuration of Transformers, as its version 5 spells them."""
+    """Yields the entries of a configuration of Transformers, as its version 5 spells them.
+
+    Args:
+        adapters: The model's PEFT configurations by their names. Some of their options are yielded too.
+    """
     entries = config.to_dict()
-    if "rope_theta" in entries:
+    if "rope_theta" in entries:  # Version 5 has merged this entry and "rope_scaling" into "rope_parameters".
         rope = {**(entries.pop("rope_scaling", None) or {}), "rope_theta": entries.pop("rope_theta")}
         entries.setdefault("rope_parameters", rope)
     if entries.get("problem_type") is None:  # The first forward pass sets it.
@@ -112,7 +119,14 @@ def _of_config(config: Any, adapters: Mapping[str, Any]) -> _Settings:
 
 
 def _of_layer(layer: nn.Module, *, is_configured: bool) -> _Settings:
-    """Yields a layer's class and attributes, as far as they do not change with the version of a library."""
+    """Yields a layer's class and attributes, as far as they do not change with the version of a library.
+
+    A layer of the user's own code or of `torch.nn` gives its class and its attributes. A layer of another
+    library gives only its attributes, or nothing if `is_configured`.
+
+    Args:
+        is_configured: Whether the layer, or one that contains it, has a configuration of Transformers.
+    """
     kind = type(layer)
     is_from_script = is_own_class(kind)
     if is_from_script or kind.__module__.startswith("torch.nn."):
@@ -147,7 +161,8 @@ def _of_entries(entries: Mapping[Any, Any], depth: int) -> _Settings:
 def _entries_in(value: object) -> Mapping[Any, Any]:
     """Returns the entries of a mapping, a `SimpleNamespace` or an object of the script's own classes.
 
-    Any other object has none. That includes argparse's `Namespace`: hosts whose options differ get only a warning.
+    Any other object has none. That includes argparse's `Namespace`: a difference in the hosts' command-line
+    options gives only a warning, whereas one in the settings is an error.
     """
     if isinstance(value, Mapping):
         return value

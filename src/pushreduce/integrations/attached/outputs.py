@@ -22,19 +22,23 @@ def share(trainer: Any, ranks: Communicator) -> None:
     A rank that does not write waits in `save_model` until the files are there. This function is collective, and its
     changes outlast `train()`.
     """
-    writers = first_ranks_of(Path(trainer.args.output_dir).absolute(), ranks, [], _unwritable)
+    # For each rank, this is the first rank that sees the same folder. Hosts may share one over the network.
+    writers = first_ranks_of(Path(trainer.args.output_dir).absolute(), ranks, made=[], refusal=_unwritable)
     if writers[ranks.rank] != ranks.rank:
         # A trainer writes files only as process 0, so its arguments get a copy of the state with another index.
         # Accelerate's own state must stay that of one process, or its loaders would wait for another's batches.
         state = trainer.args.distributed_state
+        # The constructor is bypassed, because it would make the copy share its attributes with the original.
         copied_state = object.__new__(type(state))
         vars(copied_state).update(vars(state), process_index=1, local_process_index=1)
         trainer.args.distributed_state = copied_state
     if len(set(writers)) < ranks.size:  # Some ranks share a folder.
+        # This wraps `trainer.save_model`. The wrapper receives the original as its first argument.
         stages_of(trainer).add("outputs", save_model=_Saves(ranks, writers).save)
     for callback in list(trainer.callback_handler.callbacks):
         kind = type(callback)
         is_reporter = any(each.__module__.startswith("transformers.integrations") for each in kind.__mro__)
+        # `assignment.reports` is True on the one rank that `pushreduce run` has chosen for reporting.
         if is_reporter and kind.__name__ not in _LOCAL_REPORTERS and not client().assignment.reports:
             trainer.remove_callback(callback)
             if (wandb := getattr(callback, "_wandb", None)) and wandb.run is None:
@@ -61,11 +65,13 @@ class _Saves:
         self._readers = [
             rank for rank, writer in enumerate(writers) if writer == ranks.rank and rank != writer
         ]
+        """The ranks that wait for this one's saves. The list is empty unless this rank is a writer."""
         self._channel = ranks.open_byte_channel()
         self._num_awaited = 0
         """The number of this rank's saves that its writer has not confirmed. It is negative if the writer is ahead."""
 
     def save(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        """Wraps `save_model`, which writes files only on a writer. The other ranks then wait for theirs."""
         original(*arguments, **keywords)
         if not self._is_writer:
             self._num_awaited += 1

@@ -3,6 +3,8 @@
 A file uses no pickle, because it may come from another host. It is a sequence of records, each with its length and
 checksum. The first is a header. A dictionary has a record with its keys and further ones for its values, so that only
 one tensor at a time is copied.
+
+A *rank* is one of the job's training processes. A *collective* function must be called by all ranks.
 """
 
 from __future__ import annotations
@@ -78,6 +80,10 @@ def origin_of(path: Path) -> Origin | None:
 
 
 def _header_of(path: Path) -> dict[str, Any]:
+    """Returns a file's header, with the keys "step" and, unless the file is old, "origin".
+
+    It raises a ValueError if the header is damaged, or has a newer format than this release can read.
+    """
     with path.open("rb") as file:
         header = dict(_read(file))
     check_format(header, str(path))
@@ -86,7 +92,7 @@ def _header_of(path: Path) -> dict[str, Any]:
 
 def _write(file: BinaryIO, value: Any) -> None:
     """Writes a value as one record, or a dictionary as a record of its keys followed by its values."""
-    is_split = type(value) is dict
+    is_split = type(value) is dict  # A subclass stays whole, since `_read` would return it as a plain dict.
     data = codec.encode([is_split, list(value) if is_split else value])
     file.write(_RECORD.pack(len(data), zlib.crc32(data)))
     file.write(data)
@@ -114,29 +120,32 @@ def fetch_newest(choice: StateChoice, ranks: Communicator) -> int:
     It also prints the warning in `choice` that applies. It is collective.
     """
     path = choice.path
+    # `agree` runs a function on every rank, and returns all results or raises any rank's error on all.
     # The files' names are exchanged too, because they depend on the hosts' libraries, which may differ.
     by_rank = agree(ranks, lambda: (step_of(path), path.name))
     steps, names = zip(*by_rank, strict=True)
     newest = int(max(steps))
-    if ranks.local_rank == 0:
+    is_first_on_host = ranks.local_rank == 0
+    if is_first_on_host:
         _warn(choice, resumes=newest > 0)
-    if min(steps) == newest:
+    if min(steps) == newest:  # Every host has the newest state already, or none has any.
         return newest
     source_rank = steps.index(newest)
     with closing(FileExchange(ranks.open_byte_channel(), path.parent)) as exchange:
         exchange.while_waiting = client().stop_if_interrupted
 
         def fetch() -> None:
-            if ranks.local_rank == 0 and steps[ranks.rank] < newest:
+            if is_first_on_host and steps[ranks.rank] < newest:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 with atomic_file(path) as file:
                     file.writelines(exchange.read(source_rank, [names[source_rank]]))
 
-        agree(ranks, fetch)
+        agree(ranks, fetch)  # The source waits here, so its exchange stays open until all copies are done.
     return newest
 
 
 def _warn(choice: StateChoice, *, resumes: bool) -> None:
+    """Prints the choice's warning for a job that resumes, or for one that starts afresh, if it has one."""
     if resumes and choice.if_used:
         say(f"pushreduce: warning: {choice.if_used}")
     if not resumes and choice.if_unused:

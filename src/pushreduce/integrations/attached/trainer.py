@@ -2,6 +2,11 @@
 
 Until then, the script loads its model and data as on one machine, so no other host has to wait for it. The trainer
 never learns of the other hosts, and so keeps its batch size, its schedule and its ways of saving.
+
+A *rank* is one of the job's training processes, and a *collective* function must be called by all ranks.
+`client()` is the connection to the process of `pushreduce run` that has started the script on this host.
+Inside `stages_of(trainer).serving(label, name=wrapper)`, a call of the trainer's method `name` goes to
+`wrapper`, which receives the original method before the call's own arguments.
 """
 
 from __future__ import annotations
@@ -37,16 +42,24 @@ def _train(original: Callable[..., Any], self: Any, *arguments: Any, **keywords:
 
     A script that has called `pushreduce.init()` itself gets the unchanged method.
     """
-    if process.is_initialised() and not client().is_attached:
+    # `_connect` sets `is_attached`, which tells its own earlier connection from one that the script has made.
+    has_script_connected = process.is_initialised() and not client().is_attached
+    if has_script_connected:
         return original(self, *arguments, **keywords)
     shutdown.install_exception_hook(usage_errors_in_one_line=True)
-    check_attributes(self)
+    check_attributes(self)  # It refuses a release of Transformers that lacks something that is wrapped.
     with stages_of(self).serving("set-up", _inner_training_loop=partial(_train_together, self)):
         return original(self, *arguments, **keywords)
 
 
 def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-    """Connects the hosts, restores their last saved step, and runs the trainer's loop with divided steps."""
+    """Connects the hosts, restores their last saved step, and runs the trainer's loop with divided steps.
+
+    In a divided step, each rank computes a share of the batch that one machine would compute.
+
+    Args:
+        loop: The trainer's original `_inner_training_loop`, which gets the remaining arguments.
+    """
     # These imports are late because they need `transformers.trainer`, whose import is what loads this module.
     from pushreduce.integrations.attached.last_step import LastStep
     from pushreduce.integrations.attached.unaware_trainer import UnawareTrainer, check
@@ -68,17 +81,21 @@ def _train_together(trainer: Any, loop: Callable[..., Any], *arguments: Any, **k
 def _connect(trainer: Any) -> tuple[Communicator, state_file.StateChoice]:
     """Connects to the other hosts unless that is done, and checks that all have the same job. It is collective.
 
-    It returns the ranks, and this host's state file for this call of `train()`.
+    The job is described by *facts*, which are short texts about its code, model, arguments and data. If they
+    differ between the hosts, it raises UsageError. Otherwise it returns the ranks' communicator, and the file
+    in which this host saves the state of this call of `train()`.
     """
     trainer_facts = facts.of_trainer(trainer)
     all_facts = own_code.facts() | trainer_facts | facts.of_model(trainer.model)
     if not process.is_initialised():
+        # `process.init` sends the facts and `resumption` to `pushreduce run`, so they are set first.
         client().facts.update(all_facts)
         client().is_attached = True
         client().resumption = "on demand"  # The script can save its state whenever it is interrupted.
         process.init(worker="host", process_group=False)
     ranks = process.own_communicator()
     facts.compare(all_facts, ranks, "train()")
+    # If one host's file is damaged, `build_on_all` raises its error on all ranks.
     choice = build_on_all(ranks, lambda: earlier_states.of_process().choose(trainer_facts, all_facts))
     return ranks, choice
 
@@ -94,8 +111,9 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
     from pushreduce.integrations.transformers import PushReduceCallback, check_trainer
 
     def create_optimizer(original: Callable[..., Any], *arguments: Any) -> torch.optim.Optimizer:
+        """Wraps `Trainer.create_optimizer`, and puts a `DistributedOptimizer` around its result."""
         original(*arguments)
-        assignment = client().assignment
+        assignment = client().assignment  # It has the algorithm and settings given to `pushreduce run`.
         divides = ranks.size > 1
         optimizer = DistributedOptimizer(
             trainer.optimizer,
@@ -112,7 +130,7 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
     with_own_data.add(trainer.accelerator)  # This tells the checks that it is meant to see only one process.
     check_trainer(trainer)
     callback = PushReduceCallback()
-    callback.closes_optimizer = True
+    callback.closes_optimizer = True  # It then closes the `DistributedOptimizer` when the training ends.
     trainer.add_callback(callback)
     callback.attach(trainer)
     with stages_of(trainer).serving("set-up", create_optimizer=create_optimizer):
@@ -122,4 +140,5 @@ def _distributed(trainer: Any, ranks: Communicator) -> Iterator[None]:
         trainer.optimizer = closed.wrapped
         # This gives the plain optimizer a fresh state of the algorithm. Without one, a further `train()` would warn
         # that the state has been lost.
-        plain_optimizer.load_part(closed.wrapped, starting_afresh(closed.state_keeper.save(with_own=False)))
+        algorithm_state = closed.state_keeper.save(with_own=False)  # It omits what only this rank has.
+        plain_optimizer.load_part(closed.wrapped, starting_afresh(algorithm_state))

@@ -52,6 +52,7 @@ def _ranks_in_turn(shares: Iterable[float]) -> Iterator[int]:
 
     With the shares 0.75 and 0.25, it begins with 0, 0, 0, 1, 0, 0, 0, 0, 1.
     """
+    # Each rank owns an interval of [0, 1) as long as its share, and gets the points that fall into it.
     bounds = list(itertools.accumulate(shares))[:-1]
     return (bisect(bounds, index * _GOLDEN_RATIO % 1) for index in itertools.count())
 
@@ -70,15 +71,19 @@ class UnawareTrainer(DividedTrainer):
 
     def __init__(self, trainer: Any, checkpoint: str | None, ranks: Communicator) -> None:
         super().__init__(trainer, checkpoint)
+        # The base class takes these two from the trainer, which sees only one process.
         self._rank = ranks.rank
         self._num_ranks = ranks.size
+        # The base class guesses this from replaced methods. `check` has refused TRL's generating trainers.
         self._generates_batches = False
         self._rule: CutRule | None = None
+        """The rule for cutting micro-batches. It is created at the first step, since it needs the inputs."""
         self._is_listed = False
         """Whether the loss is listed in `library_losses`, and so needs no trial."""
 
     @contextmanager
     def installed(self) -> Iterator[None]:
+        """Returns the context for the trainer's loop, in which the steps and the evaluations are divided."""
         with super().installed():
             if self._num_ranks > 1:
                 self._changes.enter_context(
@@ -87,7 +92,11 @@ class UnawareTrainer(DividedTrainer):
             yield
 
     def _divided_loader(self, original: Callable[[], Any]) -> Any:
-        """Returns the loader of one process, from which every rank draws all micro-batches."""
+        """Returns the loader of one process, from which every rank draws all micro-batches.
+
+        `original` is `get_train_dataloader`. The inherited helpers leave the micro-batches on the CPU, and
+        make all ranks draw them in the same order.
+        """
         with overriding(self._trainer.accelerator, prepare_data_loader=self._prepare_whole_loader):
             self._whole_loader = original()
         self._wrap(get_batch_samples=self._get_batch_samples)
@@ -96,7 +105,11 @@ class UnawareTrainer(DividedTrainer):
     # -- a step ----------------------------------------------------------------------------------------------------
 
     def _compute(self, training_step: Callable[..., Any]) -> list[torch.Tensor]:
-        """Runs this rank's pieces of the step, after a trial if one is due, and returns their weighted losses."""
+        """Runs this rank's pieces of the step, after a trial if one is due, and returns their weighted losses.
+
+        The base class collects the step's micro-batches instead of computing them, and calls this method at
+        the last one. `training_step` is the trainer's original method, with the model already bound to it.
+        """
         trainer = self._trainer
         micro_batches = self._collected
         inputs = [each.inputs for each in micro_batches]
@@ -115,31 +128,35 @@ class UnawareTrainer(DividedTrainer):
                 # weight the piece, so the number is scaled to keep `share` from counting twice.
                 micro_batch = micro_batch._replace(num_items=micro_batch.num_items * share)
             is_last = index == len(micro_batches) - 1
-            seed = hash((index, first_row))
+            seed = hash((index, first_row))  # Each piece needs its own random numbers, such as for dropout.
             return self._run_pass(training_step, micro_batch, rows, seed, is_last=is_last)
 
         def try_pass(index: int, rows: Any) -> dict[str, Any]:
             """Runs a pass of a trial, which logs nothing, and returns the values to compare."""
+            # A pass holds back its logs, except those that cannot be merged, such as images. This drops them.
             with overriding(self, _log_unmergeable=lambda _: None):
                 loss, values = run_pass(index, rows)
             return {_LOSS: loss, **values}
 
         def run_piece(piece: Piece) -> None:
             """Adds a piece's weighted gradient, loss and logged values to those of the step."""
-            weight = piece.weight
+            weight = piece.weight  # It is the piece's share of its micro-batch if the loss is a mean.
             with weighing_gradients(trainer.model, weight):
-                loss, values = run_pass(piece.number, piece.inputs(), piece.rows.start, weight)
+                loss, values = run_pass(
+                    piece.number, piece.inputs(), first_row=piece.rows.start, share=weight
+                )
             self._logs.add(piece, values)
             # A trial may have found that the returned losses combine in another way than the gradients.
             if piece.cut is not None and _LOSS in piece.cut.values:
                 weight = piece.weight_in(piece.cut.values[_LOSS])
-            if weight:
+            if weight:  # A mean over nothing, such as a piece without labels, is not finite.
                 losses.append(weight * loss)
 
         begins_epoch = float(trainer.state.epoch or 0).is_integer()
-        is_last = trainer.state.global_step + 1 == trainer.state.max_steps
-        rule.review(inputs, try_pass, begins_epoch=begins_epoch, is_last=is_last)
-        rule.compute(inputs, run_piece, self._factor)
+        is_last_step = trainer.state.global_step + 1 == trainer.state.max_steps
+        rule.review(inputs, try_pass, begins_epoch=begins_epoch, is_last=is_last_step)
+        # The factor is the number of ranks. It makes the step's gradient their sum, instead of their mean.
+        rule.compute(inputs, run_piece, factor=self._factor)
         return losses
 
     def _begin_rule(self, inputs: Any) -> CutRule:
@@ -148,12 +165,14 @@ class UnawareTrainer(DividedTrainer):
         It also sets `_is_listed`, and tells the user if a custom `training_step` will see an incomplete gradient.
         """
         trainer = self._trainer
+        # The clause is a text such as "MyTrainer has its own training_step", or "" for the library's method.
         if clause := replaced_method_clause(trainer, "training_step"):
             self._source.note_difference(f"{clause}, which sees only one rank's part of each step's gradient")
         known = known_cut(trainer, inputs)
         self._is_listed = known is not None
+        layout = layout_of(trainer, inputs)  # It says how the rows are arranged in the tensors.
         return CutRule(
-            self._source, layout_of(trainer, inputs), known, [trainer], "gradient_accumulation_steps"
+            self._source, layout, known, owners=[trainer], accumulation_option="gradient_accumulation_steps"
         )
 
     def _before_log(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
@@ -165,6 +184,7 @@ class UnawareTrainer(DividedTrainer):
         # A trainer that sees several processes would average the loss itself, but this one sees only its own.
         if self._trainer.control.should_log:
             own_norm = None if grad_norm is None else float(grad_norm)
+            # This merges what the passes have logged, and gathers every rank's pair in the same message.
             by_rank = self._logs.merge_for_log((float(loss), own_norm))
             losses, norms = zip(*by_rank, strict=True)
             loss.fill_(fmean(losses))
@@ -182,6 +202,7 @@ class UnawareTrainer(DividedTrainer):
         evaluates all batches, and takes the metrics of rank 0.
         """
         trainer = self._trainer
+        # Dividing needs the library's own loop, step and loader, and a data set that is no stream.
         is_divisible = (
             keywords.get("prediction_loss_only")
             and trainer.evaluation_loop.__module__ == "transformers.trainer"
@@ -194,9 +215,11 @@ class UnawareTrainer(DividedTrainer):
             output = original(loader, *arguments, **keywords)
             output.metrics.update(broadcast_from_rank_0(output.metrics))  # All must stop early or none.
             return output
+        # The shares of the training batches follow the ranks' speeds, and are the same on all ranks.
         turns = _ranks_in_turn(self._source.shares.recent_shares)
 
         def in_turn(predict: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+            """Wraps `prediction_step`, which returns a batch's loss, logits and labels."""
             if next(turns) == self._rank:
                 return predict(*arguments, **keywords)
             return torch.zeros((), device=trainer.args.device), None, None
@@ -211,6 +234,7 @@ class UnawareTrainer(DividedTrainer):
 
     def _gather_with_metrics(self, loss: float) -> list[float]:
         """Returns all ranks' losses, and gives a trainer of TRL the metrics of all their batches. It is collective."""
+        # These are the lists of values that TRL collects by name until it logs, or None for another trainer.
         trl_metrics = metrics_in(self._trainer, "eval")
         by_rank = self._source.worker.coordinator.meet(
             "the trainer's evaluation", [loss, dict(trl_metrics or {})]
@@ -220,4 +244,4 @@ class UnawareTrainer(DividedTrainer):
             for _, metrics in by_rank:
                 for name, values in metrics.items():
                     trl_metrics[name] += values
-        return [each for each, _ in by_rank]
+        return [rank_loss for rank_loss, _ in by_rank]

@@ -24,6 +24,7 @@ class _RefusalOfTorch:
     """
 
     def find_spec(self, name: str, *_: object, **__: object) -> None:
+        """Exits for `torch.optim`. For any other module it returns None, so that Python's search goes on."""
         if name == "torch.optim":
             sys.stderr.write(
                 f"error: the command uses {sys.executable}, which lacks pushreduce: install it there\n"
