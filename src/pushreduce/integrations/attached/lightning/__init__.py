@@ -26,11 +26,13 @@ from pushreduce.integrations.attached.lightning import files
 from pushreduce.integrations.attached.lightning.package import Package
 
 _attached: set[str] = set()
+"""The names of Lightning's packages that have been patched."""
 
 
 def install() -> None:
     """Attaches to each of Lightning's packages that has been imported since the last call."""
     for name in ("lightning.pytorch", "pytorch_lightning"):
+        # A package may still be in the middle of its import, whose end calls this function again.
         if name not in _attached and hasattr(sys.modules.get(name), "Trainer"):
             _attached.add(name)
             package = Package(name)
@@ -40,7 +42,10 @@ def install() -> None:
 
 
 def _with_strategy(package: Package, original: Callable[..., None], self: Any, **keywords: Any) -> None:
-    """Wraps `Trainer.__init__`, and replaces the script's strategy unless that is one of pushreduce's."""
+    """Wraps `Trainer.__init__`, and replaces the script's strategy unless that is one of pushreduce's.
+
+    The new strategy trains with the other hosts, while the trainer (`self`) sees one device.
+    """
     # These imports are late because this module may be loaded while the script is still importing those modules.
     from pushreduce.integrations.attached.lightning.strategy import strategy_for
     from pushreduce.integrations.lightning_consensus import ConsensusStrategy
@@ -51,7 +56,11 @@ def _with_strategy(package: Package, original: Callable[..., None], self: Any, *
 
 
 def _run(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
-    """Wraps the method in which `fit`, `validate`, `test` and `predict` do their work."""
+    """Wraps the method in which `fit`, `validate`, `test` and `predict` do their work.
+
+    If `_with_strategy` has replaced the strategy, the call runs in its context, which connects the hosts. A
+    script that has chosen a strategy of pushreduce itself gets the unchanged method.
+    """
     from pushreduce.integrations.attached.lightning.strategy import UnawareStrategy
 
     if not isinstance(self.strategy, UnawareStrategy):

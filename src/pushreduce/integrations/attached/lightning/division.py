@@ -4,6 +4,9 @@ A *piece* is some or all rows of a micro-batch, and a *pass* is its forward and 
 micro-batches may be cut into smaller pieces, by *trials* that compute one both whole and cut. The *source* assigns the
 rows to the ranks by their speeds, and combines their gradients. A *record* holds what a pass has logged, has collected
 in the module's lists and metrics, and has returned.
+
+A *difference* is a way in which the job departs from training on one machine. `source.note_difference` tells
+the user of each one once. A *collective* method must be called by all ranks.
 """
 
 from __future__ import annotations
@@ -87,22 +90,26 @@ class Division:
         self.source = optimizer.batches.divide_micro_batches(trainer.accumulate_grad_batches)
         self.source.communicates = False  # The passes are taken to make no collective calls.
         self._num_job_steps = trainer.estimated_stepping_batches
-        if math.isfinite(self._num_job_steps):
+        if math.isfinite(self._num_job_steps):  # The algorithm `auto` takes the job's length into account.
             self.source.expect_steps(self._num_job_steps)
         schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
         self._owners = [*trainer.callbacks, *schedulers]
         """The objects besides the module whose attributes a pass might change."""
         self._begin_rule()
         self._side_effects = SideEffects(self._owners)
+        """Reports passes that draw random numbers, or that change buffers, weights or attributes."""
         self._recorder = Recorder(package, trainer)
         self._logged = LoggedValues(self.source)
+        """Holds the records of this rank's pieces until the ranks merge them."""
         self._num_steps = 0
         self._has_logged = False
         """Whether any pass has logged or collected something. From then on, the ranks merge that in every step."""
         self._has_unmerged = False
         """Whether a step has been computed since the ranks last merged their records."""
         self.is_in_pass = False
+        """Whether a pass is running. The other ranks may run none, so it must make no collective call."""
         self._repeat_if_indivisible()
+        # The script may have asked for several devices, but each process uses one.
         if len(trainer.strategy.parallel_devices) > 1:
             self.source.note_difference(
                 "each step has the batch of one device, and not of all the Trainer's devices"
@@ -111,8 +118,16 @@ class Division:
     def _begin_rule(self) -> None:
         """Starts the rule for the present number of micro-batches in a step, which a callback may change."""
         self._accumulation: int = self._trainer.accumulate_grad_batches
+        # Until the rule cuts micro-batches, the source counts each of them as one row.
         self.source.count_rows(self._accumulation)
-        self._rule = CutRule(self.source, Layout(), None, self._owners, "accumulate_grad_batches")
+        # No loss of a Lightning module is known in advance, so only trials can show that it may be cut.
+        self._rule = CutRule(
+            self.source,
+            Layout(),
+            known=None,
+            owners=self._owners,
+            accumulation_option="accumulate_grad_batches",
+        )
 
     def _repeat_if_indivisible(self) -> None:
         """Makes every rank compute all of each step, with a warning, if `training_step` cannot be divided."""
@@ -127,7 +142,7 @@ class Division:
             return
         self.source.repeat_everywhere()
         # This gives all ranks equal shares, and tells the algorithm `auto` that each of them computes a copy.
-        self.source.set_least_rows(self.source.ranks.size, self.source.ranks.size)
+        self.source.set_least_rows(least=self.source.ranks.size, computed_rows=self.source.ranks.size)
         self.source.note_idle_ranks(cause, remedy)
 
     # -- a step ----------------------------------------------------------------------------------------------------
@@ -145,18 +160,23 @@ class Division:
         )
         # A single micro-batch that cannot be cut would occupy only one rank. If all ranks compute it instead, all of
         # them have whatever its pass stores in the module.
-        if self._rule.is_whole and self._accumulation == 1:
+        is_never_cut = self._rule.is_whole
+        if is_never_cut and self._accumulation == 1:
             self.source.repeat_everywhere()
 
     def compute(self, micro_batches: Sequence[MicroBatch]) -> list[Record | None]:
-        """Computes the step's gradient, and returns the result of `_records_of_step`. It is collective."""
+        """Computes the step's gradient, and returns each micro-batch's merged record. It is collective.
+
+        All records are None if the ranks skip merging in this step.
+        """
         optimization = self._loop.automatic_optimization
+        # Lightning clears the gradients only at a step's first micro-batch, so it is asked about that one.
         if zero_grad := optimization._make_zero_grad_fn(micro_batches[0].batch_idx, self.optimizer):
             zero_grad()
         scaler = getattr(self._trainer.precision_plugin, "scaler", None)
         if scaler is not None:  # Its first call creates the scale, which a rank without pieces needs too.
             scaler.scale(torch.ones((), device=self._module.device))
-            self.source.note_loss_scaling()
+            self.source.note_loss_scaling()  # It reports that an overflow may skip other samples.
         inputs = [each.inputs for each in micro_batches]
         with self._side_effects.watching(self.source):
             # The last argument makes the step's gradient the sum over the ranks, instead of their mean.
@@ -185,14 +205,14 @@ class Division:
         stand_in = records[max(records)]
         ids = [MicroBatchId(self._num_steps, index) for index in range(num_micro_batches)]
         records_of_step = [records.pop(each, stand_in) for each in ids]
-        self._deliver_late(list(records.values()))
+        self._deliver_late(list(records.values()))  # Those that remain are from earlier steps.
         return list(records_of_step)
 
     def deliver(self, record: Record | None) -> dict[str, Any]:
         """Repeats what a micro-batch's pass has logged and collected, and returns the `outputs` for the hooks."""
-        if record is None:
+        if record is None:  # The step was not merged, which happens only if no hook reads the outputs.
             return {}
-        self._has_logged |= not is_empty(record)
+        self._has_logged |= not is_empty(record)  # A record with nothing but outputs counts as empty.
         with self._trainer.precision_plugin.train_step_context():  # It may set the dtype of a logged value.
             return self._recorder.replay(record, self.source.note_difference)
 
@@ -207,6 +227,7 @@ class Division:
         return self._logged.merge()
 
     def _deliver_late(self, records: Sequence[Record]) -> None:
+        """Delivers records of earlier steps, and reports the delay unless all of them are empty."""
         if not all(map(is_empty, records)):
             self.source.note_difference(
                 "the first values that training_step has logged arrived some steps late"
@@ -230,14 +251,14 @@ class Division:
     def _run_piece(self, micro_batches: Sequence[MicroBatch], piece: Piece) -> None:
         """Adds a piece's weighted gradient to the step's, and keeps its record for the next merge."""
         device = self._module.device
-        position = self._trainer.global_step, piece.number
+        position = self._trainer.global_step, piece.number  # `number` is the index of its micro-batch.
         # The loaders of all ranks draw from these generators, so a pass must leave them as they are.
         with (
             Generators().restoring(),
             torch.random.fork_rng(devices=[device] if device.type == "cuda" else []),
         ):
             # This seeds Python and NumPy alike for all pieces of a micro-batch. Torch is seeded for each piece below.
-            reseed(hash(position) % (1 << 31), (True, True, False))
+            reseed(hash(position) % (1 << 31), are_wanted=(True, True, False))
             with (
                 self._side_effects.seeded(device, torch.initial_seed(), *position, piece.rows.start),
                 weighing_gradients(self._module, piece.weight),
@@ -252,7 +273,7 @@ class Division:
         @torch.enable_grad()
         def run() -> dict[str, Any]:
             result = optimization._training_step({**micro_batch.arguments, "batch": inputs})
-            if result.closure_loss is None:
+            if result.closure_loss is None:  # The script skips this micro-batch.
                 return {}
             if backward := optimization._make_backward_fn(self.optimizer):
                 backward(result.closure_loss)
@@ -272,6 +293,7 @@ class Division:
                 f"the calls of {listed(names, 'and')} do not alternate with all passes of a step, which matters only "
                 "if they read or change the weights or the gradients"
             )
+        # This is None unless the algorithm can average the gradients before the optimizer's step.
         early = self.source.worker.early_average
         if early is not None and early.is_averaged:  # The hooks will see the gradient of the whole step.
             return

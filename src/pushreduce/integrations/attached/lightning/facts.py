@@ -1,6 +1,8 @@
 """Compares the job of a Lightning `Trainer` between the hosts before the first step.
 
 The job is described by *facts*, each of which is a name with a short text, such as "max_epochs" with "3".
+`compare` gathers them from all *ranks*, the job's training processes, which must all call it. Its last
+argument names that call in error messages.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ _ARGUMENTS = (
     "gradient_clip_algorithm limit_train_batches limit_val_batches val_check_interval check_val_every_n_epoch "
     "num_sanity_val_steps log_every_n_steps reload_dataloaders_every_n_epochs"
 ).split()
+"""The names of the trainer's attributes that are compared."""
 _OPTIMIZER_OPTIONS = ("lr", "weight_decay", "momentum", "betas", "eps")
 _MONITOR_OPTIONS = (
     "monitor",
@@ -33,6 +36,7 @@ _MONITOR_OPTIONS = (
     "every_n_epochs",
     "_every_n_train_steps",
 )
+"""The attributes of `EarlyStopping` and `ModelCheckpoint` that are compared, where they exist."""
 
 
 def compare_set_up(trainer: Any, ranks: Communicator) -> None:
@@ -40,9 +44,9 @@ def compare_set_up(trainer: Any, ranks: Communicator) -> None:
     module = trainer.lightning_module
     monitors = [*trainer.early_stopping_callbacks, *trainer.checkpoint_callbacks]
     facts = {
-        **own_code.facts(),
-        **of_model(module),
-        job_facts.MODEL: describe_model(module),
+        **own_code.facts(),  # These are digests of the script and of the user's own modules.
+        **of_model(module),  # These are the layers' classes and attributes, and the dtypes.
+        job_facts.MODEL: describe_model(module),  # This is the number of weights and a digest.
         **{name: str(getattr(trainer, name)) for name in _ARGUMENTS},
         **{
             f"{type(each).__name__}'s {name.lstrip('_')}": str(getattr(each, name))
@@ -60,6 +64,7 @@ def compare_training(trainer: Any, ranks: Communicator) -> None:
     These facts are known only when training starts, after Lightning has loaded any checkpoint.
     """
     loop = trainer.fit_loop
+    # Each of these is a list of loaders. Without validation, Lightning's combined loader is None.
     training = loop._combined_loader.flattened
     validation = getattr(loop.epoch_loop.val_loop._combined_loader, "flattened", [])
     groups = [group for each in trainer.optimizers for group in each.param_groups]
@@ -78,6 +83,7 @@ def _describe_sets(loaders: list[Any]) -> str:
     """Returns the lengths and digests of the loaders' data sets. A loader without a data set counts as a stream."""
     described = []
     for each in loaders:
+        # Reading a sample in this process might open a file, which the loader's workers would inherit.
         read = describe_in_worker if getattr(each, "num_workers", 0) else describe_samples
         described.append(describe_data(getattr(each, "dataset", iter(())), read))
     return ", ".join(described) or "missing"

@@ -1,7 +1,12 @@
-"""Decides which processes write Lightning's checkpoints and logs.
+"""Decides which processes write Lightning's checkpoints and logs, and makes them prepare their data in turn.
 
 Each host gets its own files. Where several processes see the same folder, only the first writes. Only one process in
 the job reports to trackers such as MLflow.
+
+Every process runs Lightning's `prepare_data`, but only one at a time, since they may share its downloads.
+
+A *rank* is one of the job's training processes, and a *collective* function must be called by all ranks.
+`pushreduce run` chooses the one that reports and uploads, which learns that from `client()`.
 """
 
 from __future__ import annotations
@@ -32,7 +37,7 @@ _IS_MUTED = "_pushreduce_is_muted"
 
 
 def allow_muting_loggers(package: Package) -> None:
-    """Patches Lightning's loggers so that they can be muted, and mutes trackers such as W&B in all processes but one.
+    """Patches Lightning's loggers so that they can be muted, and mutes the trackers in all processes but one.
 
     Lightning's loggers write only on rank 0, but under `pushreduce run` every process sees itself as rank 0. The
     methods of a muted logger therefore run with the rank set to 1.
@@ -50,6 +55,7 @@ def allow_muting_loggers(package: Package) -> None:
 
     loggers = vars(package.module("loggers"))
     for kind in (loggers[name] for name in (*_FILE_LOGGERS, *_TRACKER_LOGGERS) if name in loggers):
+        # The constructor, the public methods and the property `experiment` are patched.
         member_names = [each for each in dir(kind) if each == "__init__" or not each.startswith("_")]
         for name in member_names:
             member = inspect.getattr_static(kind, name)
@@ -63,7 +69,13 @@ def allow_muting_loggers(package: Package) -> None:
 
 @contextmanager
 def sharing_logs(package: Package, trainer: Any, ranks: Communicator) -> Iterator[None]:
-    """Returns a context in which one process writes to each folder of logs, and after which all can read them."""
+    """Returns a context in which one process writes to each folder of logs, and after which all can read them.
+
+    It is collective, except in a call other than `fit` whose loggers have been given their writers before.
+
+    Raises:
+        UsageError: If the ranks differ in their numbers of CSV and TensorBoard loggers.
+    """
     kinds = tuple(getattr(package.module("loggers"), name) for name in _FILE_LOGGERS)
     loggers = [each for each in trainer.loggers if isinstance(each, kinds)]
     if trainer.state.fn != "fit" and all(_IS_MUTED in vars(each) for each in loggers):
@@ -78,7 +90,7 @@ def sharing_logs(package: Package, trainer: Any, ranks: Communicator) -> Iterato
             "the hosts differ in their CSV and TensorBoard loggers: give all the same kinds of logger"
         )
     for logger, folder in zip(loggers, folders, strict=True):
-        setattr(logger, _IS_MUTED, not _is_writer(folder, "", ranks))
+        setattr(logger, _IS_MUTED, not _is_writer(folder, name="", ranks=ranks))
     yield
     _meet(ranks, "the end of the logs")
 
@@ -89,7 +101,8 @@ def writing_once(path: Any, ranks: Communicator | None) -> Iterator[bool]:
 
     Args:
         ranks: The ranks that make this call together. With None, the call is not collective, and each process writes
-            a local file itself. That is safe because Lightning replaces a file atomically.
+            a local file itself. That is safe because Lightning replaces a file atomically. A file with a URL
+            is written only by the one process in the job that may upload.
     """
     if ranks is None:
         yield not _is_remote(path) or client().may_upload()
@@ -118,11 +131,14 @@ def preparing_data_in_turn(trainer: Any, ranks: Communicator) -> AbstractContext
 
 
 def _is_writer(folder: Any, name: str, ranks: Communicator) -> bool:
-    """Returns whether this is the first of the ranks whose `folder` and `name` are the same file. It is collective."""
+    """Returns whether this is the first of the ranks whose `folder` and `name` are the same file. It is collective.
+
+    With an empty name, it compares only the folders.
+    """
     if _is_remote(folder):
         folder_id = digest(str(folder).encode())  # A URL may hold a password.
     else:
-        first_ranks = first_ranks_of(Path(folder).absolute(), ranks, [], _unwritable)
+        first_ranks = first_ranks_of(Path(folder).absolute(), ranks, made=[], refusal=_unwritable)
         folder_id = str(first_ranks[ranks.rank])  # A folder is identified by the first rank that sees it.
     own_file = [folder_id, name]
     files_by_rank = _meet(ranks, "the name of a file", own_file)

@@ -1,4 +1,9 @@
-"""Keeps the ranks of one fit in step, so that they draw the same data and take the same decisions."""
+"""Keeps the ranks of one fit in step, so that they draw the same data and take the same decisions.
+
+A *rank* is one of the job's training processes, and a *collective* method must be called by all ranks. The
+ranks' weights may differ during training. The *consensus* model is the same on all of them, and takes the
+place of a rank's own weights for validations and checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,7 @@ class SharedFit:
         self._trainer = trainer
         self._ranks = ranks
         self._meet = coordinator_of(ranks).meet
+        """Waits until all ranks have made the call with the same name, and returns their values by rank."""
         self._steps = DividedSteps(package, trainer)
 
     @contextmanager
@@ -58,13 +64,15 @@ class SharedFit:
     def _is_validation_due(self, original: Callable[..., bool], *arguments: Any) -> bool:
         """Returns Lightning's decision whether to validate now, or rank 0's if it depends on the clock."""
         is_due = original(*arguments)
+        # Lightning sets this attribute if `val_check_interval` is a duration.
         is_by_clock = getattr(self._trainer, "_val_check_time_interval", None) is not None
         return self.decide(is_due) if is_by_clock else is_due
 
     def _call_callbacks(
         self, original: Callable[..., None], trainer: Any, hook: str, *arguments: Any, **keywords: Any
     ) -> None:
-        if trainer is self._trainer:
+        """Wraps Lightning's `_call_callback_hooks`, and runs `_before` ahead of the callbacks."""
+        if trainer is self._trainer:  # The wrapped function is global, so other trainers call it too.
             self._before(hook, are_monitors=bool(keywords.get("monitoring_callbacks")))
         original(trainer, hook, *arguments, **keywords)
 
@@ -78,15 +86,16 @@ class SharedFit:
         strategy = self._trainer.strategy
         match hook:
             case "on_train_start":
+                # This raises UsageError if the ranks' data, optimizers or resumed steps differ.
                 facts.compare_training(self._trainer, self._ranks)
             case "on_train_epoch_start":
                 strategy.leave_consensus()
                 self.share_generators()
             case "on_train_batch_start":
-                strategy.follow_optimizers(self._trainer)
+                strategy.follow_optimizers(self._trainer)  # It wraps any optimizer that a hook has added.
             case "on_validation_start":
                 self._steps.before_validation()
-                strategy.on_validation_start()
+                strategy.on_validation_start()  # It loads the consensus model before the callbacks run.
             case "on_validation_end":
                 self._share_monitored_values()
             case "on_train_epoch_end" if are_monitors:
@@ -96,7 +105,7 @@ class SharedFit:
                 strategy.end_epoch()
             case "on_train_end":
                 strategy.leave_consensus()
-                strategy.end_training()
+                strategy.end_training()  # It waits for all ranks, and loads the final consensus model.
 
     def _share_monitored_values(self) -> None:
         """Gives all ranks rank 0's logged values of the epoch, because another device may round differently.
@@ -105,6 +114,7 @@ class SharedFit:
         """
         trainer = self._trainer
         monitored = trainer.callback_metrics  # Reading this property computes the epoch's values.
+        # `_results` has an entry for each logged name, which caches its value of the epoch in `_computed`.
         metrics = {key: each for key, each in trainer._results.valid_items() if each._computed is not None}
         own_values = {key: each._computed for key, each in metrics.items()}
         by_rank = self._meet("the logged values of an epoch", [own_values, trainer.should_stop])

@@ -3,6 +3,9 @@
 A *pass* is the forward and backward pass of a rank's rows. It runs while each metric is `emptied`, so that
 `addition_to` can read what this pass alone has added. The ranks merge their additions, and each of them then calls
 `add` with the result.
+
+A metric of torchmetrics keeps its *states*, such as a count of correct predictions, as attributes. By their
+names, its `_defaults` has their initial values, and its `_reductions` has the functions that combine them.
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ def emptied(metric: Any, on_reading: Callable[[], None], on_reset: Callable[[], 
         on_reset: Is called when the script calls the metric's `reset`.
     """
 
+    # `wrapping` passes each of these two the metric's own method as `original`.
     def reporting(report: Callable[[], None], original: Callable[[], Any]) -> Any:
         report()
         return original()
@@ -55,7 +59,7 @@ def emptied(metric: Any, on_reading: Callable[[], None], on_reset: Callable[[], 
         with overriding(metric, **unreported):
             return original(*arguments, **keywords)
 
-    unreported = {"compute": metric.compute, "reset": metric.reset}
+    unreported = {"compute": metric.compute, "reset": metric.reset}  # They are not yet wrapped here.
     empty = {
         name: [] if isinstance(each, list) else each.to(metric.device, copy=True)
         for name, each in metric._defaults.items()
@@ -105,7 +109,7 @@ def add(metric: Any, addition: dict[str, Any]) -> None:
     for name, value in addition["state"].items():
         setattr(metric, name, value)
     metric._update_count += addition["updates"]
-    metric._computed = None
+    metric._computed = None  # This clears the cached result of `compute`.
     if addition["has_value"]:  # The pass has called `forward`, which keeps the value of its own batch.
         metric._forward_cache = metric.compute()
         metric._computed = None
@@ -125,4 +129,5 @@ def keep_from_syncing(model: nn.Module) -> None:
 
 
 def _is_never_available() -> bool:
+    """Tells a metric that there is no process group, in place of its `distributed_available_fn`."""
     return False

@@ -27,7 +27,8 @@ def outline_of(value: Any, name: str, arrays: dict[str, Any]) -> Any:
     """Returns the outline of a value, and adds its numbers to `arrays` under names that begin with `name`.
 
     Raises:
-        TypeError: If the value has anything but numbers, texts, arrays, dictionaries, lists and tuples.
+        TypeError: If the value has anything but None, numbers, texts, arrays, dictionaries, lists and tuples,
+            or if it has a complex or sparse tensor.
     """
     if value is None or isinstance(value, bool | str):
         return value

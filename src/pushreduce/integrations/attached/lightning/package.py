@@ -23,6 +23,7 @@ class Package(NamedTuple):
             also_of: Lightning's own modules whose hooks count too, by paths such as "callbacks.spike".
         """
         methods = (getattr(each, hook, None) for each in (trainer.lightning_module, *trainer.callbacks))
+        # A hook that a class merely inherits from Lightning has one of Lightning's modules as its origin.
         origins = (getattr(each, "__module__", None) or "" for each in methods if each is not None)
         prefix = f"{self.name}."
         return any(not each.startswith(prefix) or each.removeprefix(prefix) in also_of for each in origins)

@@ -4,6 +4,11 @@ Every rank draws all micro-batches. Lightning hands them over one at a time, so 
 step has come. Each rank then runs the forward and backward *passes* of its rows, and all get what those have logged.
 Only then do the held micro-batches reach `on_train_batch_end`. If the work cannot be divided, every rank runs
 Lightning's own loop. A `Division`'s `source` assigns the rows to the ranks, and combines their gradients.
+
+A *record* holds what a micro-batch's passes have logged and returned, and *delivering* it repeats that
+logging on this rank. The ranks do not merge their records in every step, so some are delivered late. If
+`source.is_repeated_everywhere` is set, every rank computes all rows. A *collective* method must be called by
+all ranks.
 """
 
 from __future__ import annotations
@@ -48,7 +53,9 @@ class DividedSteps:
     def installed(self) -> Iterator[None]:
         """Returns the context in which the trainer's loops run."""
         with ExitStack() as stack:
-            if self._trainer.optimizers[0].batches.is_announced:  # It is False in a job with a single rank.
+            # A single rank divides nothing. With several ranks, the strategy allows only one optimizer.
+            divides_batches = self._trainer.optimizers[0].batches.is_announced
+            if divides_batches:
                 call = self._package.module("trainer.call")
                 stack.enter_context(wrapping(call, _call_callback_hooks=self._call_hook))
                 stack.enter_context(wrapping(call, _call_lightning_module_hook=self._call_hook))
@@ -63,7 +70,10 @@ class DividedSteps:
         return self._division is not None and self._division.is_in_pass
 
     def before_validation(self) -> None:
-        """Delivers what has been logged so far. It is collective."""
+        """Delivers what has been logged so far. It is collective.
+
+        If micro-batches are still held, it tells the user that the order differs from one machine's.
+        """
         if self._division is not None:
             self._division.deliver_late_records()
             if self._held:
@@ -109,10 +119,11 @@ class DividedSteps:
         division = self._current_division()
         if not division.source.is_repeated_everywhere:
             micro_batch = MicroBatch(arguments, batch_idx, deepcopy(self._loop.batch_progress))
-            if self._loop._should_accumulate():
+            if self._loop._should_accumulate():  # Further micro-batches of this step will come.
                 self._held.append(micro_batch)
                 self._skips_batch_end = True
                 return {}
+            # The review may find that the steps cannot be divided after all, so the flag is read again.
             division.review([*self._held, micro_batch])
             if not division.source.is_repeated_everywhere:
                 return self._step(division, micro_batch)
@@ -125,6 +136,7 @@ class DividedSteps:
         outputs: dict[str, Any] = {}
 
         def closure() -> torch.Tensor | None:
+            """Computes the step's gradient, and returns the last micro-batch's loss, or None for no loss."""
             nonlocal outputs
             held = self._held
             self._held = []
@@ -137,7 +149,8 @@ class DividedSteps:
             if last_record is not None:
                 return outputs.get("loss")
             # The records were not merged in this step, so the loss is unknown, and 0 stands in for it.
-            return torch.zeros(()) if division.source.worker.gradients else None
+            has_gradients = bool(division.source.worker.gradients)
+            return torch.zeros(()) if has_gradients else None
 
         self._optimization._optimizer_step(last.batch_idx, closure)
         return outputs
@@ -146,7 +159,7 @@ class DividedSteps:
         """Makes the calls of `on_train_batch_end` that were skipped while a micro-batch was held."""
         call = self._package.module("trainer.call")
         arguments = self._trainer, _BATCH_END, outputs, micro_batch.inputs, micro_batch.batch_idx
-        with overriding(self, _skips_batch_end=False):
+        with overriding(self, _skips_batch_end=False):  # These calls go through `_call_hook` too.
             call._call_callback_hooks(*arguments)
             call._call_lightning_module_hook(*arguments)
 
@@ -182,8 +195,8 @@ class DividedSteps:
             return original(optimizer, closure, **keywords)
 
         def repeated() -> Any:
-            results = []
-            source.accumulate(1, lambda _: results.append(closure()), source.ranks.size)
+            results = []  # `accumulate` discards the closure's loss, so this list catches it.
+            source.accumulate(count=1, run=lambda _: results.append(closure()), factor=source.ranks.size)
             return results[0]
 
         return original(optimizer, repeated, **keywords)

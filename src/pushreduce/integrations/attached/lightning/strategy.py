@@ -1,4 +1,10 @@
-"""The strategy of a Lightning `Trainer` that sees one process with one device, while all hosts train together."""
+"""The strategy of a Lightning `Trainer` that sees one process with one device, while all hosts train together.
+
+A *rank* is one of the job's training processes, and a *collective* method must be called by all ranks.
+`client()` is the connection to the process of `pushreduce run` that has started the script on this host. The
+base class, `ConsensusStrategy`, wraps the optimizer. It also loads the *consensus* model, which is the same
+on all ranks, in place of a rank's own weights for validations and checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +45,9 @@ class UnawareStrategy(ConsensusStrategy):
     """
 
     def __init__(self, package: Package) -> None:
-        assignment = client().assignment
-        super().__init__("process", {"algorithm": assignment.algorithm or AUTO, **assignment.settings})
+        assignment = client().assignment  # It has the algorithm and settings given to `pushreduce run`.
+        optimizer_arguments = {"algorithm": assignment.algorithm or AUTO, **assignment.settings}
+        super().__init__(worker="process", arguments=optimizer_arguments)
         self._package = package
         self._fit: SharedFit | None = None
         """The fit that is running, or None while this process takes its decisions alone."""
@@ -64,6 +71,7 @@ class UnawareStrategy(ConsensusStrategy):
         is_fit = trainer.state.fn == "fit"
         is_first = not process.is_initialised()
         if is_first or is_fit:
+            # This records that the algorithm comes from `pushreduce run`, and not from the script.
             client().is_attached = True
         if is_first:
             process.init(worker="host", process_group=False)
@@ -72,6 +80,7 @@ class UnawareStrategy(ConsensusStrategy):
             yield
             return
         ranks = process.own_communicator()
+        # `setup` adds its own changes to this stack, so that they are undone when the call ends.
         with ExitStack() as self._changes:
             if is_first or is_fit:
                 self._changes.enter_context(files.preparing_data_in_turn(trainer, ranks))
@@ -80,6 +89,7 @@ class UnawareStrategy(ConsensusStrategy):
 
     def setup(self, trainer: Any) -> None:
         """Sets the trainer up. For a fit, it also compares the hosts' jobs, wraps the optimizer and divides steps."""
+        # The metrics of torchmetrics hold the same states on all ranks, which must not be added up.
         keep_from_syncing(self.lightning_module)
         if trainer.state.fn != "fit":
             super().setup(trainer)
@@ -90,9 +100,9 @@ class UnawareStrategy(ConsensusStrategy):
         fit.share_generators()  # `configure_optimizers` may begin to load the data.
         super().setup(trainer)
         self._is_fitting = True
-        self._running = []
-        self._arguments["divide_batches"] = ranks.size > 1
-        self.follow_optimizers(trainer)
+        self._running = []  # This forgets the optimizers of an earlier fit.
+        self._arguments["divide_batches"] = ranks.size > 1  # `DistributedOptimizer` gets these arguments.
+        self.follow_optimizers(trainer)  # It calls `_wrap` for each optimizer.
         self._fit = self._changes.enter_context(fit.installed())
         for each in trainer.checkpoint_callbacks:
             if hasattr(each, "check_monitor_top_k"):
@@ -121,10 +131,14 @@ class UnawareStrategy(ConsensusStrategy):
         If a hook may read the weights then, the ranks switch to the consensus model, which is the same on all hosts.
         """
         trainer = self.lightning_module.trainer
-        may_read = self._package.has_own_hook(trainer, "on_train_epoch_end", ["callbacks.weight_averaging"])
+        # The script's own hooks count, and among Lightning's only that of its weight averaging.
+        may_read = self._package.has_own_hook(
+            trainer, "on_train_epoch_end", also_of=["callbacks.weight_averaging"]
+        )
         self._meetings.end_epoch(wants_consensus=may_read)
 
     def teardown(self) -> None:
+        """Stops sharing decisions. After a fit that has not failed, the base class closes the optimizer."""
         self._fit = None
         super().teardown()
 
@@ -152,11 +166,12 @@ class UnawareStrategy(ConsensusStrategy):
         The original communicates only if it knows enough earlier models, and after resuming, a host with another folder
         knows none. It therefore runs without communicating, and its result is shared afterwards.
         """
-        with overriding(self, _fit=None):
+        with overriding(self, _fit=None):  # Without a fit, `_decide` does not communicate.
             is_among_best = original(*arguments)
         return self._decide(is_among_best)
 
     def _decide(self, decision: bool) -> bool:
+        """Returns rank 0's decision during a fit, where it is collective, and otherwise this rank's own."""
         return decision if self._fit is None else self._fit.decide(decision)
 
     # -- checkpoints -----------------------------------------------------------------------------------------------
@@ -166,9 +181,11 @@ class UnawareStrategy(ConsensusStrategy):
         # If other ranks have finished training, the file would hold this rank's model instead of the consensus model.
         if self._meetings.others_ended:
             return
+        # After an exception, the other ranks may not make this call. With None, no rank waits for another.
         ranks = process.own_communicator() if self._is_fitting and not self._has_failed else None
-        with files.writing_once(filepath, ranks) as self._has_saved:
-            if self._has_saved:
+        with files.writing_once(filepath, ranks) as must_write:
+            self._has_saved = must_write
+            if must_write:
                 super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
 
     def remove_checkpoint(self, filepath: Any) -> None:
