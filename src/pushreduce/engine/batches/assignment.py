@@ -54,7 +54,10 @@ class _Load:
         return self._cost / self._num_rows
 
     def relieve_with(self, partner: _Load) -> bool:
-        """Makes the best swap with a rank that finishes earlier, and returns whether any was worth making."""
+        """Makes the best swap with a rank that finishes earlier, and returns whether any was worth making.
+
+        The best swap is the one after which the higher of the two ranks' costs per row is lowest.
+        """
 
         def worst_cost(swap: _Swap, spare_rows: int = 0) -> float:
             """Returns the cost per row of the later rank after the swap, as if each had time for `spare_rows` more."""
@@ -62,7 +65,8 @@ class _Load:
             of_partner = partner._cost_after(swap.of_partner()) / (partner._num_rows + spare_rows)
             return max(of_self, of_partner)
 
-        # A rank may have time for almost one more row than it has got, and a swap must do no harm in that case either.
+        # Rows are whole, so a rank may be fast enough for almost one more row than it has got. A swap must
+        # not raise the later rank's cost in that case either.
         limit = max(each._cost / (each._num_rows + 1) for each in (self, partner))
         harmless = (each for each in self._swaps_with(partner) if worst_cost(each, spare_rows=1) <= limit)
         best = min(harmless, key=worst_cost, default=None)
@@ -74,19 +78,20 @@ class _Load:
 
     def _swaps_with(self, partner: _Load) -> Iterator[_Swap]:
         """Yields for each pair of micro-batches the largest swap, and the one that best evens out the two ranks."""
+        # This is the cost that this rank would have if both had the same cost per row.
         even_cost = (self._cost + partner._cost) * self._num_rows / (self._num_rows + partner._num_rows)
         for given, taken in product(self._rows, partner._rows):
             saved_per_row = self._row_sizes[given] - self._row_sizes[taken]
             if saved_per_row <= 0:
                 continue
-            most = min(self._rows[given], partner._rows[taken])
-            yield _Swap(given, taken, most)
-            needed = round((self._cost - even_cost) / saved_per_row)
-            if 0 < needed < most:
-                yield _Swap(given, taken, needed)
+            most_rows = min(self._rows[given], partner._rows[taken])
+            yield _Swap(given, taken, most_rows)
+            rows_to_even_out = round((self._cost - even_cost) / saved_per_row)
+            if 0 < rows_to_even_out < most_rows:
+                yield _Swap(given, taken, rows_to_even_out)
 
     def _cost_after(self, swap: _Swap) -> int:
-        """Returns this rank's cost after a swap, which may add a pass and may save one."""
+        """Returns this rank's cost after a swap. A rank makes one pass for each micro-batch with its rows."""
         cost = self._cost + swap.num_rows * (self._row_sizes[swap.taken] - self._row_sizes[swap.given])
         if swap.taken not in self._rows:
             cost += self._cost_of_pass
@@ -98,7 +103,7 @@ class _Load:
         self._cost = self._cost_after(swap)
         self._rows[swap.taken] += swap.num_rows
         self._rows[swap.given] -= swap.num_rows
-        if not self._rows[swap.given]:
+        if not self._rows[swap.given]:  # `_cost_after` takes every key for a pass.
             del self._rows[swap.given]
 
 
@@ -119,12 +124,14 @@ class Assignment:
 
     def __init__(self, num_rows: Sequence[int], counts: Sequence[int]) -> None:
         if max(num_rows) == 1:
+            # `interleave` deals out the indices, and spreads each rank's turns evenly among the others'.
             turns = {rank: range(count) for rank, count in enumerate(counts)}
             by_rank = list(interleave(range(len(num_rows)), turns).values())
         else:
             index_of_each_row = (index for index, count in enumerate(num_rows) for _ in range(count))
             by_rank = [list(islice(index_of_each_row, count)) for count in counts]
         self._rows_by_rank = [Counter(each) for each in by_rank]
+        """Each rank's number of rows, by the index of their micro-batch."""
 
     def balance(self, row_sizes: Sequence[int]) -> None:
         """Swaps rows for as long as that relieves the rank that would finish last.
@@ -134,8 +141,9 @@ class Assignment:
         """
         if len(set(row_sizes)) == 1:
             return
-        total = sum(_size_of(each, row_sizes) for each in self._rows_by_rank)
-        cost_of_pass = round(_COST_OF_PASS * total / len(row_sizes))
+        total_size = sum(_size_of(each, row_sizes) for each in self._rows_by_rank)
+        num_micro_batches = len(row_sizes)
+        cost_of_pass = round(_COST_OF_PASS * total_size / num_micro_batches)
         loads = [_Load(each, row_sizes, cost_of_pass) for each in self._rows_by_rank if each]
         while True:
             *earlier, last = sorted(loads, key=_Load.cost_per_row)
@@ -152,6 +160,7 @@ class Assignment:
         """Returns a rank's rows by the index of their micro-batch, in the order of the step."""
         rows = {}
         for index, count in sorted(self._rows_by_rank[rank].items()):
+            # The ranks take a micro-batch's rows in rank order.
             first = sum(each[index] for each in self._rows_by_rank[:rank])
             rows[index] = range(first, first + count)
         return rows

@@ -1,6 +1,8 @@
 """The policy of equal steps: the ranks divide every batch by their speeds, and together take one machine's step.
 
-A rank's *part* is its rows of a batch, and its *share* is their fraction of the batch.
+A rank's *part* is its rows of a batch, and its *share* is their fraction of the batch. An algorithm
+`follows_shares` if it allows unequal parts. `auto` is the automatic choice of the algorithm, which may
+replace `worker.algorithm` between two steps.
 """
 
 from __future__ import annotations
@@ -38,7 +40,8 @@ class DividedBatches:
     Args:
         batch_size: The rows of a typical batch, for all ranks together.
         min_rows: The size of the smallest part. A rank gets at least this many rows, or none.
-        wait: Waits for an exchange of speeds. See `Shares`.
+        wait: Waits for an *exchange of speeds*, in which the ranks gather their step times in the background.
+            It may raise if a rank will not take part.
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class DividedBatches:
         self.ranks = worker.algorithm.communicator
         self.batch_size = batch_size
         self.shares = Shares(worker.algorithm, batch_size, min_rows, wait=wait)
+        """The record of the ranks' speeds, which decides the sizes of the parts."""
 
     @property
     def is_exact(self) -> bool:
@@ -62,7 +66,7 @@ class DividedBatches:
 
     def divide(self, num_rows: int, number: int | None = None) -> tuple[int, ...]:
         """Returns each rank's rows of the next batch, or of batch `number`. It may wait for an exchange of speeds."""
-        self.shares.continue_with(self.worker.algorithm)
+        self.shares.continue_with(self.worker.algorithm)  # `auto` may have replaced the algorithm.
         return self.shares.draw(num_rows, number)
 
     def own_rows(self, counts: Sequence[int]) -> slice:
@@ -81,6 +85,7 @@ class DividedBatches:
         """Takes a step with this rank's part. A rank without samples takes part in the step without a gradient.
 
         Args:
+            num_samples: The samples in this rank's part.
             shares: Each rank's share of the batch. By default, it is that of a typical batch.
             loss_divisor: The count by which this rank's loss was divided, such as its tokens, if not `num_samples`.
             weight: The factor by which this rank's gradients are multiplied first.
@@ -89,5 +94,6 @@ class DividedBatches:
         self.shares.continue_with(algorithm)  # `auto` may have replaced the algorithm since the last step.
         if algorithm.follows_shares:
             algorithm.weigh_by(shares or self.shares.recent_shares)
+        # `recent_shares` are the shares of a typical batch at the current speeds.
         self.worker.utilisation.batch_share = self.shares.recent_shares[self.ranks.rank]
         self.worker.step(num_samples or None, loss_divisor=loss_divisor, weight=weight)

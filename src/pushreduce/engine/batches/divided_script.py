@@ -1,7 +1,11 @@
 """What divided batches need in a user's script, beyond what they need in `pushreduce train`.
 
 Each rank computes a *part* of every batch. The ranks size their parts by an *exchange of speeds*, in which they gather
-their step times every few steps. `auto` is the automatic choice of the algorithm.
+their step times every few steps. `auto` is the automatic choice of the algorithm, and its `describe` records
+facts about the job on which that choice and its printed explanation rest.
+
+A *difference* is a way in which the job does not train as one machine would, such as other dropout masks. It
+is given as a clause that completes "unlike on one machine, ...".
 """
 
 from __future__ import annotations
@@ -39,10 +43,11 @@ class DividedScript(DividedBatches, BatchSource):
         self._differences: list[str] = []
         self._notices: set[str] = set()
         self.num_expected_steps = math.inf
+        """The length of the job in steps, which is infinite until `expect_steps` has told it to `auto`."""
         self.set_least_rows(0)
         if automatic is not None:
             automatic.shares = self.shares
-        elif not worker.algorithm.follows_shares:
+        elif not worker.algorithm.follows_shares:  # The algorithm does not allow unequal parts.
             self._say(
                 "this algorithm divides each batch equally, and its result is not that of one machine: choose "
                 "the algorithm auto for that"
@@ -62,7 +67,7 @@ class DividedScript(DividedBatches, BatchSource):
             )
 
     def note_difference(self, clause: str) -> None:
-        """Tells the user once of something that is not as on one machine.
+        """Tells the user of a difference from one machine, unless it has been noted before.
 
         If `auto` has yet to choose, the clause is printed later, with its choice.
         """
@@ -86,6 +91,7 @@ class DividedScript(DividedBatches, BatchSource):
             self._automatic.describe(rests_on_trials=True, trial_batches=trial_batches)
 
     def note_loss_scaling(self) -> None:
+        """Notes the difference that a `GradScaler` causes."""
         self.note_difference("an overflow in float16 may skip other samples, or shift the schedule by a step")
 
     @property
@@ -127,6 +133,8 @@ class DividedScript(DividedBatches, BatchSource):
     def _wait_for_speeds(self, handle: Handle) -> None:
         """Waits for an exchange of speeds. Raises CoordinationError if a rank has stopped too early to take part."""
         coordinator = self.worker.coordinator
+        # `left_behind` returns a text such as "rank 1 waits in finish()" if a rank has entered a collective
+        # call after fewer steps than this one has taken. Otherwise its text is empty.
         self.ranks.wait_until(lambda: handle.done() or bool(coordinator.left_behind()))
         if not handle.done() and (who := coordinator.left_behind()):
             raise CoordinationError(
@@ -136,21 +144,22 @@ class DividedScript(DividedBatches, BatchSource):
 
     def at_drain(self) -> None:
         """Completes the exchange of speeds, unless a rank has taken fewer steps and so may not have begun it."""
-        if not self.shares.follow_speeds:
+        if not self.shares.follow_speeds:  # The ranks exchange no speeds.
             return
         steps_by_rank = self.ranks.allgather(self.shares.num_steps)
         if len(set(steps_by_rank)) == 1:
-            self.shares.settle()
+            self.shares.settle()  # This waits for the exchange in flight.
 
     def close(self) -> None:
         """Completes all exchanges of speeds. If `auto` has yet to choose, it first prints the noted differences."""
         if self._awaits_choice and self._differences:
             self._say(f"unlike on one machine, {'; '.join(self._differences)}")
+        # `meet` waits for all ranks, and returns the value of each.
         steps_by_rank = self.worker.coordinator.meet("close()", self.shares.num_steps)
         self.settle_at(max(steps_by_rank))
 
     def settle_at(self, num_steps: int) -> None:
         """Completes the exchanges of speeds up to that step. A rank that has stopped earlier must still join them."""
         for _ in range(self.shares.num_steps, num_steps):
-            self.shares.end_step()
+            self.shares.end_step()  # This counts a step, and starts the exchange that is due at it, if any.
         self.shares.settle()

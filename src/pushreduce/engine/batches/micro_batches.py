@@ -3,6 +3,10 @@
 By default, each micro-batch goes to one rank as a whole, which is right for any loss. A trainer that knows how its loss
 is reduced may also cut a micro-batch between ranks. A *row* is the smallest piece that a rank can get, and a rank's
 *part* is its rows of a step. `auto` is the automatic choice of the algorithm.
+
+`self.shares` keeps track of the ranks' speeds, and sizes the parts by them. `worker.early_average` is the
+algorithm if that can average the gradients before the step, as DDP does, and otherwise None.
+`coordinator.meet` waits for all ranks, and returns the value of each.
 """
 
 from __future__ import annotations
@@ -60,10 +64,11 @@ class DividedMicroBatches(DividedScript):
         self._num_samples = 1
         """The samples that this rank counts for the coming step."""
         self._num_passes = 0
-        """The passes of all ranks together, including repeated ones, in the first step that needs equal parts."""
+        """The rows of all ranks together, including copies, in the first step that needs equal parts."""
         self._shares_of_step: list[float] = []
+        """The fraction with which each rank's gradient counts in the coming step."""
         self._used: list[nn.Parameter] = []
-        """The parameters that got a gradient from this rank's last micro-batch."""
+        """The parameters that got a gradient in the last step in which this rank had rows."""
         self._seen_rows = 0
         """The rows of all ranks in all steps since the start, or since the last call of `count_rows`."""
         self._seen_size = 0
@@ -76,7 +81,9 @@ class DividedMicroBatches(DividedScript):
         self._checksum_of_sizes = 0
         """A checksum of the sizes of all micro-batches since the ranks last compared them."""
         self._have_batches_differed = False
+        """Whether a comparison has ever shown that the ranks draw different micro-batches."""
         self._first_sizes: list[int] = []
+        """The sizes of the job's first micro-batches. See `_NUM_FIRST_SIZES`."""
 
     def accumulate(self, count: int, run: Callable[[int], object], factor: float = 1.0) -> None:
         """Runs this rank's part of `count` micro-batches, and leaves the gradients as DDP's last pass would.
@@ -111,9 +118,10 @@ class DividedMicroBatches(DividedScript):
             index = copy_index // num_ranks
             run(index, range(num_rows[index]))
 
-        # The ranks take turns, so each gets one copy of every micro-batch.
+        # Each micro-batch is listed once for each rank, as one row of size 1. The ranks take turns, so each
+        # gets one copy of every micro-batch. The smaller factor makes up for the copies.
         copies = [1] * (len(num_rows) * num_ranks)
-        self._accumulate(copies, copies, run_copy, factor / num_ranks)
+        self._accumulate(num_rows=copies, row_sizes=copies, run=run_copy, factor=factor / num_ranks)
 
     def note_sizes(self, sizes: Sequence[int]) -> None:
         """Records the sizes of a step's micro-batches, for `have_same_batches` or `close` to compare between ranks."""
@@ -124,8 +132,9 @@ class DividedMicroBatches(DividedScript):
     def have_same_batches(self, description: str) -> bool:
         """Returns whether all ranks have the same noted sizes and the same description of a micro-batch.
 
-        It is collective, and tells the user if they differ. It also starts a new checksum of the sizes, and tells
-        `auto` whether the first micro-batches are uneven, unless the ranks have ever differed.
+        It is collective, and tells the user if they differ. The next call compares only the sizes that are
+        noted after this one. Unless the ranks have ever differed, it also tells `auto` whether the first
+        micro-batches vary much in size.
         """
         own_summary = description, self._checksum_of_sizes
         self._checksum_of_sizes = 0
@@ -140,6 +149,7 @@ class DividedMicroBatches(DividedScript):
         return are_same
 
     def _note_different_batches(self) -> None:
+        """Records that the ranks draw different micro-batches, and tells the user once."""
         self._have_batches_differed = True
         self.note_difference(
             "each host draws its own batches, because the loaders have other workers or an unseeded generator"
@@ -170,8 +180,14 @@ class DividedMicroBatches(DividedScript):
         self.is_repeated_everywhere = True
 
     def note_idle_ranks(self, cause: str, remedy: str) -> None:
-        """Warns that a step has too few micro-batches for all ranks."""
+        """Warns that a step has too few micro-batches for all ranks.
+
+        Args:
+            cause: A clause that follows "because".
+            remedy: An instruction that follows "To use all,".
+        """
         num_useful = 1 if self.is_repeated_everywhere else self.batch_size
+        # This holds if `pushreduce run` has started the script and has given it its algorithm.
         if has_agent() and client().is_attached:
             remedy += ". For DDP's larger batch instead, add --ddp to the options of pushreduce run"
         self._say(
@@ -186,38 +202,46 @@ class DividedMicroBatches(DividedScript):
         run: Callable[[int, range], object],
         factor: float,
     ) -> None:
-        """Divides a step's rows, runs and times this rank's passes, and prepares the gradients for the step."""
+        """Divides a step's rows, runs and times this rank's passes, and prepares the gradients for the step.
+
+        See `accumulate_rows` for the arguments.
+        """
         worker = self.worker
         total_rows = sum(num_rows)
         if self.communicates or self.is_repeated_everywhere:
-            # A minimum as large as the batch gives equal parts.
             self._num_passes = self._num_passes or total_rows
-            self.set_least_rows(total_rows, self._num_passes)
+            # A minimum as large as the batch gives equal parts.
+            self.set_least_rows(total_rows, computed_rows=self._num_passes)
         else:
             self.set_least_rows(self._least_rows)
         counts = self.divide(total_rows)
         num_own = counts[self.ranks.rank]
         assignment = Assignment(num_rows, counts)
+        # Balancing swaps long rows for short ones. It may change a rank's number of passes, and so of
+        # collective calls. It also gives the same result on all ranks only if they have the same sizes.
         if not (self.communicates or self._have_batches_differed):
             assignment.balance(row_sizes)
         own_rows = assignment.rows_of(self.ranks.rank)
         work = self._count_work(own_rows, num_rows, row_sizes)
         self._count_imbalance(total_rows * assignment.largest_mean_size(row_sizes))
-        timed = self.clock.computing(lambda seconds: self.shares.add_times(work, seconds, 0.0))
+        # This context times the passes, from which `shares` learns this rank's speed.
+        timed = self.clock.computing(lambda seconds: self.shares.add_times(work, seconds, fixed_seconds=0.0))
         with worker.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), timed:
             for index, rows in own_rows.items():
                 run(index, rows)
         if self._automatic is not None:
+            # The first passes show the peak of memory, for which `auto` may replace the algorithm.
             self._automatic.before_update(worker)
         if num_own:
             self._used = [each for each in worker.parameters if each.grad is not None]
         elif worker.early_average is not None:
             # After an overflow, `.grad` may still hold the ranks' last mean gradient, because no step has used it.
+            # A backward pass would take that mean out again, but this rank has made none.
             worker.early_average.before_accumulating()
         if not self.communicates:
             self.shares.end_step()  # This may start an exchange of the ranks' speeds.
         self._scale_gradients(counts, factor)
-        worker.average_gradients()
+        worker.average_gradients()  # This does nothing unless the algorithm averages before the step.
         self._ensure_gradients()
 
     def _scale_gradients(self, counts: Sequence[int], factor: float) -> None:
@@ -231,10 +255,14 @@ class DividedMicroBatches(DividedScript):
         num_ranks = self.ranks.size
         total_rows = sum(counts)
         num_own = counts[self.ranks.rank]
-        if worker.algorithm.holds_shared_weights:  # The plain mean of the ranks' gradients is the right one.
+        if worker.algorithm.holds_shared_weights:
+            # All ranks have the same parameters and apply the mean gradient. Each has the sum over its own
+            # passes, so the plain mean is the right one, and all ranks must count equally.
             self._num_samples = max(total_rows // num_ranks, 1)
             self._shares_of_step = [1 / num_ranks] * num_ranks
-        else:  # This rank's gradient must by itself be an estimate of the whole batch's.
+        else:
+            # This rank's gradient must by itself be an estimate of the whole batch's. So it is scaled to the
+            # rows of an equal part, and counts by its real share. An idle rank must not divide by 0.
             self._num_samples = num_own
             self._shares_of_step = [each / total_rows for each in counts]
             factor *= total_rows / (num_ranks * num_own or 1)
@@ -247,6 +275,7 @@ class DividedMicroBatches(DividedScript):
         is_averaged = worker.early_average is not None and worker.early_average.is_averaged
         # Clipping and loss scaling must run on all ranks or on none, and skip a rank without gradients.
         if not (is_averaged or worker.gradients):
+            # `_used` is empty until this rank has had rows.
             for each in self._used or worker.parameters:
                 each.grad = torch.zeros_like(each) if each.requires_grad else None
 
@@ -267,14 +296,18 @@ class DividedMicroBatches(DividedScript):
         return own_size * self._seen_rows / self._seen_size
 
     def _count_imbalance(self, size_of_step: float) -> None:
-        """Adds a step to `_size_with_waiting`, and tells `auto` how much uneven rows slow the job down."""
+        """Adds a step to `_size_with_waiting`, and tells `auto` the factor by which uneven rows slow the job.
+
+        Args:
+            size_of_step: The step's rows times the mean size of a row on its busiest rank.
+        """
         self._size_with_waiting += size_of_step
         if self._automatic is not None:
             self._automatic.describe(imbalance=self._size_with_waiting / self._seen_size)
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """Takes the step that `accumulate` or `accumulate_rows` has prepared. It ignores `num_samples`."""
-        count = self._num_samples if is_usable else 0
+        count = self._num_samples if is_usable else 0  # With 0, this rank takes part without a gradient.
         early = self.worker.early_average
         # With a divisor, all-reduce SGD sends the gradients without first comparing the ranks' batch sizes.
         averages_in_step = early is not None and not early.averages_early
@@ -284,12 +317,15 @@ class DividedMicroBatches(DividedScript):
     def _watching_calls(self, *, are_equal: bool) -> Iterator[None]:
         """Returns a context for a step's passes, in which a collective call sets `communicates`.
 
-        That keeps the parts of all later steps equal. Unless this step's parts `are_equal` too, the call raises
-        UsageError, because the ranks would make different numbers of calls. The user is told when the flag turns true.
+        That keeps the parts of all later steps equal, which the user is told once.
+
+        Args:
+            are_equal: Whether this step's parts are equal. If not, a collective call raises UsageError,
+                because the ranks would make different numbers of calls.
         """
         coordinator = self.worker.coordinator
         did_communicate = self.communicates
-        original_hook = coordinator.before_call
+        original_hook = coordinator.before_call  # This hook runs at the start of every collective call.
 
         def before_call() -> None:
             if not are_equal:
@@ -300,7 +336,7 @@ class DividedMicroBatches(DividedScript):
             self.communicates = True
             original_hook()
 
-        self.communicates = bool(did_communicate)
+        self.communicates = bool(did_communicate)  # None becomes False, unless the passes make a call.
         coordinator.before_call = before_call
         try:
             yield

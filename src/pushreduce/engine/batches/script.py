@@ -1,6 +1,11 @@
 """Chooses the source of a script's batches, and times the steps that it takes.
 
-A *source* is the object that gives a rank its batches and takes its steps.
+A *source* is the object that gives a rank its batches and takes its steps. Ranks that *divide* the batches
+each compute a part of every batch. `auto` is the automatic choice of the algorithm. A *drain* completes the
+algorithm's messages in flight, as `finish()` does.
+
+The *worker* runs this rank's algorithm. `worker.live` is set under `join`, where hosts come and go.
+`worker.has_sampler` says whether one of pushreduce's samplers or a prepared loader supplies its batches.
 """
 
 from __future__ import annotations
@@ -43,7 +48,14 @@ class _OwnBatches(BatchSource):
         self._are_parts = are_parts
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
-        """Takes the worker's step, and warns if hosts with `join` seem to train on the same data."""
+        """Takes the worker's step, and warns if hosts with `join` seem to train on the same data.
+
+        If the worker gets None for the samples, it takes part in the step without a gradient.
+
+        Raises:
+            UsageError: If the script has passed `divide_batches=True`, but nothing divides its batches. With
+                that option, also if `num_samples` is missing or has a fraction.
+        """
         if self._are_parts and not (self._worker.live and self._worker.has_sampler):
             raise UsageError(
                 "this optimizer is to divide batches, but has none: give the loader to its prepare(). One loader "
@@ -53,6 +65,7 @@ class _OwnBatches(BatchSource):
             num_samples = whole_number(num_samples) or None
         elif self._worker.equal_samples is not None:
             # Another optimizer's loop has weighed the loss already, so all ranks must count equally in this step.
+            # That loop sets `equal_samples` anew for each step.
             num_samples = self._worker.equal_samples
             self._worker.equal_samples = None
         elif num_samples is None:
@@ -72,6 +85,8 @@ class ScriptBatches:
     - `follow_ddp` sets the source of a DDP script.
 
     Args:
+        keeper: Saves and loads the optimizer's state, and holds the worker.
+        automatic: The object that chooses for `auto`, or None if the script has named an algorithm.
         is_announced: Whether the script has passed `divide_batches=True`.
         has_own_pace: Whether it has asked for unequal steps.
     """
@@ -93,9 +108,10 @@ class ScriptBatches:
         self._has_own_pace = has_own_pace
         self._clock = StepClock(worker)
         self._notice = EqualStepsNotice(worker, self._clock, is_automatic=automatic is not None)
+        """The notice that tells the user how much time equal batches waste on ranks of unequal speeds."""
         self.source: BatchSource = _OwnBatches(optimizer, worker, are_parts=is_announced)
         self.schedule_check: ScheduleCheck | None = None
-        """The check of the learning rate of ranks that are assigned their batches."""
+        """The check that warns if ranks with unequal steps let the learning rate follow their own steps."""
         worker.at_drain = self._at_drain
 
     @property
@@ -111,14 +127,19 @@ class ScriptBatches:
     def prepare(
         self, loader: DataLoader[Any], schedulers: Sequence[Any], epochs: int | None
     ) -> tuple[Any, ...]:
-        """Returns the loader and the schedulers. See `DistributedOptimizer.prepare`."""
+        """Sets the source for a loader, and returns the loader and the schedulers that the script must use.
+
+        It raises UsageError if the arguments are unsuitable, or if the ranks' loaders or epochs differ. See
+        `DistributedOptimizer.prepare` for the arguments.
+        """
         worker = self._worker
         worker.refuse_closed()
         worker.coordinator.meet("prepare()")
         ranks = worker.coordinator.communicator
-        first, *others = agree(ranks, lambda: self._describe(loader, schedulers, epochs))
-        for name, value in first.items():
-            if any(each[name] != value for each in others):
+        # `agree` returns all ranks' results, and raises on all ranks if one of them refuses its arguments.
+        facts_of_first, *facts_of_others = agree(ranks, lambda: self._describe(loader, schedulers, epochs))
+        for name, value in facts_of_first.items():
+            if any(each[name] != value for each in facts_of_others):
                 raise UsageError(
                     f"{name} differs between the ranks: give all the same loader of one machine, with all the data, "
                     "split with the same seed"
@@ -130,16 +151,23 @@ class ScriptBatches:
             self.source = queued
             self.schedule_check = queued.schedule_check
             worker.has_sampler = True
+            # A `QueuedLoop` is both source and loader. `follow` ties a scheduler to the whole job's progress.
             return queued, *(None if each is None else queued.follow(each) for each in schedulers)
         loop = self.source
-        if not isinstance(loop, DividedLoop):
+        if not isinstance(loop, DividedLoop):  # A further loader shares the loop of the first.
             loop = self.divide_in_loop(batch_size_of(loader), has_loader=True)
+        # The loop repairs the schedulers' positions if the script skips a step on some ranks only.
         loop.skipped.add_schedulers(schedulers)
+        # A `DividedLoader` loads only this rank's samples. A `CollatingLoader` reads all and keeps some.
         loader_class = CollatingLoader if reads_whole_batches(loader) else DividedLoader
+        # `share_metric` makes a `ReduceLROnPlateau` decide alike on all ranks, and leaves others as they are.
         return loader_class(loader, loop), *map(loop.share_metric, schedulers)
 
     def _describe(self, loader: object, schedulers: Sequence[Any], epochs: int | None) -> dict[str, object]:
-        """Returns what must be the same on all ranks, or raises UsageError."""
+        """Returns the facts about `prepare`'s arguments that must be the same on all ranks.
+
+        It raises UsageError if an argument is unsuitable, or if the optimizer cannot take another loader.
+        """
         facts = describe_loader(loader)
         for each in schedulers:
             is_scheduler = hasattr(each, "step") and not isinstance(each, Optimizer)
@@ -168,6 +196,7 @@ class ScriptBatches:
             self._optimizer,
             batch_size,
             has_loader=has_loader,
+            # A strict loop raises an error, and not a warning, for a loss that is an unmarked sum.
             is_strict=not self.is_announced,
         )
         self._worker.has_sampler = True
@@ -184,7 +213,11 @@ class ScriptBatches:
         self._notice.follow_ddp()
 
     def global_samples(self) -> int:
-        """Returns the samples that all ranks have trained on, and tells the schedule's check that they were read."""
+        """Returns the samples that all ranks have trained on.
+
+        A script that reads them may compute its learning rate from them, so `schedule_check` then allows a
+        change of that rate.
+        """
         if self.schedule_check is not None:
             self.schedule_check.note_reading()
         # A loaded state waits in `loaded` until the algorithm takes it over.
@@ -199,7 +232,9 @@ class ScriptBatches:
         if self.schedule_check is not None:
             self.schedule_check.before_step()
         self.source.take_step(num_samples, is_usable=is_usable)
-        self._clock.end_step(waits_for_gpu=self._automatic is not None and not self._automatic.is_final)
+        # `auto` chooses by these times, and a GPU's arrive a step or two late unless the clock waits for it.
+        awaits_choice = self._automatic is not None and not self._automatic.is_final
+        self._clock.end_step(waits_for_gpu=awaits_choice)
         self.source.after_step()
         if self._automatic is not None:
             self._automatic.after_step(self._worker, self._clock)
@@ -207,9 +242,11 @@ class ScriptBatches:
             self.schedule_check.after_step()
 
     def _at_drain(self) -> None:
+        """Runs on all ranks at the end of every drain."""
         if not self.are_divided:
             self._notice.at_drain()
         if self.schedule_check is not None:
+            # All ranks are at the same point here, so the script may change its learning rate.
             self.schedule_check.allow_change()
         self.source.at_drain()
         if self._automatic is not None:

@@ -9,7 +9,8 @@ class BatchSource(ABC):
     """One rank's source of batches. It takes the steps, because only it knows the weight of this rank's gradients.
 
     The script's `optimizer.step()` calls `take_step` and then `after_step`. All methods but `take_step` are optional
-    hooks. A *drain* completes the algorithm's messages in flight, as `finish()` does.
+    hooks. A *drain* completes the algorithm's messages in flight, as `finish()` does. The *worker* is the
+    object that runs this rank's algorithm.
     """
 
     @abstractmethod
@@ -22,7 +23,7 @@ class BatchSource(ABC):
         """
 
     def note_loss_scaling(self) -> None:
-        """Runs before a step whose loss a `GradScaler` has scaled, if that is known."""
+        """Runs before a step whose loss is known to have been scaled by a `GradScaler`."""
 
     def after_step(self) -> None:
         """Runs after `take_step`, once the clock has timed the step."""

@@ -24,10 +24,14 @@ class EqualStepsNotice:
         self._clock = clock
         self._is_automatic = is_automatic
         self._has_compared = False
+        """Whether the comparison is done, or is not wanted."""
         self._follows_ddp = False
 
     def follow_ddp(self) -> None:
-        """Changes the advice for `run --ddp`. With `auto`, it drops the notice, as `auto` names the slowest rank."""
+        """Switches to the advice for a DDP script under `pushreduce run --ddp`.
+
+        With `auto`, it drops the notice instead, because `auto` names the slowest rank itself.
+        """
         self._follows_ddp = True
         self._has_compared = self._is_automatic
 
@@ -35,16 +39,19 @@ class EqualStepsNotice:
         """Compares the ranks' step times, and prints the notice if they differ enough. It is collective."""
         algorithm = self._worker.algorithm
         ranks = algorithm.communicator
+        # Ranks with their own pace take unequal steps, so a slow one does not hold up the others.
         if self._has_compared or algorithm.has_own_pace or ranks.size == 1:
             return
         own_timing = self._clock.typical_seconds(), self._clock.num_steps
         seconds, steps_by_rank = zip(*ranks.allgather(own_timing), strict=True)
-        if None in seconds:
+        if None in seconds:  # Some rank has not timed enough steps yet.
             return
         self._has_compared = True
+        # The gain is the factor by which the throughput would grow if no rank waited for the slowest.
         gain = speeds_of(seconds).gain
         is_costly = gain >= _MIN_GAIN and max(seconds) - min(seconds) >= _MIN_SECONDS
-        if is_costly and len(set(steps_by_rank)) == 1 and ranks.rank == 0:
+        have_equal_steps = len(set(steps_by_rank)) == 1
+        if is_costly and have_equal_steps and ranks.rank == 0:
             say_above_bars(
                 f"pushreduce: rank {seconds.index(max(seconds))} takes {max(seconds):.3g} s per step and rank "
                 f"{seconds.index(min(seconds))} takes {min(seconds):.3g} s, so equal steps waste "
@@ -59,5 +66,5 @@ class EqualStepsNotice:
             remedy = 'pass pace="own", and give one machine\'s loader to optimizer.prepare()'
         else:
             remedy = "give one machine's loader to optimizer.prepare(), or divide_batches=True to a trainer"
-        is_suitable = self._is_automatic or self._worker.algorithm.follows_shares
-        return remedy if is_suitable else f'choose algorithm="auto", and {remedy}'
+        allows_unequal_parts = self._is_automatic or self._worker.algorithm.follows_shares
+        return remedy if allows_unequal_parts else f'choose algorithm="auto", and {remedy}'
