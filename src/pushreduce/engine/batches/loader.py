@@ -53,9 +53,11 @@ class PreparedLoader(ABC):
         self.original = loader
         self._salt = salt
         self._generators = Generators(loader)
+        """The global random generators, and those of the loader and its samplers."""
         self._indices = _Indices(loader)
-        name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        self._own_loader = changed(loader, **{name: self._indices})
+        # With `batch_size=None`, the loader's `sampler` yields the batches.
+        attribute = "sampler" if loader.batch_sampler is None else "batch_sampler"
+        self._own_loader = changed(loader, **{attribute: self._indices})
         """The copy of the script's loader that takes its batches from `_indices`."""
 
     @abstractmethod
@@ -73,6 +75,7 @@ class PreparedLoader(ABC):
 
     def __setattr__(self, name: str, value: object) -> None:
         """Sets a public attribute of the script's loader on that loader and its copy, and any other on this object."""
+        # Until `original` is set, `object` stands in for it, because that has no public attributes.
         if name.startswith("_") or name not in vars(vars(self).get("original", object)):
             super().__setattr__(name, value)
         else:
@@ -87,12 +90,16 @@ class PreparedLoader(ABC):
         """Starts to load the batches with these indices, in the way of the script's loader and with its processes.
 
         Unless the salt is 0, it also salts the GPU's generator, and those of whichever processes load the samples.
+
+        Args:
+            indices: Returns an iterator that yields the indices of this rank's samples, a list for each part.
         """
         self._salt_gpu()
         if self._salt:
             # The script may have replaced its own function since `prepare`.
             init_of_script = self.original.worker_init_fn
             self._own_loader.worker_init_fn = partial(_start_process, self._salt, init_of_script)
+        # The loader's processes, if it has any, salt themselves in `_start_process`.
         if not self._salt or self.original.num_workers:
             self._indices.begin = indices
             return iter(self._own_loader)
@@ -100,6 +107,7 @@ class PreparedLoader(ABC):
         before: State = []
 
         def noting_state(batches: Iterator[list[Any]]) -> Iterator[list[Any]]:
+            """Yields the indices. It fills in `before` after the first are drawn and before they load."""
             for each in batches:
                 if not before:
                     before.extend(self._generators.state())
@@ -112,6 +120,7 @@ class PreparedLoader(ABC):
         """Reseeds the GPU, so that the parts get different dropout and noise."""
         # The CPU's generator is left alone here. Parts of unequal size already make it differ between the ranks.
         if self._salt and torch.cuda.is_initialized():
+            # The new seed derives from the current state, so that it still depends on the script's seed.
             state = torch.cuda.get_rng_state().numpy().tobytes()
             torch.cuda.manual_seed(zlib.crc32(state) + self._salt)
 
@@ -166,6 +175,7 @@ def is_evaluating(model: torch.nn.Module) -> bool:
 
 
 def is_stream(loader: DataLoader[Any]) -> bool:
+    """Returns whether the loader's data set can only be iterated, and has no indices."""
     return isinstance(loader.dataset, IterableDataset)
 
 
@@ -190,7 +200,8 @@ def batch_size_of(loader: DataLoader[Any]) -> int:
 
     def first_batches() -> Iterator[Any]:
         """Yields the sampler's first batches. As a generator, it draws nothing until it is iterated."""
-        yield from islice(copy(sampler), _NUM_MEASURED_BATCHES)  # A sampler may count its iterations.
+        # A sampler may count its iterations, so this one is made on a copy.
+        yield from islice(copy(sampler), _NUM_MEASURED_BATCHES)
 
     # All ranks draw with the same seed, and the script's random state is restored afterwards.
     batches = Generators(loader).draw_all(first_batches(), seed=0)
@@ -198,13 +209,17 @@ def batch_size_of(loader: DataLoader[Any]) -> int:
 
 
 def describe_data(loader: DataLoader[Any]) -> dict[str, str]:
-    """Returns a checksum of some samples, or an empty dict unless the indices are known to be 0, 1, 2 and so on."""
+    """Returns a named checksum of some samples, by which the ranks check that they have the same data.
+
+    The result is empty unless the sampler's class shows that the data set's indices are 0, 1, 2 and so on.
+    """
     sampler = getattr(loader.batch_sampler, "sampler", None)
     if not isinstance(sampler, SequentialSampler | RandomSampler | WeightedRandomSampler) or not len(sampler):
         return {}
     if not loader.num_workers:
         return describe_samples(loader.dataset)
-    # This process must not open files that the loader's processes would then share.
+    # This process must not open files that the loader's processes would then share. So a loader with one
+    # process and one batch reads the samples. Its own generator leaves the script's random state alone.
     reader = DataLoader(
         loader.dataset,
         batch_sampler=[[0]],
@@ -226,7 +241,10 @@ def _describe_in_process(_: object) -> dict[str, str]:
 
 
 def describe_loader(loader: object) -> dict[str, object]:
-    """Returns what must be the same on all ranks. Raises UsageError unless this is a loader of one machine."""
+    """Returns the facts about a loader that must be the same on all ranks, by their names in a message.
+
+    It raises UsageError unless this is a `DataLoader` of one machine, whose batches can be divided.
+    """
     if isinstance(loader, PreparedLoader):
         raise UsageError("the loader has been prepared already: call prepare() once for each loader")
     if hasattr(loader, "gradient_state"):
@@ -239,6 +257,7 @@ def describe_loader(loader: object) -> dict[str, object]:
             f"prepare() divides the batches of a DataLoader, but got a {type(loader).__name__}: pass the DataLoader, "
             "and wrap the result in anything else"
         )
+    # `_iterator` is torch's own, for persistent workers, and the data set may itself be an iterator.
     if any(
         isinstance(each, Iterator)
         for name, each in vars(loader).items()
@@ -263,6 +282,7 @@ def describe_loader(loader: object) -> dict[str, object]:
     return {
         "the batch size": batch_size_of(loader),
         "the number of samples": len(loader.dataset) if isinstance(loader.dataset, Sized) else 0,
+        # This is a hash of a `Subset`'s indices, which differ after an unseeded `random_split`.
         "the split of the data": describe_split(loader.dataset),
         "the training data": describe_data(loader),
         "num_workers, which decides the batches of this loader,": relevant_workers,

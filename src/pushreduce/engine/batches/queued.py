@@ -3,7 +3,7 @@
 A *round* is one of the algorithm's exchanges, and a *unit* is usually a whole batch. With `join`, hosts come and go,
 and `worker.live` is set. They may then take several smaller units in a step, in proportion to their speeds, so that
 their steps together have about the batch of one machine. The ranks of a *sharded host* each hold a shard of one model,
-so they must draw together.
+so they must draw together, which they do through `worker.sharded.lockstep`.
 """
 
 from __future__ import annotations
@@ -35,16 +35,22 @@ def units_per_step(worker: Worker, divided_size: int | None) -> int:
 
     For example, a host with 2 ranks and a quarter of the speed computes 64 rows of a batch of 256. Each of its ranks
     takes 32 rows, which are 8 units of 4.
+
+    Args:
+        divided_size: The batch size that the hosts divide, or None if a unit is a whole batch.
     """
     if divided_size is None or worker.live is None:
         return 1
     algorithm = worker.algorithm
-    rows_if_alone = divided_size / algorithm.communicator.size
-    rows = rows_if_alone * (algorithm.progress.share or 1.0)
+    ranks_on_host = algorithm.communicator.size  # With `join`, the communicator spans only this host.
+    rows_if_alone = divided_size / ranks_on_host
+    share_of_host = algorithm.progress.share or 1.0  # This is its expected fraction of the job's samples.
+    rows = rows_if_alone * share_of_host
     # A model with BatchNorm needs a minimum of rows, however slow the host is.
-    fewest = fewest_rows(algorithm.model, int(rows_if_alone / worker.live.num_hosts))
-    unit = rows_per_unit(divided_size)
-    return max(round(rows / unit), math.ceil(fewest / unit))
+    rows_if_equal = int(rows_if_alone / worker.live.num_hosts)
+    min_rows = fewest_rows(algorithm.model, rows_if_equal)
+    unit_rows = rows_per_unit(divided_size)
+    return max(round(rows / unit_rows), math.ceil(min_rows / unit_rows))
 
 
 class Assigned(NamedTuple):
@@ -53,6 +59,7 @@ class Assigned(NamedTuple):
     numbers: list[int]
     """The numbers of its units in this rank's queue."""
     rows: list[Any]
+    """The indices of the samples that this rank computes."""
     num_repeated: int
     """How many ranks of a sharded host repeat another rank's row, because there are fewer rows than ranks."""
 
@@ -90,20 +97,35 @@ class QueuedBatches:
     def describe_run(
         self, description: str, epochs: int, samples_per_epoch: int, checksums: Mapping[str, str]
     ) -> None:
-        """Gives a host with `join` the range of units and the checksums of the data. Call it before the first step."""
+        """Gives a host with `join` the range of units and the checksums of the data.
+
+        It raises UsageError if the host has joined the others already, which it does at its first step.
+
+        Args:
+            description: A text that says what a unit's number stands for.
+            checksums: Named checksums of the data. Like `description`, they must be the same on all hosts.
+        """
         host = self._worker.live
         assert host is not None
         if host.has_joined:
             raise UsageError(
                 "with join, the hosts must know their data first: set up the loader before the first step"
             )
-        first = self._first_epoch * self._units_per_epoch
-        end = epochs * self._units_per_epoch
-        samples_before = self._first_epoch * samples_per_epoch
-        host.share_out(Data(description, end, lambda _: first, samples_before, checksums), {})
+        first_unit = self._first_epoch * self._units_per_epoch
+        data = Data(
+            description=description,
+            end=epochs * self._units_per_epoch,
+            # A state that does not record its used units resumes at the start of `first_epoch`.
+            first_after=lambda _samples: first_unit,
+            samples_before=self._first_epoch * samples_per_epoch,
+            checksums=checksums,
+        )
+        host.share_out(data, job={})  # From here on, the algorithm's rounds assign the units.
 
     def draw(self, epoch: int, *, holds_units: bool = False) -> Assigned | None:
-        """Returns this rank's next micro-batch of an epoch, or None. It may take part in rounds without a step.
+        """Returns this rank's next micro-batch, or None if it gets no further unit up to the end of `epoch`.
+
+        While it waits for units, it may take part in rounds without a step.
 
         Args:
             holds_units: Whether the caller has units that it has yet to `mark_used`. A run cannot end until they are
@@ -113,18 +135,20 @@ class QueuedBatches:
         end = (epoch + 1) * self._units_per_epoch - self._offset
         queue = self._worker.batch_queue
         own_units: list[int] = []
-        host_units: list[int] = []
+        host_units: list[int] = []  # These are the same as `own_units` unless the host is sharded.
         if not self._has_unit(end, holds_units=holds_units):
             return None
         for index in range(units_per_step(self._worker, self._divided_size)):
+            # The first unit has been checked above. For the later ones, this call itself holds unused units.
             if index and not self._has_unit(end, holds_units=True):
                 break
+            # On a sharded host, it may be only another rank that has a unit.
             drawn = [queue.draw()] if queue.has_batch(end) else []
             own_units += drawn
             host_units += self._on_all_shards(drawn)
         rows = [row for each in host_units for row in self._rows_of(each)]
         num_shards = self._worker.sharded.lockstep.size if self._worker.sharded else 0
-        return Assigned(own_units, self._own_rows(rows), max(num_shards - len(rows), 0))
+        return Assigned(own_units, self._own_rows(rows), num_repeated=max(num_shards - len(rows), 0))
 
     def mark_used(self, assigned: Assigned) -> None:
         """Records that the coming step trains on a micro-batch, so that no other host gets it if this one is lost."""
@@ -139,7 +163,8 @@ class QueuedBatches:
         worker = self._worker
         if not (holds_units and worker.live):
             return worker.await_batch(before=end)
-        # Wait only if some units below `end` have not been assigned to any rank yet.
+        # `await_batch(before=end)` could wait for the end of the run, which needs the held units to be used.
+        # So wait only if some units below `end` have no rank yet. The queue's `end` is the first such unit.
         if worker.batch_queue.end < end:
             worker.await_batch()
         (has_unit,) = worker.on_any_shard(worker.batch_queue.has_batch(end))
@@ -149,7 +174,8 @@ class QueuedBatches:
         """Returns the units that all ranks of a sharded host have just drawn, given this rank's one or none."""
         if (sharded := self._worker.sharded) is None:
             return drawn
-        (numbers,) = sharded.lockstep.gather(Activity.DRAW, max(drawn, default=-1))
+        own_number = max(drawn, default=-1)  # -1 stands for no unit.
+        (numbers,) = sharded.lockstep.gather(Activity.DRAW, own_number)
         return [each for each in numbers if each >= 0]
 
     def _own_rows(self, rows: list[Any]) -> list[Any]:

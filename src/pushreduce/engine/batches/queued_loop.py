@@ -1,7 +1,9 @@
 """The prepared loader of ranks that take unequal steps, with `join` or at their own pace.
 
 A queue assigns numbered *units* of data to the ranks. A unit is a batch of the script's loader, or a few samples of one
-if the hosts divide the batches. With `join`, hosts come and go, and `worker.live` is set.
+if the hosts divide the batches. With `join`, hosts come and go, and `worker.live` is set. A *micro-batch* is
+the one or more units that the script gets at a time. Inside `consensus()`, the model holds the mean of the
+ranks' weights, for example for an evaluation.
 """
 
 from __future__ import annotations
@@ -85,7 +87,9 @@ class QueuedLoop(PreparedLoader, BatchSource):
         # A batch sampler of the script's may have grouped the samples, so its batches stay whole.
         is_divided = worker.live and type(self._sampler) is BatchSampler
         self._divided_size = batch_size_of(loader) if is_divided else None
+        """The batch size that the hosts divide, or None if a unit is a whole batch."""
         self._units_of = lru_cache(2)(self._draw_units)
+        """`_draw_units` with a cache of two epochs."""
         first_units = self._units_of(0)
         if first_units != self._draw_units(0):
             raise UsageError(
@@ -100,16 +104,21 @@ class QueuedLoop(PreparedLoader, BatchSource):
         self._held: list[Assigned] = []
         """The open micro-batches that the script has got from its latest iteration."""
         self._passes = Passes(worker, is_strict=True)
+        """Weighs the backward passes of the current step, and counts them and their rows."""
         self._num_used = 0
-        self._num_open_iterations = 0
+        """The number of micro-batches that this rank has used."""
+        self._num_running_iterations = 0
+        """The number of iterations for training that have begun and not ended."""
         self._has_stepped = False
         self._is_evaluated = False
         """Whether the script has begun an evaluation on this loader since it last got a micro-batch for training."""
         self._num_completed_iterations = 0
         self._schedulers: list[object] = []
         self.schedule_check = ScheduleCheck(worker)
+        """The check that warns if the learning rate seems to follow this rank's own steps."""
+        # The keeper saves this count only if it is not None.
         keeper.completed_epochs = keeper.completed_epochs or 0
-        send_passes_to(self._run_pass)
+        send_passes_to(self._run_pass)  # Every `backward()` of the script goes through it from here on.
 
     def _refuse_unsuitable(self) -> None:
         """Raises UsageError unless the batches of the run can be numbered in advance."""
@@ -127,14 +136,16 @@ class QueuedLoop(PreparedLoader, BatchSource):
         for each in (self._sampler, getattr(self._sampler, "sampler", None)):
             if each is not None and hasattr(each, "set_epoch"):
                 each.set_epoch(epoch)
-        drawn = self._generators.draw_all(self._sampler, (self._seed + epoch) % (1 << 32))
+        seed = (self._seed + epoch) % (1 << 32)  # NumPy takes only seeds of 32 bits.
+        drawn = self._generators.draw_all(self._sampler, seed)
         batches = [each.tolist() if hasattr(each, "tolist") else list(each) for each in drawn]
         if self._divided_size is None:
             return batches
+        # This cuts the epoch's indices into units, regardless of where the batches end.
         return list(BatchSampler(chain(*batches), rows_per_unit(self._divided_size), drop_last=False))
 
     def _rows_at(self, epoch: int, index: int) -> list[Any]:
-        """Returns the indices of the samples in one unit of an epoch."""
+        """Returns the indices of the samples in one unit. Raises UsageError if the epochs' lengths differ."""
         if len(units := self._units_of(epoch)) != self._units_per_epoch:
             raise UsageError(
                 f"the loader's length changes in epoch {epoch}, but ranks with unequal steps number the batches in "
@@ -142,7 +153,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
             )
         return units[index]
 
-    def _open_queue(self) -> QueuedBatches:
+    def _create_queue(self) -> QueuedBatches:
         """Returns a queue that begins at the first epoch that is not complete, and warns if none is left.
 
         With `join`, it also describes the data to the host. It runs at the first batch, because the script may load a
@@ -174,7 +185,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
             # An evaluation gets all the data, and must not use up an epoch of the job.
             self._is_evaluated = True
             return iter(self.original)
-        self.schedule_check.allow_change()
+        self.schedule_check.allow_change()  # The script may set a learning rate for each epoch.
         return self._iterate()
 
     def _iterate(self) -> Iterator[Any]:
@@ -187,11 +198,11 @@ class QueuedLoop(PreparedLoader, BatchSource):
                 f"the loop has completed the {self._epochs} epochs that prepare() was told of: raise that number, or "
                 "evaluate under torch.no_grad()"
             )
-        queue = self._queue = self._queue or self._open_queue()
+        queue = self._queue = self._queue or self._create_queue()
         # A resumed script may loop over all epochs again. The last ones are then empty.
         epoch = int(min(self.own_epochs, (self._epochs or math.inf) - 1))
         num_used_before = self._num_used
-        self._num_open_iterations += 1
+        self._num_running_iterations += 1
         try:
             # Few scripts survive an empty epoch, so a host that has missed one borrows a batch from a later one.
             has_batch = bool(self._open) or self._draw(queue, epoch)
@@ -203,9 +214,9 @@ class QueuedLoop(PreparedLoader, BatchSource):
                 yield from self._load_open(queue, epoch, held)
                 if self._num_used == num_used_before and len(held) > 1:
                     return  # The script has only looked at them.
-                self._mark_used(held)
+                self._mark_used(held)  # The script has skipped those that are still held.
         finally:
-            self._num_open_iterations -= 1
+            self._num_running_iterations -= 1
         self._num_completed_iterations += 1
         self._keeper.completed_epochs = epoch + 1
 
@@ -215,9 +226,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
         Args:
             held: The list to which it adds each micro-batch that it yields. `_mark_used` removes them again.
         """
-        loading: deque[Assigned] = deque()
+        loading: deque[Assigned] = deque()  # The loader has got their indices, but has not yielded them yet.
 
         def indices() -> Iterator[list[Any]]:
+            """Yields the indices of each open micro-batch once, and draws another when none is left."""
             while True:
                 taken_ids = set(map(id, chain(held, loading)))
                 assigned = next((each for each in self._open if id(each) not in taken_ids), None)
@@ -232,7 +244,8 @@ class QueuedLoop(PreparedLoader, BatchSource):
             self._held = held
             self._is_evaluated = False
             num_rows = len(held[-1].rows)
-            self._passes.hand_out(BatchPart(num_rows, self._divided_size or num_rows))
+            # The next backward pass is weighed by this part's size, and counts its rows.
+            self._passes.hand_out(BatchPart(num_rows, rows_of_batch=self._divided_size or num_rows))
             yield batch
 
     def _draw(self, queue: QueuedBatches, epoch: int) -> bool:
@@ -250,6 +263,7 @@ class QueuedLoop(PreparedLoader, BatchSource):
                 self._queue.mark_used(assigned)
                 self._num_used += 1
                 if self._worker.sharded is not None:
+                    # Rows that several shards compute must count only once among the job's samples.
                     self._worker.sharded.num_repeated += assigned.num_repeated
 
     # -- steps -----------------------------------------------------------------------------------------------------
@@ -262,9 +276,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
         if self._worker.is_in_consensus:
             run()
             return
+        # The weights make this rank's gradient an estimate of the whole batch's.
         self._passes.run_locally(loss, run)
         self._passes.count += 1
-        self._passes.count_part()
+        self._passes.count_part()  # This adds the rows of the newest micro-batch to the step, but only once.
         self._mark_used(self._held)
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
@@ -273,9 +288,10 @@ class QueuedLoop(PreparedLoader, BatchSource):
         It ignores `num_samples` and counts the rows, which measure the job's progress. It warns if the script does not
         use this loader, and raises UsageError if the script trains on an evaluation's iterator.
         """
+        # The queue is created at the first batch, so without one the script has never drawn from this loader.
         if self._queue is None and self._worker.batch_queue.num_steps == NUM_WARM_UP_STEPS:
             warnings.warn(UNUSED_LOADER, stacklevel=1)
-        if self._is_evaluated and not self._num_open_iterations:
+        if self._is_evaluated and not self._num_running_iterations:
             raise UsageError(
                 "the script trains on an iterator that it has made under no_grad() or consensus(), which gives every "
                 "rank all the data: make it outside"
@@ -290,12 +306,14 @@ class QueuedLoop(PreparedLoader, BatchSource):
             for gradient in self._worker.gradients:
                 gradient.zero_()
         self._has_stepped = True
-        count = max(self._passes.num_rows, 1)
-        self._passes.unclear.check_equal_parts()
+        num_rows = max(self._passes.num_rows, 1)
+        self._passes.unclear.check_equal_parts()  # This warns of a loss that looks like an unmarked sum.
         self._passes.clear()
-        self._worker.step(count if is_usable and self._worker.gradients else None)
+        # With None, this rank takes part in the step without a gradient.
+        self._worker.step(num_rows if is_usable and self._worker.gradients else None)
 
     def close(self) -> None:
+        """Stops intercepting the script's backward passes."""
         stop_sending_passes_to(self._run_pass)
 
     # -- the schedule ----------------------------------------------------------------------------------------------
@@ -318,4 +336,4 @@ class QueuedLoop(PreparedLoader, BatchSource):
     @property
     def own_batches(self) -> int | None:
         """The micro-batches that this rank has used, or None outside the loop over the batches."""
-        return self._num_used if self._num_open_iterations else None
+        return self._num_used if self._num_running_iterations else None

@@ -1,4 +1,8 @@
-"""Lets the loaders of all ranks draw the same random numbers, although their models draw different ones."""
+"""Lets the loaders of all ranks draw the same random numbers, although their models draw different ones.
+
+The *shared* state is a random state that is the same on all ranks. The generators are switched to it while a
+loader draws, and switched back for the rest of the script.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,11 @@ _NUM_GLOBAL = 3
 
 
 def reseed(salt: int, are_wanted: Sequence[bool] = (True,) * _NUM_GLOBAL) -> None:
-    """Seeds each wanted global generator with its next number plus `salt`. The flags are in a `State`'s order."""
+    """Seeds each wanted global generator with its next number plus `salt`.
+
+    Args:
+        are_wanted: A flag for each generator, in a `State`'s order. Any after the global ones are ignored.
+    """
     of_python, of_numpy, of_torch, *_ = are_wanted
     if of_python:
         random.seed(random.getrandbits(32) + salt)
@@ -37,15 +45,19 @@ class Generators:
         found = (getattr(each, "generator", None) for each in owners)
         of_loader = [each for each in found if isinstance(each, torch.Generator)]
         self._of_torch = list(dict.fromkeys([torch.default_generator, *of_loader]))
+        """Torch's generators without duplicates. The global one comes first."""
 
     def state(self) -> State:
         """Returns the state of all generators, in a form that can be compared and sent to other ranks."""
+        # NumPy's state is a tuple whose second entry is an array, which `==` would compare by element.
         name, keys, *rest = np.random.get_state()
         of_numpy = name, np.asarray(keys).tobytes(), *rest
         return [random.getstate(), of_numpy, *(each.get_state().numpy().tobytes() for each in self._of_torch)]
 
     def _set(self, state: State) -> None:
-        of_python, (name, keys, *rest), *of_torch = state
+        """Puts all generators into a state that `state` has returned, on this rank or another."""
+        of_python, of_numpy, *of_torch = state
+        name, keys, *rest = of_numpy
         random.setstate(of_python)
         np.random.set_state((name, np.frombuffer(keys, np.uint32), *rest))
         for generator, data in zip(self._of_torch, of_torch, strict=True):
@@ -55,24 +67,31 @@ class Generators:
     def continuing(self, shared: State) -> Iterator[None]:
         """Returns a context in which the generators draw from the `shared` state, which is advanced in place.
 
-        Afterwards, the loader's own generators keep the advanced state. So does a global generator that was in the
-        shared state already, as it would on one machine. Any other global generator gets its own state back. If the
-        context has used it, it is also reseeded, because the next epoch would otherwise draw the same numbers again.
+        What happens afterwards depends on the generator:
+
+        - One of the loader's own keeps the advanced state.
+        - A global one that was in the shared state already keeps it too, as it would on one machine.
+        - Any other global one is *restored*: it gets its own state back. If the context has used it, it is
+          also reseeded, because the next epoch would otherwise draw the same numbers again.
         """
-        original = self.state()
-        are_restored = [index < _NUM_GLOBAL and original[index] != each for index, each in enumerate(shared)]
+        own = self.state()
+        are_restored = [index < _NUM_GLOBAL and own[index] != each for index, each in enumerate(shared)]
         self._set(shared)
         try:
             yield
         finally:
-            before = list(shared)
+            shared_before = list(shared)
             shared[:] = self.state()
-            self._set([original[index] if are_restored[index] else each for index, each in enumerate(shared)])
-            were_used = [old != new for old, new in zip(before, shared, strict=True)]
-            reseed(0, [restored and used for restored, used in zip(are_restored, were_used, strict=True)])
+            self._set([own[index] if are_restored[index] else each for index, each in enumerate(shared)])
+            were_used = [old != new for old, new in zip(shared_before, shared, strict=True)]
+            need_seed = [restored and used for restored, used in zip(are_restored, were_used, strict=True)]
+            reseed(0, need_seed)
 
     def iterate(self, items: Iterator[T], shared: State) -> Iterator[T]:
-        """Yields the items, and draws each from the `shared` state."""
+        """Yields the items, and draws each from the `shared` state.
+
+        The context ends before each `yield`, so that the caller's own draws do not advance that state.
+        """
         while True:
             with self.continuing(shared):
                 try:

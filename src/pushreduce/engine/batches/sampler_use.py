@@ -3,6 +3,8 @@
 A loader draws batches ahead, a script may look at one or leave its loop early, and a library may shard the loader
 again. All that the sampler can see is how its draws alternate with the steps and the backward passes. The loader that
 `prepare` returns needs none of this.
+
+A batch is *drawn* when the sampler yields it, and *used* once the script has trained on it.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ class _Draws:
 
     def __init__(self, now: int) -> None:
         self.start = now
+        """The time at which the iteration began."""
         self.batches = deque[list[int]](maxlen=_MAX_KEPT)
         self.times = deque[int](maxlen=_MAX_KEPT)
         """The time at which each of the `batches` was drawn."""
@@ -56,6 +59,7 @@ class _Draws:
         ticks = [
             (index, time) for index, (earlier, time) in enumerate(pairwise(self.times)) if time != earlier
         ]
+        # A rate is the number of batches that were drawn for each unit of time between two ticks.
         rates = {
             Fraction(next_index - index, next_time - time)
             for (index, time), (next_index, next_time) in pairwise(ticks)
@@ -63,7 +67,8 @@ class _Draws:
         is_rate_unknown = self.is_complete and now > self.start and not rates
         if len(rates) > 1 or is_rate_unknown:
             return 0
-        num_used = math.ceil((now - self.start) * min(rates, default=1))
+        rate = min(rates, default=1)  # There is at most one.
+        num_used = math.ceil((now - self.start) * rate)
         return max(self.num_drawn - num_used, 0)
 
     def take_unused(self, now: int) -> list[list[int]]:
@@ -107,10 +112,11 @@ class BatchUse:
         """The rank's number of steps at its latest backward pass."""
         self._has_leftover = False
         """Whether the last epoch has ended in the middle of an accumulation."""
-        worker.passes.listen(self._after_pass, self._check_leftover)
+        worker.passes.listen(after_pass=self._after_pass, before_gradient=self._check_leftover)
 
     @property
     def _num_passes(self) -> int:
+        """The number of this rank's backward passes since the sampler was created."""
         return self._worker.passes.count - self._passes_at_start
 
     @property
@@ -134,6 +140,8 @@ class BatchUse:
         """
         if not self._last.is_complete:
             self._unused.extendleft(reversed(self._last.take_unused(self._now)))
+        # Without backward passes, the time counts steps, and a step may use several batches. The warning then
+        # needs an epoch in which the time has not advanced at all.
         elif self._last.num_unused(self._now) and (self._num_passes or self._now == self._last.start):
             warnings.warn(
                 f"batches of the {self._sampler}'s last epoch were drawn without any training by its optimizer, and do "
@@ -142,6 +150,7 @@ class BatchUse:
             )
         num_steps = self._worker.batch_queue.num_steps
         steps_of_last = num_steps - self._steps_at_start
+        # A script that draws clearly more batches than it takes steps accumulates gradients.
         accumulates = steps_of_last > 0 and self._last.num_drawn > _MAX_BATCHES_PER_PASS * steps_of_last
         no_step_since_pass = self._steps_at_pass == num_steps
         self._has_leftover = self._last.is_complete and accumulates and no_step_since_pass
@@ -154,13 +163,14 @@ class BatchUse:
                 break
             draws.add(batch, self._now)
             yield batch
-            if self._last is not draws:
+            if self._last is not draws:  # Another iteration has run during the `yield`.
                 self._return_to(draws)
         draws.is_complete = True
 
     def _return_to(self, outer: _Draws) -> None:
         """Resumes the interrupted iteration `outer`, and takes back the unused batches of the one that interrupted."""
         inner = self._last
+        # Passes after the inner iteration's last draw count as training on the outer one's batches.
         time_of_last_draw = inner.times[-1] if inner.times else inner.start
         self._unused.extend(inner.take_unused(time_of_last_draw))
         # The inner iterator took the outer one for abandoned, but that one's loader still has what it drew ahead.
@@ -184,9 +194,10 @@ class BatchUse:
         """Records a backward pass, and warns if an iteration's first passes have each taken several batches."""
         self._steps_at_pass = self._worker.batch_queue.num_steps
         drawn = self._drawn_by_pass
-        if len(drawn) > _NUM_COMPARED_PASSES:
+        if len(drawn) > _NUM_COMPARED_PASSES:  # This iteration has been checked.
             return
         drawn.append(self._last.num_drawn)
+        # The count starts at the first pass, which leaves out what a loader has drawn ahead at the start.
         num_passes = len(drawn) - 1
         num_batches = drawn[-1] - drawn[0]
         if num_passes == _NUM_COMPARED_PASSES and num_batches > _MAX_BATCHES_PER_PASS * num_passes:

@@ -22,6 +22,7 @@ def position_of(scheduler: Any) -> int:
     """Returns how often a scheduler has been advanced."""
     if hasattr(scheduler, "last_epoch"):
         return int(scheduler.last_epoch)
+    # A `ChainedScheduler` has no count of its own, so the schedulers in it tell.
     return max(map(position_of, torch_private.schedulers_in(scheduler)), default=0)
 
 
@@ -39,8 +40,10 @@ def counts_calls(scheduler: object) -> bool:
 def schedulers_of(optimizers: Collection[Optimizer]) -> dict[str, LRScheduler]:
     """Returns the outermost schedulers that count their calls, under names that are the same on all ranks.
 
-    An optimizer does not know its schedulers, so this searches all objects.
+    An optimizer does not know its schedulers, so this searches all objects. A scheduler is outermost unless
+    it is part of a `SequentialLR` or a `ChainedScheduler`, which steps it.
     """
+    # `isinstance` would also accept objects that only pose as schedulers, such as a `_Wrapper`.
     found = [
         each
         for each in gc.get_objects()
@@ -64,6 +67,7 @@ class _Wrapper:
         return type(self._scheduler)
 
     def __getattr__(self, name: str) -> Any:
+        # `self._scheduler` would recurse while it is not set.
         return getattr(vars(self).get("_scheduler"), name)
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -73,6 +77,7 @@ class _Wrapper:
             setattr(self._scheduler, name, value)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
+        """Makes a pickle or a copy contain only the script's scheduler."""
         return self._scheduler.__reduce_ex__(protocol)
 
 
@@ -91,8 +96,10 @@ class SharedPlateau(_Wrapper):
 
     def step(self, metrics: Any, *arguments: Any, **keywords: Any) -> None:
         """Steps with the mean of the ranks' metrics, weighted by their rows since the last call. It is collective."""
+        # Each rank counts at least one row, so that the mean exists even without any training in between.
         own_report = float(metrics), max(self._own_rows() - self._rows_at_call, 1)
         self._rows_at_call = self._own_rows()
+        # `meet` waits for all ranks, and returns the report of each.
         reports = self._coordinator.meet("ReduceLROnPlateau.step()", own_report)
         mean = sum(value * rows for value, rows in reports) / sum(rows for _, rows in reports)
         # The mean of equal values would only add a rounding error.
@@ -134,14 +141,16 @@ class JobScheduler(_Wrapper):
         self._position = 0
         """The calls that have been passed on, for a scheduler that does not count them."""
         self._batches_at_call = 0
+        """The micro-batches that this rank had used at the last call inside the loop over the batches."""
         self._batches_by_call: deque[int] = deque(maxlen=_NUM_RECENT_CALLS)
         """The number of batches between recent calls. It stays empty for a scheduler that counts epochs."""
         self._epochs_ahead = 0
         """The epochs by which the scheduler is ahead of the loop of a host that has joined late."""
 
     def step(self, *arguments: Any, **keywords: Any) -> None:
+        """Advances the scheduler to the job's position, in steps or else in epochs. See the class."""
         num_batches = self._progress.own_batches
-        if num_batches is not None:
+        if num_batches is not None:  # The call comes from inside the loop over the batches.
             self._batches_by_call.append(max(num_batches - self._batches_at_call, 1))
             self._batches_at_call = num_batches
         if arguments or keywords:
@@ -153,9 +162,13 @@ class JobScheduler(_Wrapper):
 
     def _follow_steps(self) -> None:
         """Advances the scheduler to the number of steps that one machine would have taken by now."""
-        steps_per_epoch = max(len(self._progress) // median_low(self._batches_by_call), 1)
+        batches_per_epoch = len(self._progress)
+        batches_per_step = median_low(self._batches_by_call)
+        steps_per_epoch = max(batches_per_epoch // batches_per_step, 1)
         target = round(self._progress.job_epochs * steps_per_epoch)
-        for _ in range(position_of(self._scheduler) or self._position, target):
+        # `position_of` stays 0 for a scheduler that does not count its calls.
+        position = position_of(self._scheduler) or self._position
+        for _ in range(position, target):
             self._scheduler.step()
             self._position += 1
 
