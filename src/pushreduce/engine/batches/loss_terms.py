@@ -7,7 +7,9 @@ ranks, so the term is the sum of (d_r / d) x (S_r / d_r). A rank's gradient ther
 For example, `cross_entropy(logits, labels) + 0.1 * errors.mean()` with 30 labels and 8 errors has two terms. The first
 has the divisor 30. The second has the divisor 8 and the multiplier 0.1.
 
-Only the few scalar nodes between the loss and its reductions are visited.
+Only the few scalar nodes between the loss and its reductions are visited. The loss is the *root* of the
+graph, and a node's inputs are *below* it. `torch_private.saved_by(node, name)` returns what a node has saved
+for the backward pass under that name, or None.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ def mark_loss(loss: torch.Tensor, divisor: float | torch.Tensor | Literal["sum"]
         raise UsageError(
             f"mark_loss() got a loss of shape {tuple(loss.shape)}: reduce it to one number first"
         )
-    marked = loss.clone()
+    marked = loss.clone()  # The clone adds a node to the graph, which carries the mark.
     node: Any = marked.grad_fn
     if node is not None:
         node.metadata[_MARK] = divisor
@@ -114,12 +116,14 @@ class Term:
     @property
     def is_of_weights(self) -> bool:
         """Whether the term depends on one parameter only, and adds up as many numbers as that has, like a penalty."""
+        # This walks down the graph until it branches or ends.
         node: Any = _inputs_of(self.parent)[self.index] if self.parent else None
         while node:
             children = {each for each in _inputs_of(node) if each}
             if len(children) != 1:
                 break
             (node,) = children
+        # Only a leaf's node has a `variable`, which is the parameter.
         return hasattr(node, "variable") and node.variable.numel() == self.size
 
     def over(self, divisor: float | torch.Tensor) -> Term:
@@ -133,6 +137,7 @@ def read_loss(loss: torch.Tensor | None) -> tuple[list[Term], float]:
     if loss is None or loss.grad_fn is None or loss.numel() != 1:
         return [Term(DivisorKind.UNKNOWN, operation="a backward pass that does not begin at one number")], 1.0
     scale = _loss_scale(loss.grad_fn)
+    # The first multiplier cancels the scale, which the walk meets as a factor at the root.
     terms = list(_terms_below(loss.grad_fn, Term(multiplier=1 / scale)))
     first = terms[0]
     # `count.clamp(min=1)` makes a part without labels look like one with a single label. If its loss is 0, it is taken
@@ -166,6 +171,7 @@ def _terms_below(root: Any, start: Term) -> Iterator[Term]:
         term, is_complete = _read_node(node, above)
         if is_complete:
             yield term
+        # A node on several paths is expanded only once, or the terms below it would be weighed repeatedly.
         elif node not in expanded:
             expanded.add(node)
             for index, child in enumerate(_inputs_of(node)):
@@ -180,7 +186,7 @@ def _read_node(node: Any, above: Term) -> tuple[Term, bool]:
         The new term, and whether it is complete. If it is not, the node's inputs must be read too.
     """
     operation = _operation_of(node)
-    mark = node.metadata.get(_MARK)
+    mark = node.metadata.get(_MARK)  # `mark_loss` has stored "sum" or a divisor here, if anything.
     if isinstance(mark, str):
         return replace(above, kind=DivisorKind.SUM), True
     if mark is not None:
@@ -195,14 +201,16 @@ def _read_node(node: Any, above: Term) -> tuple[Term, bool]:
         return replace(above, multiplier=above.multiplier * float(constant)), False
     if operation in _REDUCTIONS:
         return _read_reductions(node, above)
-    if (reduction := torch_private.saved_by(node, "reduction")) not in (_MEAN, _SUM):
+    # What remains readable is a loss function such as `mse_loss`, whose node saves its `reduction`.
+    reduction = torch_private.saved_by(node, "reduction")
+    if reduction not in (_MEAN, _SUM):
         return replace(above, kind=DivisorKind.UNKNOWN, operation=operation), True
     # This node, which `cross_entropy` also makes, saves its divisor: the number of labels or their total class weight.
     if reduction == _MEAN and operation.startswith("NllLoss"):
-        return replace(
-            above.over(torch_private.saved_by(node, "total_weight")), kind=DivisorKind.COUNTED
-        ), True
-    return _reduced(above, reduction, math.prod(torch_private.shape_of_input(node))), True
+        total_weight = torch_private.saved_by(node, "total_weight")
+        return replace(above.over(total_weight), kind=DivisorKind.COUNTED), True
+    num_elements = math.prod(torch_private.shape_of_input(node))
+    return _reduced(above, reduction, num_elements), True
 
 
 def _read_reductions(node: Any, above: Term) -> tuple[Term, bool]:
@@ -213,9 +221,11 @@ def _read_reductions(node: Any, above: Term) -> tuple[Term, bool]:
     # The input is one number, or a stack of single numbers, which are terms themselves.
     if not shape or (len(shape) == 1 and _operation_of(child) == "Stack"):
         return term, False
-    while _operation_of(child) in _REDUCTIONS and (size := math.prod(shape)):
+    # At the start of each turn, `shape` is that of the child's output. An empty output ends the chain.
+    while _operation_of(child) in _REDUCTIONS and (num_outputs := math.prod(shape)):
         shape = torch_private.shape_of_input(child)
-        term = _reduced(term, _REDUCTIONS[_operation_of(child)], math.prod(shape) // size)
+        inputs_per_output = math.prod(shape) // num_outputs
+        term = _reduced(term, _REDUCTIONS[_operation_of(child)], inputs_per_output)
         child = _first_input_of(child)
     return term, True
 
@@ -244,8 +254,9 @@ def _operation_of(node: Any) -> str:
 
 def _constant_of(node: Any) -> Any:
     """Returns the factor of a product or the divisor of a quotient, if that needs no gradient, and otherwise None."""
+    # Autograd names the operands of `a * b` and `a / b` "self" and "other".
     first, *others = _inputs_of(node)
-    if not any(others):
+    if not any(others):  # The second operand needs no gradient.
         return torch_private.saved_by(node, "other")
     return torch_private.saved_by(node, "self") if first is None and _operation_of(node) == "Mul" else None
 
@@ -253,7 +264,8 @@ def _constant_of(node: Any) -> Any:
 def _is_python_number(value: float | torch.Tensor) -> bool:
     """Returns whether the script has written a value as a Python number, and not as a tensor.
 
-    Autograd saves such a number as a tensor, which shows its origin only by not widening another type.
+    Autograd saves such a number as a tensor, which shows its origin only in type promotion. Combined with a
+    float16 scalar, a Python float gives float16, whereas a real float32 tensor gives float32.
     """
     if not isinstance(value, torch.Tensor):
         return True

@@ -1,6 +1,16 @@
 """Gives each backward pass of a script the weight that this rank's part has in the whole batch.
 
-A rank's *part* is its rows (samples) of a batch. A *local step* uses only this rank's gradient.
+A rank's *part* is its rows (samples) of a batch. A *local step* uses only this rank's gradient. A *weight*
+is a factor for a gradient, and not a parameter of the model.
+
+A `Term` of a loss is its `multiplier` times a sum of `size` numbers, over its `divisor`. Its *net divisor* is
+the divisor over the multiplier. Its `kind` says what the autograd graph shows about the divisor:
+
+- `COUNTED`: It is known to count the data, as that of `cross_entropy` does.
+- `DIVIDED`: It is a tensor, and so a count unless it never changes.
+- `REDUCED`: The term is a mean or a sum, but perhaps over features, so the divisor may be a constant.
+- `SUM`: The script has marked the term as a sum over the samples, with `mark_loss`.
+- `UNKNOWN`: The term comes from an operation that does not show how it was reduced.
 
 `send_passes_to` intercepts `backward()`, and `loss_terms.py` splits the loss into terms, each a sum over a divisor.
 `ExactWeights` or `local_weights` finds a weight for each term. `weighing_terms` applies the weights during the pass, or
@@ -47,6 +57,7 @@ def send_passes_to(weigher: Weigher) -> None:
 
 def stop_sending_passes_to(weigher: Weigher) -> None:
     """Undoes `send_passes_to`, unless another function has taken over since."""
+    # Each access to a bound method makes a new object, so `is` would not do.
     if _weigher.get() == weigher:
         _weigher.set(None)
 
@@ -68,6 +79,7 @@ class BatchPart(NamedTuple):
 
     num_rows: int
     rows_of_batch: int
+    """The rows of the whole batch."""
     num_copies: int = 1
     """The number of ranks that compute the same rows, because the batch is too small to divide."""
     checksum: str = ""
@@ -105,7 +117,7 @@ class ExactWeights:
 
     def __init__(self) -> None:
         self._counts: set[tuple[int, int]] = set()
-        """The terms whose divisor has differed between ranks, so that it is not a constant."""
+        """The terms whose divisor has turned out to count the data, so that it is not a constant."""
         self._not_of_rows: set[tuple[int, int]] = set()
         """The terms whose divisor has at some time been a tensor, or no multiple of the rows."""
 
@@ -122,6 +134,7 @@ class ExactWeights:
             is_of_rows = (
                 term.kind is DivisorKind.REDUCED and term.divisor > 0 and term.divisor % num_rows == 0
             )
+            # A term with a multiplier of 0 adds nothing to this pass, so it is not judged.
             if term.multiplier and not is_of_rows:
                 self._not_of_rows.add(key)
         return Divisors(
@@ -149,8 +162,10 @@ class ExactWeights:
         if not any(own.values):
             return [0.0] * len(terms)
         all_ranks = [own, *others]
+        # A loss is empty if all its terms are means over nothing, as for a part without labels.
         contributors = [each for each in all_ranks if any(each.values)]
         has_empty_loss = len(contributors) < len(all_ranks)
+        # A script that averages a separate loss for each row has more terms on a rank with more rows.
         is_per_row = (
             own.terms_per_row > 0
             and all(each.terms_per_row == own.terms_per_row for each in contributors)
@@ -166,8 +181,10 @@ class ExactWeights:
         weights: list[float | None] = []
         for index, term in enumerate(terms):
             if term.kind is DivisorKind.SUM:
+                # The ranks' sums add up to the batch's, except that copies of a part must count only once.
                 weights.append(1 / part.num_copies)
             elif is_per_row or not have_same_terms:
+                # The term has no counterpart on the other ranks, so their divisors cannot be added up.
                 weights.append(None if term.divisor else 0.0)
             elif has_empty_loss and all(all(each.are_rows) for each in all_ranks):
                 # A mean over all rows also counts those of a rank whose loss is a placeholder of zero.
@@ -185,19 +202,24 @@ class ExactWeights:
             contributors: The divisors of the ranks whose loss is not empty, with this rank's first.
         """
         own = contributors[0]
-        values = [each.values[index] for each in contributors]
+        divisors = [each.values[index] for each in contributors]
         net_per_row = [each.net_values[index] / each.num_rows for each in contributors]
         has_other_sizes = len({each.sizes[index] for each in contributors}) > 1
-        if not _are_equal(values) or (term.kind is DivisorKind.DIVIDED and has_other_sizes):
-            self._counts.add((len(own.values), index))
+        # A divisor is taken for a count if it differs between the ranks, or if it is a tensor and the ranks'
+        # sums have different sizes.
+        if not _are_equal(divisors) or (term.kind is DivisorKind.DIVIDED and has_other_sizes):
+            num_terms = len(own.values)
+            self._counts.add((num_terms, index))
         elif len(contributors) > 1 and not any(each.are_counts[index] for each in contributors):
-            return None
-        if _are_equal(net_per_row) and net_per_row[0]:  # The multiplier has made it a mean over the rows.
+            return None  # The divisors are equal, and no rank knows them to be counts.
+        # If the net divisor is in proportion to the rows on all ranks, the term is a mean over the rows. That
+        # also covers a script that multiplies a sum by 1 / rows.
+        if _are_equal(net_per_row) and net_per_row[0]:
             own_value: float = own.num_rows
             total: float = sum(each.num_rows for each in contributors)
         else:
             own_value = own.values[index]
-            total = sum(values)
+            total = sum(divisors)
         return own_value / total if total > 0 else None
 
 
@@ -232,9 +254,14 @@ def local_weights(terms: Sequence[Term], part: BatchPart) -> list[float]:
 
 @contextmanager
 def weighing_terms(loss: torch.Tensor, terms: Sequence[Term], weights: Sequence[float]) -> Iterator[None]:
-    """Surrounds a backward pass, and multiplies the gradient of each term of its loss."""
+    """Surrounds a backward pass, and multiplies the gradient of each term of its loss by that term's weight.
+
+    A term is input number `term.index` of the autograd node `term.parent`, so a hook on that node can scale
+    its gradient. A term without a parent is the loss itself.
+    """
 
     def weigh_input(index: int, weight: float, gradients: tuple[Any, ...], _: object) -> tuple[Any, ...]:
+        """Returns the gradients of a node's inputs, with the one at `index` multiplied by `weight`."""
         return *gradients[:index], _weighted(weight, gradients[index]), *gradients[index + 1 :]
 
     with ExitStack() as hooks:
@@ -249,9 +276,11 @@ def weighing_terms(loss: torch.Tensor, terms: Sequence[Term], weights: Sequence[
 
 
 def _weighted(weight: float, gradient: torch.Tensor | None) -> torch.Tensor | None:
+    """Returns the gradient times the weight, or zeros for a weight of 0."""
     if gradient is None:
         return None
-    return gradient * weight if weight else torch.zeros_like(gradient)  # A mean over nothing is not finite.
+    # The gradient of a mean over nothing may not be finite, and multiplying that by 0 would give NaN.
+    return gradient * weight if weight else torch.zeros_like(gradient)
 
 
 def gradients_of_pass(parameters: Sequence[nn.Parameter], run: RunPass) -> dict[nn.Parameter, torch.Tensor]:
@@ -263,7 +292,8 @@ def gradients_of_pass(parameters: Sequence[nn.Parameter], run: RunPass) -> dict[
 
 @torch.no_grad()
 def add_gradients(gradients: dict[nn.Parameter, torch.Tensor], weight: float) -> None:
-    """Adds a multiple of the result of `gradients_of_pass` to `.grad`."""
+    """Adds `weight` times the result of `gradients_of_pass` to `.grad`. It scales that result in place."""
+    # As in `_weighted`, a weight of 0 must also remove values that are not finite.
     if gradients and not weight:
         torch_private.foreach_zero_(list(gradients.values()))
     elif gradients and weight != 1.0:
@@ -285,12 +315,17 @@ def _is_normalised(term: Term, earlier: Term) -> bool:
         return True  # The first kind is marked, and the second has a warning of its own.
     if _are_equal([term.net_divisor, earlier.net_divisor]):
         return False
+    # This compares the two ratios of net divisor to size, without dividing by a size that may be 0.
     follows_size = _are_equal([term.net_divisor * earlier.size, earlier.net_divisor * term.size])
     return follows_size or term.divisor != earlier.divisor
 
 
 def _looks_like_sum(term: Term, num_rows: int) -> bool:
-    """Returns whether a term adds up some numbers for each row, but has no divisor that could be their count."""
+    """Returns whether a term adds up some numbers for each row, but has no divisor that could be their count.
+
+    A penalty on one of the model's parameters (`is_of_weights`) is no such sum, whatever its size.
+    """
+    # A count would be a multiple of the rows, and would divide the number of summands.
     has_count = any(each and each % num_rows == 0 and term.size % each == 0 for each in term.divisors)
     return (
         term.kind is DivisorKind.REDUCED
@@ -321,10 +356,14 @@ class UnclearLoss:
     def __init__(self, *, is_strict: bool) -> None:
         self._is_strict = is_strict
         self._first_rows: int | None = None
+        """The rows of the first part."""
         self._num_parts = 0
         self._num_passes = 0
         self._deciding_pass = math.inf
-        """The pass by which the script has trained on parts of two sizes, however far it reads ahead."""
+        """The pass by which the script has trained on parts of two sizes, however far it reads ahead.
+
+        Its number is that of the first part of another size, and is infinite until there is one.
+        """
         self._first_terms: list[Term] = []
         self._has_other_terms = False
         """Whether the number of terms has changed, as it does if the script adds up a term for each sample."""
@@ -364,6 +403,7 @@ class UnclearLoss:
                 self._resized.add(index)
             if _is_normalised(term, first):
                 self._normalised.add(index)
+        # The sum over the samples is either inside one term, or is made of a term for each sample.
         has_summed_term = bool(self._resized - self._normalised)
         is_sum_of_terms = self._has_other_terms and not self._normalised
         if self._num_passes == deciding_pass and (has_summed_term or is_sum_of_terms):
@@ -371,13 +411,15 @@ class UnclearLoss:
 
     def check_equal_parts(self) -> None:
         """Warns once of terms that have the shape of a sum, because parts that stay equal would never reveal one."""
+        # The first passes may yet show a term to be normalised. Once parts have differed, `add_pass` decides.
         if self._num_passes < _NUM_EQUAL_COUNTS or self._deciding_pass < math.inf:
             return
         if self._shaped_like_sums - self._normalised:
-            self._shaped_like_sums.clear()
+            self._shaped_like_sums.clear()  # This prevents a second warning.
             self._report_sum(is_certain=False)
 
     def _warn_of_unknown(self, terms: Sequence[Term]) -> None:
+        """Warns if a term comes from an operation that does not show how it was reduced."""
         if operations := [each.operation for each in terms if each.kind is DivisorKind.UNKNOWN]:
             warnings.warn(
                 f"the loss comes from {operations[0]}, which does not show what it is a mean over, so each rank's "
