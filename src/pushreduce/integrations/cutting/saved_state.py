@@ -291,10 +291,11 @@ def _shallow_copy(container: Any) -> Any:
 
 def _refill(container: Any, items: Any) -> None:
     """Gives a container its saved items back, in place."""
-    is_unchanged = len(container) == len(items) and all(
+    has_same_items = len(container) == len(items) and all(
         now is before for now, before in zip(_items_of(container), _items_of(items), strict=True)
     )
-    if is_unchanged:
+    has_same_keys = not isinstance(container, dict) or container.keys() == items.keys()
+    if has_same_items and has_same_keys:
         return
     if isinstance(container, dict):
         # Emptying an object's attributes first would disturb other threads.

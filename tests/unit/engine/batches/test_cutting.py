@@ -148,6 +148,15 @@ def test_a_trial_leaves_no_trace(inputs):
     assert state.changed_attributes() == ["Model.seen", "Model.total"]
 
 
+def test_a_key_that_a_pass_has_replaced_is_restored():
+    model = nn.Linear(4, 3)
+    model.latest = {1: True}
+    state = SavedState(model)
+    model.latest[2] = model.latest.pop(1)
+    state.restore()
+    assert model.latest == {1: True}
+
+
 def test_a_trial_that_runs_out_of_memory_names_that(inputs):
     def loss(*_):
         raise torch.OutOfMemoryError("CUDA out of memory.\nFurther advice")
