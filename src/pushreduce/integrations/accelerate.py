@@ -100,7 +100,7 @@ def _problem_of(accelerator: Any, num_ranks: int) -> str | None:
             f"model: turn {sharding} off"
         )
     if accelerator.num_processes < num_ranks and accelerator not in with_own_data:
-        # A driver or a build of torch that does not fit the GPU is reported first, with its own remedy.
+        # An unusable GPU may be why Accelerate sees too few ranks, and it needs another remedy.
         if problem := gpus.driver_problem():
             return f"Accelerate sees {accelerator.num_processes} of {num_ranks} ranks, because {problem}"
         return (

@@ -254,7 +254,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
             trainer.callbacks.insert(0, _FirstCallback())
 
     def _divide_batches(self, trainer: Any) -> None:
-        """Makes this fit divide each batch, and gives the optimizer to the training loader if that exists already.
+        """Makes this fit divide each batch, and gives the optimizer to any existing training loader.
 
         Lightning loads the data this early if, for example, `configure_optimizers` asks for the number of
         steps. UsageError is raised if the strategy did not know then that the batches would be divided.
@@ -284,9 +284,10 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         return super().batch_to_device(*arguments, **keywords)
 
     def training_step(self, *arguments: Any, **keywords: Any) -> Any:
-        """Runs the module's `training_step`. With divided batches, it passes a None on to `DividedFit` as `SKIPPED`.
+        """Runs the module's `training_step`.
 
-        Under automatic optimization, Lightning would refuse a None on several ranks.
+        With divided batches and automatic optimization, it passes a None on to `DividedFit` as `SKIPPED`,
+        because Lightning would refuse a None on several ranks.
         """
         output = super().training_step(*arguments, **keywords)
         may_skip = self._divided is not None and self.lightning_module.automatic_optimization
@@ -310,7 +311,8 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         Args:
             purpose: The name of the call. If the ranks make conflicting calls, all raise an error.
             value: This rank's value.
-            needs_all: If it is False, ranks that have no batch to compute are left out of the result.
+            needs_all: If it is False, the result leaves out the ranks that are waiting at the end of a step
+                or an epoch, or before a validation.
         """
         values = self._meetings.meet(purpose, value, needs_all=needs_all)
         if values is None:
@@ -338,7 +340,8 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         """Returns the mean, sum, maximum or minimum of a tensor or a number over the ranks.
 
         As under DDP's strategy, a tensor is also overwritten with the result, and stays in its autograd graph.
-        Ranks that have no batch to compute are left out. A `reduce_op` of None also means the mean.
+        Ranks that are waiting at the end of a step or an epoch, or before a validation, are left out. A
+        `reduce_op` of None also means the mean.
         """
         if _is_subgroup(group):
             return DDPStrategy.reduce(self, tensor, group, reduce_op)

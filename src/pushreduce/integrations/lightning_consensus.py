@@ -77,12 +77,13 @@ class ConsensusStrategy(_Strategy):
         self._running = [each if each in self._running else self._wrap(each) for each in self.optimizers]
         for each in self._running:
             refuse_in_trainer(each.state_keeper.worker)  # It raises for a sharded model, and for `join`.
-        self.optimizers = list(self._running)  # A copy lets the comparison above see a hook's edits in place.
+        # The trainer gets a copy, so that the comparison above notices if a hook edits that list in place.
+        self.optimizers = list(self._running)
         self._meetings = Meetings(process.own_communicator(), self._running, trainer.callbacks)
         self._let_lightning_unscale()
 
     def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
-        """Returns a `DistributedOptimizer` around the optimizer, or the optimizer itself if it is one already.
+        """Returns a `DistributedOptimizer` around the optimizer, or the optimizer if it is one already.
 
         In the latter case, it raises UsageError if the strategy has arguments, which would be ignored.
         """

@@ -127,7 +127,7 @@ class TrainingLoader:
 
 
 def _unsharded(loader: DataLoader[Any], epoch: int) -> DataLoader[Any]:
-    """Returns a copy of the loader that reads all the data if a `DistributedSampler` shards it, or else `loader`.
+    """Returns the loader, or a copy that reads all the data if a `DistributedSampler` shards it.
 
     The copy begins with the order of `epoch`. A subclass of that sampler, or a loader without a `batch_size`,
     is left as it is.
@@ -144,4 +144,4 @@ def _unsharded(loader: DataLoader[Any], epoch: int) -> DataLoader[Any]:
     )
     whole.set_epoch(epoch)  # Lightning does that only after it has begun to load the first epoch.
     batches = BatchSampler(whole, loader.batch_size, loader.drop_last)
-    return changed(loader, sampler=whole, batch_sampler=batches)  # `changed` returns a modified copy.
+    return changed(loader, sampler=whole, batch_sampler=batches)

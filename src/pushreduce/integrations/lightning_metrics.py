@@ -50,8 +50,8 @@ class _Metric:
         """Records a value of this rank. For a metric with `on_step=True`, it also reduces it, which is collective."""
         metric = self._metric
         # Lightning does not update this metric itself, so its flag, its caches and its dtype are maintained here.
-        # It sets `has_reset` to discard the values so far, and reads the epoch's value from `_computed`
-        # and the step's value from `_forward_cache`.
+        # Lightning sets `has_reset` to discard the values so far, and reads the epoch's value from
+        # `_computed` and the step's value from `_forward_cache`.
         if metric.has_reset:
             self._by_batch.clear()
         metric.has_reset = False

@@ -77,7 +77,8 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
             "ranks with their own data cannot divide batches: use transformers.TrainingArguments"
         )
     callback = _callback_of(trainer.callback_handler)
-    was_called_before = callback is not None and callback.closes_optimizer  # Only this function sets it.
+    # Only this function and `pushreduce run` set `closes_optimizer`, as both wrap the optimizer themselves.
+    was_called_before = callback is not None and callback.closes_optimizer
     if distributed_optimizer_in(trainer.optimizer) or was_called_before:
         raise UsageError(
             "the trainer is distributed already: call distribute() once, and give the trainer a plain optimizer or none"

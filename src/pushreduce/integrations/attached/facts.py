@@ -138,7 +138,7 @@ def of_trainer(trainer: Any) -> dict[str, str]:
     values = _arguments_in(trainer.args)
     adapters = getattr(trainer.model, "peft_config", {}).values()
     read = describe_in_worker if trainer.args.dataloader_num_workers else describe_samples
-    # `getattr(..., "value", ...)` turns a member of an enum into its value, and keeps anything else.
+    # Some arguments are members of enums, whose facts are their values.
     return {
         **_version_of_trl(trainer),
         **{name: str(getattr(value, "value", value)) for name, value in values.items()},

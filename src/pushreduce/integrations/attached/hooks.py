@@ -132,7 +132,7 @@ class _LoneTraining:
         self._has_trained_together = False
         """Whether some step has been taken while a `DistributedOptimizer` was open."""
         import_module("torch.optim.optimizer").register_optimizer_step_pre_hook(self._before_step)
-        # With its own layer, this patch goes around any other that pushreduce has for the same function.
+        # Without its own layer, this patch would keep the engine from installing its patch of `backward`.
         patches.install("torch.autograd:backward", self._backward, in_all_modules=False, layer="run")
 
     def _backward(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
@@ -158,7 +158,6 @@ class _LoneTraining:
         distributed_optimizers: list[Any] = list(trainers.optimizers)
         if open_optimizers := [each for each in distributed_optimizers if not each.is_closed]:
             self._has_trained_together = True
-            # `has_source` says whether pushreduce gives each rank its batches.
             if process.size() > 1 and not any(each.batches.has_source for each in open_optimizers):
                 _warn(
                     "the loader has not been through optimizer.prepare(), so each rank must load its own data"

@@ -10,8 +10,8 @@ example, if the trainer has counted 8 steps but the gradient of the eighth is st
 
 `client()` is the connection to the process of `pushreduce run` that has started the script on this host. That
 process *interrupts* the ranks when the job has to stop or to restart, for example after the loss of a host.
-`client().stop_if_interrupted()` then calls `client().save` and ends the rank. The *consensus* model is the
-one that is the same on all ranks, whose own weights may differ during training.
+`client().stop_if_interrupted()` then calls `client().save` and ends the rank. The ranks' own weights may
+differ during training, whereas the *consensus* model is the same on all of them.
 """
 
 from __future__ import annotations
@@ -472,9 +472,8 @@ class LastStep:
         model = self._trainer.model
         scaler = self._trainer.accelerator.scaler
         optimizer_state = self._optimizer.consensus_state_dict()  # It omits what only this rank has.
-        # This entry is the algorithm's state. A restarted job may have other hosts, for which the algorithm
-        # `auto` should choose again. Its choice is therefore dropped, unless that would lose an outer
-        # momentum.
+        # This entry is the algorithm's state. A restarted job may have other hosts, for which `auto` should
+        # choose again. Its choice is therefore dropped, unless that would lose an outer momentum.
         optimizer_state[STATE_KEY] = for_other_hosts(optimizer_state[STATE_KEY])
         # The scheduler may have moved on since the noted step, so the learning rates come from the note.
         for group, noted in zip(optimizer_state["param_groups"], note["groups"], strict=True):

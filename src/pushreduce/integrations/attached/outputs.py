@@ -71,7 +71,7 @@ class _Saves:
         """The number of this rank's saves that its writer has not confirmed. It is negative if the writer is ahead."""
 
     def save(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
-        """Wraps `save_model`, which writes files only on a writer. The other ranks then wait for theirs."""
+        """Wraps `save_model`. A rank that does not write waits until its folder's writer has saved."""
         original(*arguments, **keywords)
         if not self._is_writer:
             self._num_awaited += 1

@@ -42,12 +42,12 @@ def _train(original: Callable[..., Any], self: Any, *arguments: Any, **keywords:
 
     A script that has called `pushreduce.init()` itself gets the unchanged method.
     """
-    # `_connect` sets `is_attached`, which tells its own earlier connection from one that the script has made.
+    # `is_attached` distinguishes a connection that `_connect` has made from one that the script has made.
     has_script_connected = process.is_initialised() and not client().is_attached
     if has_script_connected:
         return original(self, *arguments, **keywords)
     shutdown.install_exception_hook(usage_errors_in_one_line=True)
-    check_attributes(self)  # It refuses a release of Transformers that lacks something that is wrapped.
+    check_attributes(self)  # It refuses a release of Transformers that lacks what pushreduce wraps.
     with stages_of(self).serving("set-up", _inner_training_loop=partial(_train_together, self)):
         return original(self, *arguments, **keywords)
 

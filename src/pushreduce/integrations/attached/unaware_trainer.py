@@ -105,7 +105,7 @@ class UnawareTrainer(DividedTrainer):
     # -- a step ----------------------------------------------------------------------------------------------------
 
     def _compute(self, training_step: Callable[..., Any]) -> list[torch.Tensor]:
-        """Runs this rank's pieces of the step, after a trial if one is due, and returns their weighted losses.
+        """Runs this rank's pieces of the step, after any due trial, and returns their weighted losses.
 
         The base class collects the step's micro-batches instead of computing them, and calls this method at
         the last one. `training_step` is the trainer's original method, with the model already bound to it.
@@ -133,7 +133,7 @@ class UnawareTrainer(DividedTrainer):
 
         def try_pass(index: int, rows: Any) -> dict[str, Any]:
             """Runs a pass of a trial, which logs nothing, and returns the values to compare."""
-            # A pass holds back its logs, except those that cannot be merged, such as images. This drops them.
+            # A pass would log at once what cannot be merged, such as images, so a trial drops those values.
             with overriding(self, _log_unmergeable=lambda _: None):
                 loss, values = run_pass(index, rows)
             return {_LOSS: loss, **values}
@@ -170,7 +170,7 @@ class UnawareTrainer(DividedTrainer):
             self._source.note_difference(f"{clause}, which sees only one rank's part of each step's gradient")
         known = known_cut(trainer, inputs)
         self._is_listed = known is not None
-        layout = layout_of(trainer, inputs)  # It says how the rows are arranged in the tensors.
+        layout = layout_of(trainer, inputs)
         return CutRule(
             self._source, layout, known, owners=[trainer], accumulation_option="gradient_accumulation_steps"
         )
@@ -202,7 +202,6 @@ class UnawareTrainer(DividedTrainer):
         evaluates all batches, and takes the metrics of rank 0.
         """
         trainer = self._trainer
-        # Dividing needs the library's own loop, step and loader, and a data set that is no stream.
         is_divisible = (
             keywords.get("prediction_loss_only")
             and trainer.evaluation_loop.__module__ == "transformers.trainer"

@@ -71,7 +71,7 @@ class LoggedValues:
             return  # Rank 0 has computed the same micro-batch, which must count only once.
         origin = MicroBatchId(step, piece.number)
         for name, given in values.items():
-            value = as_logged(given)  # A number becomes a tensor, and anything like a text stays as it is.
+            value = as_logged(given)  # A number becomes a tensor, whereas a text stays as it is.
             if piece.cut is not None and isinstance(value, torch.Tensor):
                 known_reduction = piece.cut.values.get(name)
             else:

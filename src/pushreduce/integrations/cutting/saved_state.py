@@ -140,7 +140,7 @@ class SavedState:
         attributes whose names are `ignored`.
         """
         names = []
-        # After the first step, a change in a library's layer is taken to be a cache.
+        # With `has_filled_caches`, a changed attribute of a library's layer is taken to be a cache.
         watched = self._of_script if self._has_filled_caches else self._owners
         for owner in watched:
             _, saved_attributes = self._containers[id(vars(owner))]
@@ -280,7 +280,7 @@ def _are_equal(values: torch.Tensor, tensor: torch.Tensor) -> bool:
 
 
 def _items_of(container: Any) -> Any:
-    """Returns the values of a dictionary, without its keys, or the elements of any other container."""
+    """Returns the values of a dictionary, or the elements of any other container."""
     return container.values() if isinstance(container, dict) else container
 
 

@@ -87,7 +87,6 @@ class SideEffects:
             state.changed_weights(),
             state.changed_attributes(self._merged),
         )
-        # `meet` is an all-gather, so each of the four names below has one entry for each rank.
         by_rank = source.worker.coordinator.meet("the side effects of a step", local_effects)
         have_drawn, buffers, weights, attributes = zip(*by_rank, strict=True)
         if any(have_drawn):

@@ -73,14 +73,14 @@ def has_made_calls() -> bool:
 
 
 def _connect(request: RankRequest) -> None:
-    """Connects the ranks, registers pushreduce's backend with torch, and compares the code that the ranks run.
+    """Connects the ranks, registers pushreduce's backend with torch, and compares the ranks' code.
 
     It is collective, and raises UsageError if the script or its own modules differ between the ranks.
     """
     global _num_setup_calls
     if has_agent():
-        # `pushreduce run` has started this process. It refuses `--algorithm` and `--setting` for a script
-        # that names its own algorithm, and this flag says that the script takes the one of `run`.
+        # This flag says that the script takes its algorithm from `pushreduce run`. Without it, connecting
+        # would fail if the user has given `--algorithm` or `--setting`.
         client().is_attached = True
     # The backend must not see torchrun's address variables if they hold dummy values.
     placeholders = {name: os.environ.pop(name) for name in request.placeholders if name in os.environ}

@@ -1,4 +1,6 @@
-"""Replaces torch's functions in a script under `--ddp`. The rest of pushreduce is imported when they are called.
+"""Replaces torch's functions in a script under `--ddp`.
+
+The rest of pushreduce is imported only when they are called.
 
 Most replacements pass the call on to this rank's `Training`. It follows the script's DDP wrappers and
 optimizers, and lets one of pushreduce's algorithms take over the averaging from DDP.
@@ -49,7 +51,7 @@ class _Hooks:
             "torch:load": self._load,
         }
         for target, replacement in replacements.items():
-            # These two functions are defined in a submodule, so their names are replaced in all modules.
+            # Modules such as torch's `device_mesh` may have imported these two functions by name already.
             is_reexported = target.startswith("torch.distributed:")
             # With its own layer, a replacement coexists with pushreduce's other ones of the same function.
             patches.install(target, replacement, in_all_modules=is_reexported, layer="ddp")

@@ -1,4 +1,4 @@
-"""Runs an algorithm behind one of a DDP script's optimizers. The script keeps using the object that it has made.
+"""Runs an algorithm behind one of a DDP script's optimizers, while the script keeps using its own object.
 
 A *drain* completes the algorithm's messages in flight. The *shared weights* are the mean of the ranks'
 weights after a drain. `auto` is the automatic choice of the algorithm.
@@ -33,9 +33,9 @@ _SAMPLED_WEIGHTS = 1 << 14
 
 
 class AttachedOptimizer(DistributedOptimizer):
-    """A `DistributedOptimizer` that the script never sees. The script's checkpoints therefore hold nothing of it.
+    """A `DistributedOptimizer` that the script never sees, and that leaves nothing in its checkpoints.
 
-    The constructor is collective. It calls `_first_job` and `_register` through that of the base class.
+    The constructor is collective. The base class's constructor calls `_first_job` and `_register`.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, request: RankRequest) -> None:
@@ -50,7 +50,7 @@ class AttachedOptimizer(DistributedOptimizer):
         self.batches.follow_ddp(SharedOverflows(self._worker))
         self._worker.around_drain = self.as_in_training
         if self._automatic is not None:
-            # If `auto` later chooses plain all-reduce, it promises DDP's model only if it has also begun so.
+            # `auto` may promise DDP's model only if the first steps have used plain all-reduce too.
             chosen = self._automatic.chosen
             is_exact = chosen.algorithm == ALL_REDUCE.algorithm and chosen.settings == ALL_REDUCE.settings
             self._automatic.describe(has_inexact_start=not is_exact)
@@ -64,7 +64,7 @@ class AttachedOptimizer(DistributedOptimizer):
         return Job.of_ddp(ranks.size)._replace(compares_ranks=self.compares_features)
 
     def _register(self, *, has_loaded_part: bool) -> None:
-        """Makes this optimizer known to the trainers' adapters, but not to the code that saves optimizers' states.
+        """Makes this optimizer known to the trainers' adapters, but not to the code that saves states.
 
         The base class warns of a loaded state without the algorithm's part. A DDP script's checkpoint never
         has that part, so `has_loaded_part` is ignored.

@@ -118,8 +118,7 @@ class SharedOverflows(BatchSource):
         # Every rank counts as one sample. With None, a rank takes part in the step without a gradient.
         worker.step(1 if has_gradient else None)
         # If only some ranks have loaded weights, the others lose the steps that they have taken meanwhile,
-        # and this one drops as many. The others do not take those steps again, so they send no report for
-        # them.
+        # and the loading ranks drop as many. The others do not repeat those steps, so they send no reports.
         if not worker.has_dropped_step:
             self._num_unreported_steps += 1
         has_own_weights = not worker.algorithm.replicas_are_identical

@@ -29,7 +29,7 @@ class ResumePoint(NamedTuple):
 
 
 def refuse_differing(resume_points: Sequence[ResumePoint]) -> None:
-    """Raises UsageError unless all ranks' resume points have the same step count and the same number of loads.
+    """Raises UsageError unless all ranks' resume points have the same step count and number of loads.
 
     The points are in rank order. The number of loads matters for an optimizer that counts no steps, like SGD.
     """

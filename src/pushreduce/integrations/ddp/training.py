@@ -1,4 +1,4 @@
-"""Decides what happens when a script under `--ddp` steps an optimizer, and tells the user what that gives them.
+"""Decides what happens when a script under `--ddp` steps an optimizer, and tells the user what to expect.
 
 An *algorithm* is one of pushreduce's replacements for DDP's all-reduce. It *hides* communication if the ranks
 compute while its messages travel. To *drain* it is to complete the messages in flight. `auto` is the
@@ -63,7 +63,7 @@ class _Call(NamedTuple):
 
     @classmethod
     def of(cls, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> _Call:
-        """Sorts the arguments of `step`. A first argument that cannot be called counts as a further one."""
+        """Describes a call of `step`. A first argument that is neither callable nor None is no closure."""
         first = arguments[0] if arguments else keywords.get("closure")
         is_closure = first is None or callable(first)
         has_others = len(arguments) > 1 or bool(keywords.keys() - {"closure"})
@@ -160,7 +160,7 @@ class Training:
         self._num_passes += 1
         if self._num_passes != _PASS_OF_REVIEW or self._num_steps:
             return
-        if not self.wrappers:  # The script has no DDP wrapper.
+        if not self.wrappers:
             self._review()
         elif self._request.size > 1:  # The script updates its weights by hand, or is still accumulating.
             _say_once(
@@ -211,9 +211,9 @@ class Training:
             return False
         for each in ddp_wrappers:
             wrappers.make_passive(each)
-        # The algorithm must synchronise what DDP has. `unfrozen` makes it include the parameters that the
-        # script has frozen for the moment. `keeping` stops it from overwriting the buffers that DDP leaves to
-        # each rank.
+        # The algorithm must synchronise the same tensors as DDP. `unfrozen` makes it include the parameters
+        # that the script has frozen for the moment. `keeping` stops it from overwriting the buffers that DDP
+        # leaves to each rank.
         with (
             _set_aside(optimizer),
             unfrozen(self.wrappers.trained_in(ddp_wrappers)),
@@ -328,8 +328,7 @@ def _what_you_get(name: str, attached: AttachedOptimizer) -> str:
             f"{COMPARED_FEATURES}: remove --algorithm and --setting, so that auto chooses"
         )
     # An algorithm that `forecasts` applies the same mean gradients on all ranks, and each rank computes with
-    # its forecast of the result. All-reduce gets here only with settings, because DDP itself runs the plain
-    # one.
+    # its forecast of the result. All-reduce gets here only with settings, as DDP itself runs the plain one.
     is_near = algorithm.forecasts or name == ALL_REDUCE.algorithm
     model = "nearly the same model as" if is_near else "a different model from"
     return f"with {name}, you get {model} DDP's. {UNLIKE_DDP}"

@@ -39,7 +39,7 @@ _EPOCH_START = "pushreduce_epoch_start"
 """The key in `STATES_FILE` for the states that the generators had at the start of the current epoch."""
 
 Share = Callable[[Any], Any]
-"""A broadcast: all ranks call it with a value, and get that of rank 0. A job with one rank uses None."""
+"""A broadcast, which returns rank 0's value on all ranks. A job with one rank uses None instead."""
 
 
 def _get_states() -> dict[str, Any]:
@@ -181,7 +181,7 @@ class TrainerOrder:
         # whose draws could be repeated.
         if not isinstance(loader, DataLoaderShard) or isinstance(loader.dataset, IterableDataset):
             return
-        # The number of evaluations in each epoch, where the first epoch has the number 1. Each evaluation has
+        # This counts the evaluations in each epoch, where the first has the number 1. Each evaluation has
         # logged one entry with a key such as "eval_runtime", and with a fractional epoch such as 0.5.
         evaluations_by_epoch = Counter(
             math.ceil(entry.get("epoch", 0))
@@ -226,7 +226,8 @@ class TrainerOrder:
         """Saves the generators as usual, and writes a `STATES_FILE` that also has their states at the epoch's start."""
         original(folder)
         args = self._trainer.args
-        if not args.should_save or self._generators is None:  # Only the main process has `should_save`.
+        # `should_save` holds on rank 0, or with `save_on_each_node` on the first rank of each host.
+        if not args.should_save or self._generators is None:
             return
         own_file = STATES_FILE if args.world_size == 1 else f"rng_state_{args.process_index}.pth"
         with safe_globals():  # NumPy's state is an array, which `weights_only` would otherwise refuse.

@@ -126,7 +126,7 @@ class DividedTrainer:
     """
 
     def __init__(self, trainer: Trainer, checkpoint: str | None) -> None:
-        check_attributes(trainer)  # Raises UsageError if this release of Transformers lacks what is wrapped.
+        check_attributes(trainer)  # It refuses a release of Transformers that lacks what pushreduce wraps.
         self._trainer = trainer
         self._stages = stages_of(trainer)
         self._checkpoint = checkpoint
@@ -493,7 +493,7 @@ class DividedTrainer:
         """Returns the collected micro-batches, arranged for equal parts if their passes may make collective calls."""
         source = self._source
         # `source.communicates` says whether the passes make collective calls, and is None while unknown.
-        # Setting it makes the parts equal for the rest of the job.
+        # Setting it to True makes the parts equal for the rest of the job.
         if self._reason_for_equal_parts and not source.communicates:
             source.communicates = True
             if self._rank == 0:

@@ -159,7 +159,7 @@ class PassLogs:
         self._epoch_by_step[state.global_step] = state.epoch
 
     def add(self, piece: Piece, values: Mapping[str, Any]) -> None:
-        """Notes the result of `holding_back` for one of this rank's passes, which has computed `piece`."""
+        """Notes the result of `holding_back` for the pass in which this rank has computed `piece`."""
         self._values.add(self._trainer.state.global_step, piece, values)
 
     def log_own(self, logs: dict[str, Any]) -> None:

@@ -67,7 +67,7 @@ def check_attributes(trainer: Any) -> None:
     for path in (*TRAINER_METHODS, *TRAINER_VALUES):
         is_expected = _has_stage_methods(trainer) or path not in _STAGE_METHODS
         if is_expected:
-            _owner_of(trainer, path)  # Raises the error if the attribute is missing.
+            _owner_of(trainer, path)  # It raises the error if the attribute is missing.
 
 
 def _owner_of(trainer: Any, path: str) -> Any:

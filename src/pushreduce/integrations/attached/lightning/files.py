@@ -6,7 +6,7 @@ the job reports to trackers such as MLflow.
 Every process runs Lightning's `prepare_data`, but only one at a time, since they may share its downloads.
 
 A *rank* is one of the job's training processes, and a *collective* function must be called by all ranks.
-`pushreduce run` chooses the one that reports and uploads, which learns that from `client()`.
+`pushreduce run` chooses the rank that reports and uploads, and `client()` says whether it is this one.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def allow_muting_loggers(package: Package) -> None:
 
     loggers = vars(package.module("loggers"))
     for kind in (loggers[name] for name in (*_FILE_LOGGERS, *_TRACKER_LOGGERS) if name in loggers):
-        # The constructor, the public methods and the property `experiment` are patched.
+        # Besides the constructor and the public methods, these names include the property `experiment`.
         member_names = [each for each in dir(kind) if each == "__init__" or not each.startswith("_")]
         for name in member_names:
             member = inspect.getattr_static(kind, name)
@@ -69,7 +69,7 @@ def allow_muting_loggers(package: Package) -> None:
 
 @contextmanager
 def sharing_logs(package: Package, trainer: Any, ranks: Communicator) -> Iterator[None]:
-    """Returns a context in which one process writes to each folder of logs, and after which all can read them.
+    """Returns a context in which one process writes each folder of logs. Afterwards all can read them.
 
     It is collective, except in a call other than `fit` whose loggers have been given their writers before.
 
@@ -131,9 +131,9 @@ def preparing_data_in_turn(trainer: Any, ranks: Communicator) -> AbstractContext
 
 
 def _is_writer(folder: Any, name: str, ranks: Communicator) -> bool:
-    """Returns whether this is the first of the ranks whose `folder` and `name` are the same file. It is collective.
+    """Returns whether this is the first of the ranks whose `folder` and `name` are the same file.
 
-    With an empty name, it compares only the folders.
+    It is collective. With an empty name, it compares only the folders.
     """
     if _is_remote(folder):
         folder_id = digest(str(folder).encode())  # A URL may hold a password.

@@ -28,7 +28,7 @@ def outline_of(value: Any, name: str, arrays: dict[str, Any]) -> Any:
 
     Raises:
         TypeError: If the value has anything but None, numbers, texts, arrays, dictionaries, lists and tuples,
-            or if it has a complex or sparse tensor.
+            or if it has a complex or sparse tensor. Dictionaries must have texts or integers as their keys.
     """
     if value is None or isinstance(value, bool | str):
         return value

@@ -149,7 +149,7 @@ class Recorder:
         """Applies a record's effects to the module and the trainer, and returns the outputs of its pass.
 
         Args:
-            note_difference: Tells the user of an effect that is not as on one machine, given a clause about it.
+            note_difference: Takes a clause about a difference from one machine, and tells the user of it.
         """
         outline: _Outline = record[_OUTLINE]
         fill = partial(filled, arrays=record, devices=self._devices)
@@ -169,7 +169,7 @@ class Recorder:
         for log in outline.logs:
             self._replay_log(log, fill)
         self._trainer.should_stop |= outline.stops
-        # The loss of 0 is a placeholder. It remains only in records without outputs, which no hook then reads.
+        # The loss of 0 is a placeholder. It remains only if no outputs were recorded, as no hook reads them.
         return {"loss": torch.zeros(()), **fill(outline.outputs)} if outline.has_loss else {}
 
     def _replay_log(self, log: _Log, fill: Callable[[Any], Any]) -> None:

@@ -1,4 +1,4 @@
-"""The strategy of a Lightning `Trainer` that sees one process with one device, while all hosts train together.
+"""The strategy with which all hosts train together, while Lightning sees one process with one device.
 
 A *rank* is one of the job's training processes, and a *collective* method must be called by all ranks.
 `client()` is the connection to the process of `pushreduce run` that has started the script on this host. The
@@ -131,7 +131,7 @@ class UnawareStrategy(ConsensusStrategy):
         If a hook may read the weights then, the ranks switch to the consensus model, which is the same on all hosts.
         """
         trainer = self.lightning_module.trainer
-        # The script's own hooks count, and among Lightning's only that of its weight averaging.
+        # Any hook of the script may read the weights. Of Lightning's callbacks, only weight averaging counts.
         may_read = self._package.has_own_hook(
             trainer, "on_train_epoch_end", also_of=["callbacks.weight_averaging"]
         )
