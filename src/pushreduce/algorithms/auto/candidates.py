@@ -107,7 +107,7 @@ class Candidate:
 ALL_REDUCE = Candidate("allreduce", {})
 """Uncompressed all-reduce SGD. A copy with a compression is another object, so `is` tells the two apart."""
 FORECAST = Candidate("pipesgd", {"forecast": True})
-"""Each rank goes on from a provisional step with its own gradient, while the mean gradient is in flight."""
+"""Pipelined SGD, where a rank takes a provisional step with its own gradient while the mean is in flight."""
 
 
 def streaming(period: int, staleness: int, bits: int, offload: bool, /, *, outer: str = SCALED) -> Candidate:
@@ -153,8 +153,8 @@ def only_worker(worker: int, staleness: int, *, offload: bool) -> Candidate:
 def all_streaming(*, offload: bool = False, outer: str = SCALED, speed_ratio: float = 1.0) -> list[Candidate]:
     """Returns the candidates for slow links, of which the first is the least lossy.
 
-    They combine each period that is long enough, each staleness that cuts it into enough equal fragments, and
-    each number of bits. The first has the shortest period, a staleness of 1 and the most bits.
+    They combine each period that is long enough, each staleness that divides it and leaves enough fragments,
+    and each number of bits. The first has the shortest period, a staleness of 1 and the most bits.
 
     Args:
         speed_ratio: the speed of the fastest worker over that of the slowest, if each takes its own pace.

@@ -4,9 +4,9 @@ A worker is what takes local steps: a single rank, or all ranks of a host togeth
 mean change to the model. Its state, the outer state, is offloaded to host memory if a GPU has no room for it. A
 forecast is a provisional step with a rank's own gradient, while the mean gradient is in flight.
 
-A `Job` describes a run whose ranks divide the batches that one machine would train on. Without one, each rank
-has batches of its own. An obstacle is a phrase for the user that says why something cannot be used, or "" if
-it can. A collective method must be called by all ranks together.
+A `Job` describes a run whose ranks divide the batches that one machine would train on, or a script under
+`run --ddp`. Without one, each rank has batches of its own. An obstacle is a phrase for the user that says why
+something cannot be used, or "" if it can. A collective method must be called by all ranks together.
 """
 
 from __future__ import annotations
@@ -435,10 +435,10 @@ def _choice_of(option: Option, facts: Facts, chooser: Chooser) -> Choice:
 
 
 def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
-    """Returns whether the optimizer is SGD with so much momentum that whitened outer steps need a low `outer_floor`.
+    """Returns whether the optimizer is SGD with so much momentum that it needs a low `outer_floor`.
 
-    That setting lengthens an outer step while the workers' change keeps its direction. With high momentum,
-    the change does so even past a minimum, so the usual floor would make the weights oscillate.
+    That setting lengthens a whitened outer step while the workers' change keeps its direction. With high
+    momentum, the change does so even past a minimum, so the usual floor could make the weights oscillate.
     """
     return any(
         group.get("momentum", 0.0)
@@ -449,7 +449,7 @@ def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def is_local(optimizer_class: type) -> bool:
-    """Returns whether an optimizer is known to take a step from its own rank's gradient, without the other ranks.
+    """Returns whether an optimizer is known to take its steps without the other ranks.
 
     That is so if the class or one of its base classes is an optimizer of `torch.optim`, other than their
     common base, or has a name that `_LOCAL_OPTIMIZER` matches.

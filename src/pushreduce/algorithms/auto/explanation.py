@@ -3,9 +3,10 @@
 The ranks divide each batch of `facts.job`, and the result is compared with one machine's. It is compared with DDP's if
 the script is written for DDP, or if `facts.job` is None, which means that each rank has batches of its own.
 
-`option.seconds` is the predicted time of one step, including communication. `facts.batch` has the times to compute one
-whole batch: `alone` on the fastest host, `divided` among all ranks, and `by_rank` on each rank by itself. A *trial*
-computes a micro-batch both whole and in pieces, to check that dividing it gives the same gradients.
+`option.seconds` is the predicted time of one step, including communication. `facts.batch` has the times to
+compute one whole batch: `alone` on the fastest host, `divided` among all ranks, and `by_rank` on each rank by
+itself. A *trial* computes a micro-batch both whole and in pieces, to check that dividing it gives the same
+gradients.
 """
 
 from __future__ import annotations
@@ -136,7 +137,8 @@ def _seconds_of_job(option: Option, facts: Facts, job: Job) -> float:
     """Returns the predicted time of the whole job: its start-up, its trials and its steps."""
     step_seconds = option.seconds
     if option.kind in (OptionKind.WAITING, OptionKind.FORECAST):
-        # These options wait for the busiest rank's gradient, which takes `imbalance` times as long as an even part.
+        # Each step of these options needs the busiest rank's gradient, which takes `imbalance` times as long
+        # as that of an even part.
         step_seconds += (job.imbalance - 1) * facts.batch.divided
     # Every rank spends the work of `trial_batches` whole batches on trials, so the slowest rank decides.
     trial_seconds = job.trial_batches * max(facts.batch.by_rank)

@@ -62,7 +62,7 @@ def _candidate(bits: int, outer: str) -> Candidate:
 def with_bits(settings: LocalSGDSettings, bits: int) -> LocalSGDSettings:
     """Returns the settings with the compression and the outer step that `auto` has for this number of bits."""
     chosen = _candidate(bits, settings.outer).settings
-    # The scaled outer step has no learning rate and no momentum, so only its compression changes.
+    # A candidate with the scaled outer step sets no learning rate or momentum, so only compression changes.
     names = chosen.keys() & {"compression", "outer_lr", "outer_momentum"}
     return replace(settings, **{name: chosen[name] for name in names})
 

@@ -37,7 +37,7 @@ _ENOUGH_LATENCIES = 5.0
 _MARGIN = 1.2
 """The factor by which a message is made larger than seems necessary, so that it need not grow once more."""
 _NUM_TRIALS = 2
-"""The number of timings of the arithmetic, or of a host's exchange, of which the fastest counts."""
+"""The number of timings of the arithmetic, of which the fastest counts. A host's exchange gets one more."""
 _SUSPECT_RATIO = 1.5
 """An average that takes this many times as long as the one before may have met a busy moment, and is timed again."""
 _FIRST_WINDOW_BYTES = 14_600
@@ -111,7 +111,7 @@ def measure_link(
     largest = min(num_elements, _MAX_ELEMENTS)
     seconds_per_element: dict[str, float] = {}
     formats = ["none", *compressions] if with_uncompressed else list(compressions)
-    for compression in dict.fromkeys(formats):  # This drops duplicates and keeps the order.
+    for compression in dict.fromkeys(formats):
         is_on_device = compression == "none" or compressed_on in (None, device)
         staging = Staging(device, offloaded_elements=None if is_on_device else num_elements)
         averages = _Averages(communicator, staging, compression)
@@ -133,7 +133,7 @@ def measure_links_of_hosts(
     compressions: Iterable[str],
     compressed_on: torch.device,
 ) -> Link:
-    """Works like `measure_link`, but only each host's first rank, its leader, takes part in compressed averages.
+    """Times averages like `measure_link`, but compressed ones only among the leaders, the hosts' first ranks.
 
     The time of float32 is that among all ranks, as in all-reduce SGD. The latency and the compressed formats
     are timed among the leaders, which send the messages of local steps if each host is one worker.
@@ -320,7 +320,7 @@ def measure_within_hosts(
 
 
 def spare_bytes(device: torch.device) -> float:
-    """Returns the memory that a GPU had left at this process's peak so far, less a reserve for larger batches.
+    """Returns the bytes that a GPU had left at this process's peak so far, less a reserve for larger batches.
 
     The result is infinite for a device other than a CUDA GPU.
     """

@@ -20,8 +20,8 @@ flight. A row is the unit in which batches are divided. The functions often read
 - `facts.arithmetic_seconds` is the time to compress the whole model and take an outer step.
 - `facts.host_seconds` is the time that the exchange within a host adds to a step, if hosts are workers.
 - `facts.unknown_optimizer` is the optimizer's name if it may need averaged gradients, and otherwise "".
-- `facts.offloads` says that some GPU has no room for an algorithm's state.
-- `facts.can_compare_hosts` says that there are several hosts, and that their step times are measured.
+- `facts.offloads` says whether some GPU has no room for an algorithm's state.
+- `facts.can_compare_hosts` says whether there are several hosts whose step times have been measured.
 """
 
 from __future__ import annotations
@@ -158,8 +158,8 @@ def _waiting(facts: Facts, job: Job) -> Option:
     """Returns the option of all-reduce SGD, with as many bits as the link allows."""
     link = facts.link
     divided = facts.batch.divided
-    # Gradients can travel only during a step's last backward pass. That pass has at most `sending_rows` rows,
-    # which is 0 if the job sends nothing during it. `largest_part` is the rows of the busiest rank.
+    # Gradients can travel only during a step's last backward pass. `sending_rows` is the most rows in that
+    # pass, or 0 if the job sends nothing during it. `largest_part` is the rows of the busiest rank.
     share_of_last_pass = min(job.sending_rows / facts.batch.largest_part, 1.0)
     overlap_seconds = OVERLAPPED_SHARE * divided * share_of_last_pass
     # Compression needs room on the GPU for its residuals, the rounding errors that it carries forward.
@@ -295,7 +295,7 @@ def _drain_seconds(facts: Facts, candidate: Candidate) -> float:
 
 
 def _with_own_batches(facts: Facts, *, may_all_reduce: bool) -> Option:
-    """Returns the best local steps, or all-reduce SGD if that is allowed and better, for the ranks' step times.
+    """Returns the best option of local steps, or that of all-reduce SGD if it is allowed and better.
 
     It ignores `facts.job`, and treats `facts.seconds_by_rank` as the times of the ranks' own batches. An
     optimizer that may need averaged gradients gets all-reduce SGD whenever that is allowed.
@@ -382,7 +382,7 @@ def decide(
     local_steps = []
     for each in candidates:
         transfer = link.average_seconds(num_elements / each.num_fragments, each.compression)
-        # A fragment has `staleness` steps to arrive, so each step must hide that share of its transfer.
+        # A fragment has `staleness` steps to arrive, so its transfer is spread over that many steps.
         blocked = max(transfer / each.staleness - step_seconds - host_seconds, 0.0)
         lost = blocked + arithmetic_seconds / each.period + host_seconds
         local_steps.append(Decision(each, _blocked_share(blocked, step_seconds + host_seconds), lost))

@@ -351,7 +351,7 @@ class Shares:
         return tuple(counts)
 
     def _give_part_if_idle(self, rank: int, counts: list[int]) -> None:
-        """Moves `min_rows` of the largest part to an idle rank, or the whole part if the rest would be too small.
+        """Gives an idle rank `min_rows` of the largest part, or all of it if the rest would be too small.
 
         It changes `counts`, which holds each rank's number of rows, in place.
         """

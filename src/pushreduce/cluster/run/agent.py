@@ -66,7 +66,7 @@ _SECONDS_TO_FIND_JOB = 12.0
 _SECONDS_TO_STOP_ALL = 6.0
 """The time that a user who stops the whole job is given to go from one terminal to the next."""
 _MAX_ERROR_LENGTH = 20_000
-"""The number of characters of an error's text that are sent to the other hosts."""
+"""The most characters of an error's text that are sent to the other hosts."""
 _THIS_HOST = ""
 """The key under which an agent counts the crashes of its own script, beside the identities of other hosts."""
 _CANNOT_RESUME = (
@@ -522,7 +522,7 @@ class Agent:
             self._publish(is_leaving=bool(self._signals))
             self._update_stop(stop, script, others)
             if stop.is_due:
-                # A script that has finished its training normally runs on, but not if this host ends.
+                # An interruption lets a script run on if it has finished its training, unless it is final.
                 is_final = bool(self._signals) or stop.error is not None
                 script.interrupt(Interruption(stop.has_lost_rank, is_final))
                 if script.has_stopped or len(self._signals) > 1:
@@ -538,10 +538,10 @@ class Agent:
     def _update_stop(self, stop: _Stop, script: Script, others: Statuses) -> None:
         """Records in `stop` why the group has to stop, as far as this tick shows.
 
-        It sets up to three fields, each of which keeps its first value:
+        It may set three fields, each of which keeps its first value:
 
         - `error`, if the script has failed on any member. This host then enters the phase "failed".
-        - `has_lost_rank`, if a script has failed or crashed, or a member is lost or has left the group.
+        - `has_lost_rank`, after such a failure, a crash on this host, or a member's loss or leaving.
         - `reason`, unless there is an error. This host then enters the phase "stopping", and tells the user.
 
         `stop.error` is not raised here, so that the ranks can save first. The only error raised here is the
@@ -635,7 +635,7 @@ class Agent:
         for member, label in zip(group, rendezvous.labels_of(group), strict=True):
             status = others.get(member.name)
             if status and status.phase == "stopping" and status.group == group:
-                # That member may be stopping because of a loss, which then tells the user more.
+                # That member may be stopping because another is lost, and naming that one is more useful.
                 return self._lost_member(others) or f"{label} has stopped its script"
         if not self._is_first_in(group):  # Only the first host decides about newcomers.
             return ""

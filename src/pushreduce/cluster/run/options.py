@@ -151,8 +151,8 @@ def command_of(words: Sequence[str]) -> list[str]:
 
     It raises UsageError if the program is a launcher such as torchrun, or cannot be found.
 
-    A `.py` file always gets this Python. Any other file gets an interpreter only if it is not executable:
-    bash for `.sh`, and otherwise this Python.
+    A `.py` file at the given path gets this Python. Any other file there gets an interpreter only if it is
+    not executable: bash for `.sh`, and otherwise this Python. A program found by searching gets none.
     """
     name, *arguments = words
     if is_launcher(name):

@@ -210,7 +210,7 @@ def differing_options(members: Sequence[HostStatus]) -> str:
 def finished_before(statuses: Collection[HostStatus]) -> str:
     """Returns why hosts must not start, if one would resume a job that another has finished, or ""."""
     finished = next((each for each in statuses if each.finished_note), None)
-    # This host was absent when the job finished, and so still has a state from which it would resume.
+    # A late host was absent when the job finished, and so still has a state from which it would resume.
     late = next((each for each in statuses if each.state_folder and not each.finished_note), None)
     if finished is None or late is None or has_begun(statuses):
         return ""

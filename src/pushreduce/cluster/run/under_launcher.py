@@ -29,7 +29,7 @@ def become_script(words: Sequence[str], algorithm: str, settings: dict[str, Any]
     job = launch.this_launch()
     variables = with_startup_folder(os.environ)  # This makes Python load pushreduce into the script.
     given_address = {name: variables[name] for name in _ADDRESS_VARIABLES if name in variables}
-    # These get dummy values, because libraries insist on them. The request tells the script not to use them.
+    # These get dummy values, because libraries insist on them. The request hides them from the backend.
     placeholders = tuple(name for name in _ADDRESS_VARIABLES if name not in given_address)
     variables.update(RankRequest(algorithm, settings, job.rank, job.num_ranks, placeholders).variables())
     # `job.variable` is the variable that has given the number of ranks, and so identifies the launcher.

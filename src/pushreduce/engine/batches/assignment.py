@@ -91,7 +91,7 @@ class _Load:
                 yield _Swap(given, taken, rows_to_even_out)
 
     def _cost_after(self, swap: _Swap) -> int:
-        """Returns this rank's cost after a swap. A rank makes one pass for each micro-batch with its rows."""
+        """Returns this rank's cost after a swap. It makes one pass for each micro-batch it has rows of."""
         cost = self._cost + swap.num_rows * (self._row_sizes[swap.taken] - self._row_sizes[swap.given])
         if swap.taken not in self._rows:
             cost += self._cost_of_pass
@@ -103,7 +103,7 @@ class _Load:
         self._cost = self._cost_after(swap)
         self._rows[swap.taken] += swap.num_rows
         self._rows[swap.given] -= swap.num_rows
-        if not self._rows[swap.given]:  # `_cost_after` takes every key for a pass.
+        if not self._rows[swap.given]:  # `_cost_after` assumes that every key costs a pass.
             del self._rows[swap.given]
 
 

@@ -200,7 +200,7 @@ def batch_size_of(loader: DataLoader[Any]) -> int:
 
     def first_batches() -> Iterator[Any]:
         """Yields the sampler's first batches. As a generator, it draws nothing until it is iterated."""
-        # A sampler may count its iterations, so this one is made on a copy.
+        # This iterates over a copy, because a sampler may count its iterations.
         yield from islice(copy(sampler), _NUM_MEASURED_BATCHES)
 
     # All ranks draw with the same seed, and the script's random state is restored afterwards.

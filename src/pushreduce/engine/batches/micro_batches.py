@@ -230,7 +230,7 @@ class DividedMicroBatches(DividedScript):
             for index, rows in own_rows.items():
                 run(index, rows)
         if self._automatic is not None:
-            # The first passes show the peak of memory, for which `auto` may replace the algorithm.
+            # `auto` may replace the algorithm once the first passes have shown the peak of memory.
             self._automatic.before_update(worker)
         if num_own:
             self._used = [each for each in worker.parameters if each.grad is not None]
@@ -336,7 +336,7 @@ class DividedMicroBatches(DividedScript):
             self.communicates = True
             original_hook()
 
-        self.communicates = bool(did_communicate)  # None becomes False, unless the passes make a call.
+        self.communicates = bool(did_communicate)
         coordinator.before_call = before_call
         try:
             yield

@@ -148,7 +148,7 @@ class JobScheduler(_Wrapper):
         """The epochs by which the scheduler is ahead of the loop of a host that has joined late."""
 
     def step(self, *arguments: Any, **keywords: Any) -> None:
-        """Advances the scheduler to the job's position, in steps or else in epochs. See the class."""
+        """Advances the scheduler to the job's position, or passes the call on if it has arguments."""
         num_batches = self._progress.own_batches
         if num_batches is not None:  # The call comes from inside the loop over the batches.
             self._batches_by_call.append(max(num_batches - self._batches_at_call, 1))

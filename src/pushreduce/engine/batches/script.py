@@ -232,7 +232,7 @@ class ScriptBatches:
         if self.schedule_check is not None:
             self.schedule_check.before_step()
         self.source.take_step(num_samples, is_usable=is_usable)
-        # `auto` chooses by these times, and a GPU's arrive a step or two late unless the clock waits for it.
+        # `auto` chooses by these times, which arrive a step or two late unless the clock waits for the GPU.
         awaits_choice = self._automatic is not None and not self._automatic.is_final
         self._clock.end_step(waits_for_gpu=awaits_choice)
         self.source.after_step()

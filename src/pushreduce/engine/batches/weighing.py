@@ -211,7 +211,7 @@ class ExactWeights:
             num_terms = len(own.values)
             self._counts.add((num_terms, index))
         elif len(contributors) > 1 and not any(each.are_counts[index] for each in contributors):
-            return None  # The divisors are equal, and no rank knows them to be counts.
+            return None  # Equal divisors may be a constant, which says nothing about the parts.
         # If the net divisor is in proportion to the rows on all ranks, the term is a mean over the rows. That
         # also covers a script that multiplies a sum by 1 / rows.
         if _are_equal(net_per_row) and net_per_row[0]:

@@ -134,7 +134,7 @@ class DividedLoop(DividedScript):
         """Whether a rank's gradients also come from the other ranks' losses, as under SyncBatchNorm."""
         self._has_equal_parts = False
         self._choose_least_rows()
-        worker.coordinator.callers.append(self)  # It then calls `before_call` and `entering_call`.
+        worker.coordinator.callers.append(self)  # The coordinator calls `before_call` and `entering_call`.
         send_passes_to(self.run_pass)
         # An algorithm that needs equal parts has its own notice, which the base class has printed.
         if automatic is not None or worker.algorithm.follows_shares:
@@ -250,8 +250,8 @@ class DividedLoop(DividedScript):
             passes.run_exactly(loss, run, self.skipped.catch_up)
             if passes.mixes_gradients and passes.has_divisors:
                 # The weights were applied to the loss, and so have reached the other optimizers' gradients.
-                # Those must not weigh the ranks again, so all ranks count the same samples in their next
-                # step.
+                # Those optimizers must not weigh the ranks again, so all ranks count equally many samples in
+                # their next step.
                 for each in self._other_workers:
                     each.equal_samples = self.batch_size // self.ranks.size
         else:

@@ -2,7 +2,7 @@
 
 Between `backward()` and `step()`, `.grad` comes only from this rank's *part*, which is its rows of the batch.
 Clipping it is therefore not the same as clipping the whole batch's gradient. `clip_grad_norm_` over all
-parameters is safe, because pushreduce defers it to the step. A *pass* is a backward pass.
+parameters is safe in its default norm, because pushreduce defers it to the step. A *pass* is a backward pass.
 """
 
 from __future__ import annotations

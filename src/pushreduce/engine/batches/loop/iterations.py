@@ -140,7 +140,7 @@ class Iterations:
     def may_train(self) -> bool:
         """Whether the script can take steps, which it cannot after `close()` or inside `consensus()`.
 
-        That is the context in which a script evaluates or saves the model that the ranks share.
+        Inside `consensus()`, a script evaluates or saves the model that the ranks share.
         """
         return not (self._worker.is_closed or self._worker.is_in_consensus)
 
@@ -333,7 +333,7 @@ class Iterations:
         iteration = self.current
         epoch = iteration.epoch
         assert epoch is not None
-        # A checksum is that of a rank's latest batch, so they can be compared only at the same batch.
+        # A checksum is that of a rank's latest batch, so ranks can compare theirs only at the same batch.
         are_at_same_batch = (
             len({each.num_requests for each in told}) == 1 and iteration.thread == self._thread
         )

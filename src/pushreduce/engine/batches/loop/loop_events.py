@@ -152,9 +152,10 @@ class LoopEvents:
         )
 
     def missed_step(self, place: LoopPosition) -> Any:
-        """Returns the value of a step before this place that another rank has taken without this one, or None.
+        """Returns the value of a step before `place` that another rank has taken without this one, or None.
 
-        Pass the place of the latest event. All earlier events but such steps have then left the inboxes.
+        `place` must be that of this rank's latest event, so that such steps are the only earlier events left
+        in the inboxes.
         """
         return next((each.value for each in self._next_messages().values() if each.place < place), None)
 

@@ -228,7 +228,8 @@ class DividedPasses(Passes):
             rows_of_others = sum(each.num_rows for each in others if any(each.values))
             default = own.num_rows / (own.num_rows + rows_of_others)
         else:
-            # It is another term's weight, or else an equal share. A weight of 1, as a sum has, is no share.
+            # It is another term's weight, or else an equal share. A weight of 1 is skipped, because it may be
+            # that of a sum, which says nothing about this rank's share.
             equal_share = 1 / (1 + len(others))
             default = next((each for each in known if each < 1), equal_share)
         return self._relative_to_step([default if each is None else each for each in weights])
