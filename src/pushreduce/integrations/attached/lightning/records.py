@@ -106,6 +106,8 @@ class Recorder:
         self._batch_size_of = package.module("utilities.data").extract_batch_size
         self._devices: dict[str, torch.device] = defaultdict(lambda: module.device)
         """Where this rank's own passes have kept each array. Another host may have another kind of device."""
+        self._created_by_passes: set[str] = set()
+        """The attributes with lists that a pass has created. A rank that has run no pass lacks them."""
 
     def record(self, run: Callable[[], dict[str, Any]], *, with_outputs: bool) -> Record:
         """Runs a pass, moves its effects from the module and the trainer into a record, and returns that.
@@ -121,6 +123,7 @@ class Recorder:
         metrics = metric_states.mergeable_metrics(self._module)  # A hook may have replaced some.
         groups_before = [dict(each) for each in self._groups]
         ends = {path: _ListEnd.of(each) for path, each in self._lists().items()}
+        containers = {name for name, each in vars(self._module).items() if isinstance(each, list | dict)}
         with ExitStack() as stack:
             stack.enter_context(overriding(self._results, log=partial(self._take_log, outline, arrays)))
             # This keeps the value for now, and restores it if the pass changes it.
@@ -138,7 +141,7 @@ class Recorder:
                 if metric._update_count:
                     outline.metrics[path] = outline_of(metric_states.addition_to(metric), path, arrays)
             stops = bool(self._trainer.should_stop) and not was_stopping
-        self._take_appended(ends, outline, arrays)
+        self._take_appended(containers, ends, outline, arrays)
         self._take_settings(groups_before, outline, arrays)
         if with_outputs:
             _take_outputs(outputs, outline, arrays)
@@ -160,9 +163,8 @@ class Recorder:
         for metric_path, addition in outline.metrics.items():
             metric_states.add(self._module.get_submodule(metric_path), fill(addition))
         for list_path, items in outline.appended:
-            if (target := self._list_at(list_path)) is None:
-                note_difference(self._clause_about_unshared(list_path))
-            else:
+            # If this rank lacks the list, `outline.differences` says so.
+            if (target := self._list_at(list_path)) is not None:
                 target.extend(fill(items))
         for index, name, setting in outline.settings:
             self._groups[index][name] = fill(setting)
@@ -192,12 +194,6 @@ class Recorder:
             return attribute if isinstance(attribute, list) else None
         _, key = path
         return attribute.setdefault(key, []) if isinstance(attribute, dict) else None
-
-    def _clause_about_unshared(self, path: _Path) -> str:
-        """Returns the clause that tells the user that the ranks do not share the list at a path."""
-        return (
-            f"the values in {type(self._module).__name__}.{_name_of(path)} come from each host's own passes"
-        )
 
     def _take_log(
         self, outline: _Outline, arrays: dict[str, Any], hook: str, name: str, value: Any, **options: Any
@@ -243,30 +239,38 @@ class Recorder:
                 found.update({(name, key): each for key, each in value.items() if isinstance(key, str | int)})
         return {path: each for path, each in found.items() if type(each) is list}
 
-    def _take_appended(self, ends: dict[_Path, _ListEnd], outline: _Outline, arrays: dict[str, Any]) -> None:
+    def _take_appended(
+        self, containers: set[str], ends: dict[_Path, _ListEnd], outline: _Outline, arrays: dict[str, Any]
+    ) -> None:
         """Moves the items that the pass has appended from the module's lists into the record.
 
         A list stays as it is, and is reported, if it has changed in another way or its new items cannot be recorded.
+
+        Args:
+            containers: The names of the module's attributes that were lists or dictionaries before the pass.
+            ends: The ends of the lists before the pass.
         """
         for path, items in self._lists().items():
-            if path not in ends and len(path) == 1:
-                continue  # The pass has created this attribute, rather than appended to an existing list.
+            attribute = path[0]
+            if attribute not in containers:
+                # The list may be a constant, which is no difference as long as nothing is appended to it.
+                self._created_by_passes.add(attribute)
+                continue
+            name = ".".join(map(str, path))
             end = ends.get(path, _ListEnd.of([]))
-            clause = self._clause_about_unshared(path)
+            clause = f"the values in {type(self._module).__name__}.{name} come from each host's own passes"
             if not end.is_intact_in(items):
                 outline.differences.append(clause)
             elif len(items) > end.length:
+                if attribute in self._created_by_passes:
+                    # The items from the pass that created the list have not been shared.
+                    outline.differences.append(clause)
                 try:
-                    outline.appended.append((path, outline_of(items[end.length :], _name_of(path), arrays)))
+                    outline.appended.append((path, outline_of(items[end.length :], name, arrays)))
                 except TypeError:
                     outline.differences.append(clause)
                 else:
                     del items[end.length :]
-
-
-def _name_of(path: _Path) -> str:
-    """Returns the name of a list in messages and in a record's arrays, such as "outputs.train"."""
-    return ".".join(map(str, path))
 
 
 def _take_outputs(outputs: dict[str, Any], outline: _Outline, arrays: dict[str, Any]) -> None:
