@@ -289,13 +289,17 @@ def _shallow_copy(container: Any) -> Any:
     return dict(container) if isinstance(container, dict) else copy(container)
 
 
+def _has_same_keys(now: dict[Any, Any], before: dict[Any, Any]) -> bool:
+    """Returns whether two dictionaries of one size have the very same keys, in the same order."""
+    return all(key is earlier for key, earlier in zip(now, before, strict=True))
+
+
 def _refill(container: Any, items: Any) -> None:
     """Gives a container its saved items back, in place."""
     has_same_items = len(container) == len(items) and all(
         now is before for now, before in zip(_items_of(container), _items_of(items), strict=True)
     )
-    has_same_keys = not isinstance(container, dict) or container.keys() == items.keys()
-    if has_same_items and has_same_keys:
+    if has_same_items and (not isinstance(container, dict) or _has_same_keys(container, items)):
         return
     if isinstance(container, dict):
         # Emptying an object's attributes first would disturb other threads.
@@ -303,6 +307,9 @@ def _refill(container: Any, items: Any) -> None:
             del container[key]
         for key, value in items.items():
             container[key] = value
+        if not _has_same_keys(container, items):  # The order matters to a cache that evicts its oldest entry.
+            for key in items:
+                container[key] = container.pop(key)
         return
     container.clear()
     if isinstance(container, set):

@@ -148,13 +148,15 @@ def test_a_trial_leaves_no_trace(inputs):
     assert state.changed_attributes() == ["Model.seen", "Model.total"]
 
 
-def test_a_key_that_a_pass_has_replaced_is_restored():
+@pytest.mark.parametrize("changed", [{1: "a", 3: "b"}, {2: "a", 1: "b"}, {2: "b", 3: "c"}])
+def test_a_dictionary_gets_its_keys_back_in_their_order(changed):
     model = nn.Linear(4, 3)
-    model.latest = {1: True}
+    model.cache = {1: "a", 2: "b"}
     state = SavedState(model)
-    model.latest[2] = model.latest.pop(1)
+    model.cache.clear()
+    model.cache.update(changed)
     state.restore()
-    assert model.latest == {1: True}
+    assert list(model.cache.items()) == [(1, "a"), (2, "b")]
 
 
 def test_a_trial_that_runs_out_of_memory_names_that(inputs):
