@@ -211,10 +211,13 @@ def test_vocabulary_training_can_be_interrupted(tmp_path: Path, monkeypatch) -> 
         done.wait()
 
     monkeypatch.setattr(sentencepiece.SentencePieceTrainer, "train", train)
+    # A run that an earlier test has trained in this process leaves its own handler.
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
             train_vocabulary(["a"], tmp_path / "vocabulary.model", size=300)
     finally:
+        signal.signal(signal.SIGINT, before)
         done.set()
     assert not list(tmp_path.iterdir())
 
