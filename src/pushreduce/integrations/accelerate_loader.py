@@ -75,7 +75,7 @@ class AcceleratedLoader:
         whole.set_epoch(whole.iteration)  # Accelerate's loader counts its finished epochs in `iteration`.
         whole.gradient_state._add_dataloader(self)  # Accelerate then treats this loader as the active one.
         try:
-            # `iterate` passes the `(part, data)` pairs through the given function, and yields each `Held`.
+            # `_skip_and_look_ahead` wraps each batch in a `Held`, which also tells its part and whether it is last.
             for held in self._prepared.iterate(self._skip_and_look_ahead):
                 self._held = held
                 if self.device is None:

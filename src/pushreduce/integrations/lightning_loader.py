@@ -60,6 +60,7 @@ class TrainingLoader:
             self.state_dict = self._prepared.state_dict
             self.load_state_dict = self._prepared.load_state_dict
         if self._is_iteration_deferred:
+            # A loader with worker processes draws its order when an iterator is created, and not at its first batch.
             self._deferred_iteration = self._begin()
 
     def __iter__(self) -> Iterator[Any]:
@@ -90,10 +91,14 @@ class TrainingLoader:
         return iter(self._prepared.iterate(looking_ahead if self._must_find_end else one_by_one))
 
     def _batches(self, begun: Iterator[Held] | None) -> Iterator[Any]:
-        """Yields the batches for one iterator, and records each in `_latest`.
+        """Yields the batches for one iterator, and records each divided one in `_latest`.
+
+        As a generator, it runs only when the first batch is requested. By then, `prepare_with` may have
+        followed the `__iter__` that created it.
 
         Args:
-            begun: The iteration to read. If it is None, the deferred iteration is read, or else a new one.
+            begun: The iteration to read, or None if `__iter__` came before `prepare_with`. The deferred iteration
+                is then read, or a new one if another such iterator has already taken that.
 
         Raises:
             UsageError: If the fit has several training loaders.

@@ -241,7 +241,8 @@ def measure_arithmetic(
 ) -> float:
     """Returns the slowest rank's time per element to compress a fragment and take its outer step. It is collective.
 
-    The outer step applies the workers' mean change to the fragment.
+    The outer step applies the workers' mean change to the fragment. A *whitened* one first evens out the
+    singular values of that change.
 
     Args:
         num_elements: the number of weights that the ranks synchronise. Only a sample of limited size is timed.
@@ -253,6 +254,7 @@ def measure_arithmetic(
     shape = (math.ceil(size / _SAMPLE_COLUMNS), _SAMPLE_COLUMNS)
     wire_format = format_named(candidate.compression)
     values = _random_values(math.prod(shape)).to(device)
+    # Offloaded state passes through the GPU in pieces, whose size `Staging` derives from that of the whole model.
     staging = Staging(device, offloaded_elements=None if state_device == device else num_elements)
     in_host_memory = staging.empty(len(values) if staging.is_offloaded else 0, values.dtype)
     mean = torch.empty_like(values)
@@ -262,12 +264,13 @@ def measure_arithmetic(
         """Imitates the arithmetic of one round of streaming Local SGD, and returns its time per element."""
         start = communicator.clock.now()
         wire_format.encode(values, payload)
-        for alpha in (None, 1.0, -1.0):  # These overwrite `mean`, add to it, and subtract from it.
+        # These stand for decoding the mean, adding a peer's message, and subtracting for the rounding error.
+        for alpha in (None, 1.0, -1.0):
             wire_format.decode(payload, mean, alpha=alpha)
         for _ in range(_ELEMENTWISE_OPERATIONS):
             mean.add_(values)
         if candidate.settings["outer"] == "whitened":
-            whiten(mean.view(shape), values.view(shape), staging)
+            whiten(matrix=mean.view(shape), momentum=values.view(shape), staging=staging)
         if staging.is_offloaded:  # Of a round's copies to and from host memory, only two delay the steps.
             in_host_memory.copy_(mean, non_blocking=True)
             mean.copy_(in_host_memory, non_blocking=True)
@@ -283,8 +286,8 @@ def obstacle_within_hosts(
 ) -> str:
     """Returns why the ranks of some host cannot average their gradients, or "". It is collective.
 
-    GPUs need a working NCCL among them, and ranks on CPUs need enough shared memory. All ranks get the first
-    reason that any of them has found.
+    GPUs need a working library for collectives among them, and ranks on CPUs need enough shared memory. All
+    ranks get the first reason that any of them has found.
     """
     # Each rank needs room for its gradients. The host's first rank also needs it for the weights, and twice while one
     # algorithm replaces another, which gives the 2.

@@ -332,7 +332,10 @@ class Agent:
             return script.has_finished
 
     def _will_report(self) -> bool:
-        """Predicts whether this host will be first in its group. If that is wrong, the script has to start again."""
+        """Predicts whether this host will be first in its group, and so log and upload for the job.
+
+        If that is wrong, the script has to start again.
+        """
         is_first_start = self._own.phase == "waiting"
         # If all hosts start together, this one has not waited for their statuses, so the user's list decides.
         if self._terminal.is_joint_start and is_first_start:

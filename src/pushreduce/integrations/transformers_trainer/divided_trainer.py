@@ -119,7 +119,8 @@ class DividedTrainer:
     3. Shards. Each rank draws and computes its own micro-batches, as under DDP, and `_whole_loader` is None.
 
     A method that takes `original` wraps a method of the trainer, which it receives in that argument.
-    The names "division" and "logs" decide the place of such a wrapper among pushreduce's other ones.
+    Other parts of pushreduce wrap the same methods, so `_stages` calls all wrappers in a fixed order. It knows
+    this class's wrappers by the names "division" and "logs".
 
     Args:
         checkpoint: The folder from which the trainer resumes, or None.
@@ -147,11 +148,11 @@ class DividedTrainer:
         )
         """Whether the trainer is taken for one that generates its batches, such as TRL's `GRPOTrainer`."""
         self._reason_for_equal_parts = replaced_method_clause(trainer, "training_step", "_prepare_inputs")
-        """The clause that tells the user why all ranks must compute equally many micro-batches, or ""."""
+        """The clause that tells the user why all ranks must compute equal parts or shards, or ""."""
         self._has_made_loader = False
         """Whether the loop has asked for its training loader."""
         self._whole_loader: Any = None
-        """The loader of one process, or None if each rank has to load its own micro-batches."""
+        """The loader of one process. It is None until the loop asks for a loader, and stays so with shards."""
         self._short_inputs: Any = None
         """The epoch's last inputs, once they are drawn, if they may have fewer samples than the others."""
         self._exhausted_iterator: Iterator[Any] | None = None
@@ -160,8 +161,11 @@ class DividedTrainer:
         """The micro-batches that `training_step` has received since the last update."""
         self._has_mean_gradient = True
         """Whether the trainer's clipping has seen the gradient of the whole last step."""
-        self._effects = SideEffects([trainer], merged_attributes(trainer))
-        """Seeds each pass, and tells the user what the passes change besides gradients, such as buffers."""
+        self._effects = SideEffects(owners=[trainer], merged=merged_attributes(trainer))
+        """Seeds each pass, and tells the user what the passes change besides gradients, such as buffers.
+
+        It leaves out the `merged` attributes, which hold the metrics that the ranks combine.
+        """
         self._changes = ExitStack()
         """The contexts of all changes to the trainer, which are undone when its loop ends."""
 
@@ -519,6 +523,7 @@ class DividedTrainer:
         """Runs the trainer's own step on the inputs, and returns its loss and what it would have logged.
 
         Args:
+            inputs: The rows of the micro-batch to compute, in containers that the pass may change.
             seed: A number that no other pass of this step has, for seeding its random generators.
             is_last: Whether the trainer is told that this is the last pass before the update.
 
@@ -538,8 +543,9 @@ class DividedTrainer:
             holding_back(trainer, self._log_unmergeable) as values,
         ):
             loss = training_step(inputs, micro_batch.num_items)
-        if NUM_TOKENS in values and not self._has_local_metrics:
-            # The pass has gathered its count, which therefore includes the tokens of all ranks.
+        has_gathered_metrics = not self._has_local_metrics
+        if NUM_TOKENS in values and has_gathered_metrics:
+            # The count includes the tokens of all ranks. Merging adds the ranks' counts, so each keeps a share.
             values[NUM_TOKENS] /= accelerator.num_processes
         return loss, values
 

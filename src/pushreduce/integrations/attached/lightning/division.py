@@ -288,6 +288,7 @@ class Division:
     def _note_hooks(self, num_micro_batches: int) -> None:
         """Reports the script's hooks that run in another order, or see another gradient, than on one machine."""
         has_custom_hook = partial(self._package.has_own_hook, self._trainer)
+        # All passes of a step run together, whereas one machine calls these hooks between them.
         if num_micro_batches > 1 and (names := list(filter(has_custom_hook, _BETWEEN_PASSES))):
             self.source.note_difference(
                 f"the calls of {listed(names, 'and')} do not alternate with all passes of a step, which matters only "
@@ -298,6 +299,7 @@ class Division:
         if early is not None and early.is_averaged:  # The hooks will see the gradient of the whole step.
             return
         names = list(filter(has_custom_hook, _READERS_OF_GRADIENTS))
+        # Clipping by norm needs no report, because it is applied to the gradient that the update uses.
         if self._trainer.gradient_clip_val and self._trainer.gradient_clip_algorithm == "value":
             names.append("clipping by value")
         if names:
