@@ -34,26 +34,17 @@ def test_another_rank_gets_the_items(kind, expected):
     assert module.seen == expected
 
 
+def test_the_first_items_of_a_dictionary_that_a_pass_creates_are_shared():
+    record = record_of_appending(*module_and_recorder(seen=None), dict)
+    module, recorder = module_and_recorder(seen={})
+    recorder.replay(record, pytest.fail)
+    assert module.seen == {"losses": [0.5]}
+
+
 @pytest.mark.parametrize("attributes", [{}, {"seen": None}], ids=["missing", "None"])
-@pytest.mark.parametrize(("kind", "name"), [(list, "seen"), (dict, "seen.losses")])
-def test_all_ranks_report_a_list_that_only_their_own_passes_create(kind, name, attributes):
-    module, of_busy_rank = module_and_recorder(**attributes)
-    _, of_idle_rank = module_and_recorder(**attributes)
-    records = [record_of_appending(module, of_busy_rank, kind) for _ in range(2)]
-    for recorder in (of_busy_rank, of_idle_rank):
-        differences = set()
-        for record in records:
-            recorder.replay(record, differences.add)
-        assert differences == {f"the values in Module.{name} come from each host's own passes"}
-
-
-def test_a_constant_list_that_a_pass_creates_is_no_difference():
-    module, recorder = module_and_recorder()
-
-    def run():
-        vars(module).setdefault("sizes", [3, 4])
-        return {}
-
-    for _ in range(2):
-        recorder.replay(recorder.record(run, with_outputs=False), pytest.fail)
-    assert module.sizes == [3, 4]
+@pytest.mark.parametrize("kind", [list, dict])
+def test_a_rank_that_lacks_the_attribute_names_the_remedy(kind, attributes):
+    record = record_of_appending(*module_and_recorder(seen=kind()), kind)
+    _, recorder = module_and_recorder(**attributes)
+    with pytest.raises(ValueError, match=r"Module\.seen .* create it in __init__"):
+        recorder.replay(record, pytest.fail)

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.integrations.attached.lightning import metric_states
 from pushreduce.integrations.attached.lightning.outlines import filled, outline_of
 from pushreduce.integrations.attached.lightning.package import Package
@@ -106,8 +107,6 @@ class Recorder:
         self._batch_size_of = package.module("utilities.data").extract_batch_size
         self._devices: dict[str, torch.device] = defaultdict(lambda: module.device)
         """Where this rank's own passes have kept each array. Another host may have another kind of device."""
-        self._created_by_passes: set[str] = set()
-        """The attributes with lists that a pass has created. A rank that has run no pass lacks them."""
 
     def record(self, run: Callable[[], dict[str, Any]], *, with_outputs: bool) -> Record:
         """Runs a pass, moves its effects from the module and the trainer into a record, and returns that.
@@ -123,7 +122,6 @@ class Recorder:
         metrics = metric_states.mergeable_metrics(self._module)  # A hook may have replaced some.
         groups_before = [dict(each) for each in self._groups]
         ends = {path: _ListEnd.of(each) for path, each in self._lists().items()}
-        containers = {name for name, each in vars(self._module).items() if isinstance(each, list | dict)}
         with ExitStack() as stack:
             stack.enter_context(overriding(self._results, log=partial(self._take_log, outline, arrays)))
             # This keeps the value for now, and restores it if the pass changes it.
@@ -141,7 +139,7 @@ class Recorder:
                 if metric._update_count:
                     outline.metrics[path] = outline_of(metric_states.addition_to(metric), path, arrays)
             stops = bool(self._trainer.should_stop) and not was_stopping
-        self._take_appended(containers, ends, outline, arrays)
+        self._take_appended(ends, outline, arrays)
         self._take_settings(groups_before, outline, arrays)
         if with_outputs:
             _take_outputs(outputs, outline, arrays)
@@ -163,9 +161,7 @@ class Recorder:
         for metric_path, addition in outline.metrics.items():
             metric_states.add(self._module.get_submodule(metric_path), fill(addition))
         for list_path, items in outline.appended:
-            # If this rank lacks the list, `outline.differences` says so.
-            if (target := self._list_at(list_path)) is not None:
-                target.extend(fill(items))
+            self._list_at(list_path).extend(fill(items))
         for index, name, setting in outline.settings:
             self._groups[index][name] = fill(setting)
         for log in outline.logs:
@@ -184,16 +180,23 @@ class Recorder:
         options["reduce_fx"] = _REDUCTIONS.get(options["reduce_fx"], options["reduce_fx"])
         self._results.log(log.hook, log.name, value, batch_size=fill(log.batch_size), **options)
 
-    def _list_at(self, path: _Path) -> list[Any] | None:
+    def _list_at(self, path: _Path) -> Any:
         """Returns the module's list at a path. In a dictionary, it adds the list if that is missing.
 
-        The result is None if the script creates the attribute in a pass, and this rank has not run that pass.
+        Raises:
+            UsageError: If the script creates the attribute in a pass, and this rank has not run such a pass.
         """
-        attribute = getattr(self._module, path[0], None)
+        name = path[0]
+        attribute = getattr(self._module, name, None)
+        if attribute is None:
+            raise UsageError(
+                f"training_step creates {type(self._module).__name__}.{name} and appends to it, but not every "
+                "process runs every pass: create it in __init__, and empty it instead of removing it"
+            )
         if len(path) == 1:
-            return attribute if isinstance(attribute, list) else None
+            return attribute
         _, key = path
-        return attribute.setdefault(key, []) if isinstance(attribute, dict) else None
+        return attribute.setdefault(key, [])
 
     def _take_log(
         self, outline: _Outline, arrays: dict[str, Any], hook: str, name: str, value: Any, **options: Any
@@ -239,32 +242,20 @@ class Recorder:
                 found.update({(name, key): each for key, each in value.items() if isinstance(key, str | int)})
         return {path: each for path, each in found.items() if type(each) is list}
 
-    def _take_appended(
-        self, containers: set[str], ends: dict[_Path, _ListEnd], outline: _Outline, arrays: dict[str, Any]
-    ) -> None:
+    def _take_appended(self, ends: dict[_Path, _ListEnd], outline: _Outline, arrays: dict[str, Any]) -> None:
         """Moves the items that the pass has appended from the module's lists into the record.
 
         A list stays as it is, and is reported, if it has changed in another way or its new items cannot be recorded.
-
-        Args:
-            containers: The names of the module's attributes that were lists or dictionaries before the pass.
-            ends: The ends of the lists before the pass.
         """
         for path, items in self._lists().items():
-            attribute = path[0]
-            if attribute not in containers:
-                # The list may be a constant, which is no difference as long as nothing is appended to it.
-                self._created_by_passes.add(attribute)
-                continue
+            if path not in ends and len(path) == 1:
+                continue  # The pass has created this attribute, rather than appended to an existing list.
             name = ".".join(map(str, path))
             end = ends.get(path, _ListEnd.of([]))
             clause = f"the values in {type(self._module).__name__}.{name} come from each host's own passes"
             if not end.is_intact_in(items):
                 outline.differences.append(clause)
             elif len(items) > end.length:
-                if attribute in self._created_by_passes:
-                    # The items from the pass that created the list have not been shared.
-                    outline.differences.append(clause)
                 try:
                     outline.appended.append((path, outline_of(items[end.length :], name, arrays)))
                 except TypeError:
