@@ -460,6 +460,7 @@ def check_trainer(trainer: Trainer) -> None:
     """Raises UsageError if the trainer's settings do not work with a `DistributedOptimizer`.
 
     It also adds the accelerator to `with_own_data` if the trainer has this module's `TrainingArguments`.
+    `check_accelerator` would otherwise refuse it for seeing fewer processes than there are ranks.
     """
     optimizer = distributed_optimizer_in(trainer.optimizer)
     if isinstance(trainer.args, TrainingArguments):

@@ -74,7 +74,10 @@ class PreparedLoader(ABC):
         return getattr(vars(self).get("original"), name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        """Sets a public attribute of the script's loader on that loader and its copy, and any other on this object."""
+        """Lets the script go on configuring its loader after `prepare`, as in `loader.collate_fn = collate`.
+
+        Such a public attribute is set on the script's loader and on its copy. Others are set on this object.
+        """
         # Until `original` is set, `object` stands in for it, because that has no public attributes.
         if name.startswith("_") or name not in vars(vars(self).get("original", object)):
             super().__setattr__(name, value)

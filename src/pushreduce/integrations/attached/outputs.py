@@ -1,4 +1,8 @@
-"""Decides which processes write a trainer's files, and which one reports to trackers such as W&B."""
+"""Decides which processes write a trainer's files, and which one reports to trackers such as W&B.
+
+Under `pushreduce run`, the Transformers `Trainer` of each rank sees only one process. Every one of them would
+therefore write and report.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ def share(trainer: Any, ranks: Communicator) -> None:
     changes outlast `train()`.
     """
     # For each rank, this is the first rank that sees the same folder. Hosts may share one over the network.
+    # `made` collects the paths that are created, which only a caller that removes them again needs.
     writers = first_ranks_of(Path(trainer.args.output_dir).absolute(), ranks, made=[], refusal=_unwritable)
     if writers[ranks.rank] != ranks.rank:
         # A trainer writes files only as process 0, so its arguments get a copy of the state with another index.

@@ -454,7 +454,7 @@ class DividedTrainer:
             is_last = index >= len(micro_batches) - self._num_ranks
             with weighing_gradients(self._trainer.model, micro_batch.weight):
                 loss, values = self._run_pass(
-                    training_step, micro_batch, piece.inputs(), index, is_last=is_last
+                    training_step, micro_batch, piece.inputs(), seed=index, is_last=is_last
                 )
             is_copy = micro_batch.weight != 1
             if not is_copy or self._rank == 0:  # Every rank computes a copy, but it must be logged once.

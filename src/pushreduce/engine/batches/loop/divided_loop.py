@@ -265,19 +265,21 @@ class DividedLoop(DividedScript):
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """Announces and takes a step of the script, or takes a step that `SkippedSteps` makes up for.
 
-        A rank without usable gradients still takes part in the step, with 0 samples.
+        A rank without usable gradients still takes part in the step, with 0 samples. The step's rows are kept
+        for measuring this rank's speed.
 
         Args:
             num_samples: The number that the script has passed to `step`, if any.
             is_usable: Whether the gradients can be used, which they cannot after an overflow.
         """
         self._is_stepping = True
-        self.iterations.note_training()
+        self.iterations.note_training()  # A step shows that the script trains on this loader's iteration.
         if self.skipped.missed is None:
             own_samples, weight, told = self._announce_step(num_samples, is_usable=is_usable)
         else:
             # The script has skipped this step, but earlier batches of it may have left gradients that count.
             weight = self._passes.weight
+            # Only exact training weighs its passes. Otherwise, any pass counts.
             contributes = weight > 0 if self.is_exact else self._passes.count > 0
             own_samples = max(self._passes.num_rows, 1) if contributes else 0
             told = [self.skipped.missed]
@@ -290,7 +292,7 @@ class DividedLoop(DividedScript):
             self._before_first_step(told)
         self._rows_of_step = self._passes.num_rows / (self._passes.count or 1)
         if not self._passes.knows_part:
-            # A sampler's loader draws ahead, so the counted rows may be those of a later batch. They are
+            # The part that the script holds is unknown, because a sampler's loader draws ahead. Its rows are
             # estimated from the script's samples instead, which may span several batches or be tokens.
             self._rows_of_step = own_samples / self._samples_per_row
         if self.is_exact and self.ranks.size > 1:
