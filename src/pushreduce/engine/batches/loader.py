@@ -86,7 +86,10 @@ class PreparedLoader(ABC):
             self._set_on_copy(name, value)
 
     def _set_on_copy(self, name: str, value: object) -> None:
-        """Passes an attribute that the script has set after `prepare` on to the copy that loads the batches."""
+        """Passes an attribute that the script has set after `prepare` on to the copy that loads the batches.
+
+        `CollatingLoader` overrides this, because it collates and pins the batches itself.
+        """
         setattr(self._own_loader, name, value)
 
     def _load(self, indices: Callable[[], Iterator[list[Any]]]) -> Iterator[Any]:
