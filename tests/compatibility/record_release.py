@@ -28,6 +28,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import ddp_jobs
 import prepared_jobs
 import torch
 import torch._dynamo  # Every optimizer imports it, so the forks should inherit it.
@@ -140,6 +141,9 @@ def main(name: str, tree: Path, skipped: list[str]) -> None:
             optimizers |= FORECAST_OPTIMIZERS
             jobs["unchanged_jobs"] = record_unchanged_jobs
             jobs["prepared_jobs"] = record_prepared_jobs
+        if (tree / "src" / "pushreduce" / "cluster" / "ssh").exists():
+            jobs["ddp_jobs"] = record_ddp_jobs
+            jobs["ssh_jobs"] = record_ssh_jobs
         assert jobs.keys() >= set(skipped), f"only these can be skipped: {list(jobs)}"
         for archive, record in jobs.items():
             if archive not in skipped:
@@ -289,6 +293,24 @@ def record_prepared_jobs(tree: Path, folder: Path) -> None:
         torch.save(prepared_jobs.start_and_resume(work), work / "resumed.pt")
         pack(work, tree, folder / "prepared_jobs.tar.xz")
     shutil.copy(prepared_jobs.PROGRAM, folder)
+
+
+def record_ssh_jobs(tree: Path, folder: Path) -> None:
+    """Does the same for the jobs of `ssh_jobs.py`."""
+    import ssh_jobs  # It imports modules that the first releases lack.
+
+    with tempfile.TemporaryDirectory() as temporary:
+        work = Path(temporary, "work")
+        torch.save(ssh_jobs.start_and_resume(work), work / "resumed.pt")
+        pack(work, tree, folder / "ssh_jobs.tar.xz")
+
+
+def record_ddp_jobs(tree: Path, folder: Path) -> None:
+    """Stores the program of `ddp_jobs.py`, and the results that it reaches under the release."""
+    with tempfile.TemporaryDirectory() as temporary:
+        work = Path(temporary, "work")
+        torch.save(ddp_jobs.run_all(work), work / "results.pt")
+        pack(work, tree, folder / "ddp_jobs.tar.xz")
 
 
 def in_fork(function: Callable[..., None], *arguments: Any) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 RELEASES = Path(__file__).parent / "releases"
-RELEASE_NAMES = ["fa42fe1", "0a30a58", "a5a8bcc", "6c0e95e", "7f06147", "3aec090"]
+RELEASE_NAMES = ["fa42fe1", "0a30a58", "a5a8bcc", "6c0e95e", "7f06147", "3aec090", "3b9355a"]
 """The oldest comes first."""
 
 

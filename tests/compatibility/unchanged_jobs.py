@@ -13,7 +13,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,6 +26,12 @@ HOSTS = ("0", "1")
 HELD_STEP, NUM_STEPS = 11, 24
 """An epoch has 8 steps."""
 SECONDS = 600
+VARIABLES = {
+    "PYTHONPATH": str(SOURCE),
+    "HF_HUB_OFFLINE": "1",
+    "CUDA_VISIBLE_DEVICES": "",
+    "OMP_NUM_THREADS": "1",
+}
 ARGUMENTS = {
     "per_device_train_batch_size": 8,
     "num_train_epochs": 3,
@@ -72,29 +78,35 @@ def released_folder(disk: Path, case: str) -> Path:
 
 
 @contextmanager
-def running(case: str, work: Path) -> Iterator[list[Any]]:
-    """Starts the command on both hosts, whose disks are in `work`, and yields their jobs."""
+def on_both_hosts(words: list[str], work: Path) -> Iterator[list[Any]]:
+    """Starts `pushreduce run` with these words on both hosts, whose disks are in `work`, and yields their jobs."""
     ports = [str(reserve_port()) for _ in HOSTS]
-    listed = ",".join(f"127.0.0.1:{each}" for each in ports)
-    command = [sys.executable, "-m", "pushreduce", "run", "--hosts", listed, *CASES[case].of_run.split()]
-    variables = {
-        "PYTHONPATH": str(SOURCE),
-        "PUSHREDUCE_SECRET": "a secret for tests",
-        "HF_HUB_OFFLINE": "1",
-        "CUDA_VISIBLE_DEVICES": "",
-        "OMP_NUM_THREADS": "1",
-    }
+    listed = ",".join(f"127.0.0.1:{port}" for port in ports)
+    command = [sys.executable, "-m", "pushreduce", "run", "--hosts", listed, *words]
     with ExitStack() as stack:
         jobs = []
         for host, port in zip(HOSTS, ports, strict=True):
-            job = start_command(
-                [*command, *script_words(case)],
-                log=work / f"{host}.log",
-                cwd=work / host,
-                env=variables | {"PUSHREDUCE_PORT": port},
-            )
+            variables = VARIABLES | {"PUSHREDUCE_SECRET": "a secret for tests", "PUSHREDUCE_PORT": port}
+            job = start_command(command, log=work / f"{host}.log", cwd=work / host, env=variables)
             jobs.append(stack.enter_context(job))
         yield jobs
+
+
+def running(case: str, work: Path) -> AbstractContextManager[list[Any]]:
+    return on_both_hosts([*CASES[case].of_run.split(), *script_words(case)], work)
+
+
+def steps_in(output: str) -> list[int]:
+    return [step for step in range(1, NUM_STEPS + 1) if f"step {step} done" in output]
+
+
+def remove_path_of_python(state: Path) -> None:
+    """Has the release write a state again without this machine's path, which it keeps only for its messages."""
+    from pushreduce.integrations.attached import state_file  # The first releases lack it.
+
+    origin = state_file.origin_of(state)
+    origin.command_facts["the path of the program"] = ascii("python")
+    state_file.write(state, state_file.step_of(state), state_file.read(state), origin)
 
 
 def outputs_of(jobs: list[Any], exit_code: int) -> list[str]:
@@ -140,6 +152,8 @@ def stop(stored: Path, case: str, work: Path) -> None:
     for host in HOSTS:
         if (work / host / ".pushreduce").exists():  # A host to which `auto` gives no samples saves nothing.
             shutil.copytree(released_folder(work / host, case), stored / "states" / case / host)
+    for state in stored.glob(f"states/{case}/*/*"):
+        remove_path_of_python(state)
 
 
 def resume(stored: Path, case: str, work: Path) -> dict[str, Any]:
@@ -155,7 +169,7 @@ def resume(stored: Path, case: str, work: Path) -> dict[str, Any]:
         outputs = outputs_of(jobs, 0)
     results = []
     for host, output in zip(HOSTS, outputs, strict=True):
-        taken = [step for step in range(1, NUM_STEPS + 1) if f"step {step} done" in output]
+        taken = steps_in(output)
         assert 1 not in taken, f"the job has started afresh:\n{output}"
         assert not list((work / host).glob(".pushreduce/*/*")), "the finished job has left a state behind"
         results.append(torch.load(work / host / "result.pt") | {"taken": taken})
