@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -30,8 +31,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    if not _LAUNCHED:
-        for item in items:
+    for item in items:
+        # The hook also gets the tests of other directories.
+        if not _LAUNCHED and Path(__file__).parent in item.path.parents:
             item.add_marker(
                 pytest.mark.skip(reason="needs two ranks: mpirun -np 2 python -m pytest tests/mailbox")
             )
