@@ -3,6 +3,8 @@
 #
 #   scripts/test.sh             runs the linters and every test that is not marked `slow`
 #   scripts/test.sh --all       adds the slow tests, more numbers of ranks, the second MPI and the soak test
+#                               It skips the parts that have passed with the same files and environment.
+#   scripts/test.sh --all AREA...   runs only these areas of tests/areas.py, such as run, ddp, ssh, join or mpi
 #   scripts/test.sh --fast      runs only the linters, and the unit, simulated and two-rank tests that are not slow
 #   scripts/test.sh --mpi all   builds mpich, openmpi and the system's MPI if there is one, each in its own environment, runs
 #                               all tests on each, and writes the log to runs/mpi_matrix/
@@ -15,9 +17,13 @@ cd "$root"
 unset PYTHONDONTWRITEBYTECODE
 
 # The extent of the run is also the name of its Hypothesis profile.
+areas=()
 case "${*:-}" in
   "") extent=short ;;
-  --all) extent=all ;;
+  --all | "--all "*)
+    extent=all
+    areas=("${@:2}")
+    ;;
   --fast) extent=fast ;;
   "--mpi all" | --mpi=all)
     mkdir -p runs/mpi_matrix
@@ -39,13 +45,19 @@ case "${*:-}" in
     ! grep -q '^  FAILED' "$log"
     exit
     ;;
-  *) refuse "unknown arguments $*; usage: scripts/test.sh [--all | --fast | --mpi all]" ;;
+  *) refuse "unknown arguments $*; usage: scripts/test.sh [--all [AREA...] | --fast | --mpi all]" ;;
 esac
 
 venv=${PUSHREDUCE_TEST_ENVIRONMENT:-.venv}
 [ -n "${PUSHREDUCE_TEST_ENVIRONMENT-}" ] || scripts/setup.sh
 enter_environment "$root/$venv"
 if [ "$extent" = all ]; then
+  names=$(python tests/areas.py names "${areas[@]}")
+  mapfile -t areas <<<"$names"
+  # Further options of pytest can leave out tests, so a part that passes with them proves nothing.
+  may_skip=yes
+  [ -z "${PYTEST_ADDOPTS-}" ] || may_skip=no
+  mkdir -p runs/tests/passed runs/tests/durations
   # The time limit is for tests that hang, and a slow test may get only a part of a core.
   export PYTEST_ADDOPTS="--timeout 900 --durations 20 ${PYTEST_ADDOPTS-}"
 else
@@ -75,19 +87,40 @@ trap clean_up EXIT
 # The results are collected in a file, because some parts run in a background shell.
 summary=$logs/summary
 
-# part NAME COMMAND...: runs the command and records its result. A failure does not stop the script.
+# part NAME COMMAND...: runs the command, records its result, and sets has_passed. A failure does not stop the script.
 part() {
   local name=$1 started=$SECONDS
   shift
   echo
   echo "--- $name"
+  has_passed=no
   if "$@"; then
+    has_passed=yes
     echo "passed   $name ($((SECONDS - started)) s)" >>"$summary"
   else
     echo "FAILED   $name (exit code $?, $((SECONDS - started)) s)" >>"$summary"
   fi
 }
 skip() { echo "skipped  $1: $2" >>"$summary"; }
+
+# part_once NAME COMMAND...: works like `part`, unless the command has passed with the same files and environment.
+part_once() {
+  local before record
+  if [ "$may_skip" = no ] || ! before=$(python tests/fingerprint.py "${@:2}"); then
+    part "$@"
+    return
+  fi
+  record=runs/tests/passed/${before% *}
+  if [ -e "$record" ]; then
+    skip "$1" "it passed with the same files and environment on $(cat "$record")"
+    return
+  fi
+  part "$@"
+  # If a file has been written meanwhile, the tests may have seen either version.
+  if [ "$has_passed" = yes ] && [ "$(python tests/fingerprint.py "${@:2}")" = "$before" ]; then
+    date -u +%FT%TZ >"$record"
+  fi
+}
 
 # start_in_background COMMAND...: starts the command and holds back its output until wait_for_background is called.
 start_in_background() {
@@ -156,79 +189,123 @@ on_ranks_of_other_mpi() {
 # shellcheck disable=SC2317
 on_cores() { OMP_NUM_THREADS=1 python -m pytest --instafail -n "$(($1 > 1 ? $1 : 0))" "${@:2}"; }
 
-of_commands=(tests/end_to_end tests/compatibility tests/conformance --ignore tests/end_to_end/test_soak.py)
-
-# The tests of one file stay in one process, because several of them look at the same runs.
-# shellcheck disable=SC2317
-tests_of_commands() {
-  part "end-to-end, compatibility and conformance tests" yielding on_cores "$1" --dist loadfile "${of_commands[@]}"
-}
-
-# shellcheck disable=SC2317
-tests_in_one_process() {
-  part "unit and simulated tests" on_cores "$1" --dist worksteal tests/unit tests/parallel --hypothesis-profile "$extent"
+# Prints why the tests on emulated hosts cannot run here, if there is a reason.
+why_no_hosts() {
+  if [ "$(id -u)" != 0 ]; then
+    echo "they need root, for network namespaces"
+  elif ! command -v ip >/dev/null || ! command -v tc >/dev/null; then
+    echo "ip and tc (iproute2) are not installed"
+  fi
 }
 
 # These parts keep all cores busy.
 # shellcheck disable=SC2317
-parts_that_compute() {
-  if [ "$extent" = short ]; then
-    # From one queue, a worker that has finished its files takes others, and imports the libraries only once.
-    part "unit, simulated, end-to-end, compatibility and conformance tests" yielding on_cores "$num_workers" --dist loadfile \
-      --no-loadscope-reorder "${of_commands[@]}" tests/parallel tests/unit --hypothesis-profile "$extent"
+short_parts_that_compute() {
+  if [ "$extent" = fast ]; then
+    part "unit and simulated tests" on_cores "$num_workers" --dist worksteal tests/unit tests/parallel --hypothesis-profile fast
     return
   fi
-  # The shorter part comes first, so that its failures show early.
-  tests_in_one_process "$num_workers"
-  [ "$extent" = fast ] || tests_of_commands "$num_workers"
+  # From one queue, a worker that has finished its files takes others, and imports the libraries only once.
+  part "unit, simulated, end-to-end, compatibility and conformance tests" yielding on_cores "$num_workers" --dist loadfile \
+    --no-loadscope-reorder tests/end_to_end tests/compatibility tests/conformance --ignore tests/end_to_end/test_soak.py \
+    tests/parallel tests/unit --hypothesis-profile short
 }
 
 # These parts spend much of their time waiting for other ranks, slow links and time-outs. They run one at a time.
-parts_that_wait() {
+short_parts_that_wait() {
   part "parallel tests, 2 ranks" yielding on_ranks 2 tests/parallel --cluster real
   [ "$extent" != fast ] || return 0
-  local torch_ranks=2 mailbox_ranks=2
-  [ "$extent" != all ] || torch_ranks=3 mailbox_ranks=4
-  part "parallel tests, $torch_ranks ranks, torch.distributed" on_torch_ranks "$torch_ranks" tests/parallel --cluster real \
-    --default-settings
-  part "mailbox tests, $mailbox_ranks ranks" yielding on_ranks "$mailbox_ranks" tests/mailbox
-  if [ "$(id -u)" != 0 ]; then
-    skip "multi-host tests" "they need root, for network namespaces"
-  elif ! command -v ip >/dev/null || ! command -v tc >/dev/null; then
-    skip "multi-host tests" "ip and tc (iproute2) are not installed"
+  part "parallel tests, 2 ranks, torch.distributed" on_torch_ranks 2 tests/parallel --cluster real --default-settings
+  part "mailbox tests, 2 ranks" yielding on_ranks 2 tests/mailbox
+  if [ -n "$(why_no_hosts)" ]; then
+    skip "multi-host tests" "$(why_no_hosts)"
   else
     part "multi-host tests" yielding python -m pytest --instafail tests/multi_host
   fi
-  [ "$extent" = all ] || return 0
-  part "parallel tests, 4 ranks" yielding on_ranks 4 tests/parallel --cluster real --default-settings
-  part "parallel tests, 1 rank" on_ranks 1 tests/parallel --cluster real --default-settings
+}
+
+is_chosen() { [[ " ${areas[*]} " == *" $1 "* ]]; }
+
+# in_each_area KIND NAME COMMAND...: runs a command of pytest on each chosen area's test files of this kind.
+in_each_area() {
+  local kind=$1 name=$2 area listed files
+  shift 2
+  for area in "${areas[@]}"; do
+    listed=$(python tests/areas.py files "$area" "$kind")
+    [ -n "$listed" ] || continue
+    mapfile -t files <<<"$listed"
+    if [ "$kind" = multi_host ] && [ -n "$(why_no_hosts)" ]; then
+      skip "$area: $name" "$(why_no_hosts)"
+    else
+      part_once "$area: $name" "$@" "--file-durations=runs/tests/durations/$area-$kind.txt" "${files[@]}"
+    fi
+  done
+}
+
+# shellcheck disable=SC2317
+all_parts_that_compute() {
+  # The shorter parts come first, so that their failures show early.
+  in_each_area in_process "unit and simulated tests" on_cores "$num_workers" --dist worksteal --hypothesis-profile all
+  # The tests of one file stay in one process, because several of them look at the same runs.
+  in_each_area commands "tests of commands" yielding on_cores "$num_workers" --dist loadfile
+}
+
+all_parts_that_wait() {
+  if is_chosen ranks; then
+    # Each backend has one full pass. Further numbers of ranks repeat only what depends most on the transport.
+    local central=(--default-settings -k "test_communicator or test_every_algorithm or equals or oracle or real")
+    part_once "ranks: parallel tests, 2 ranks" yielding on_ranks 2 tests/parallel --cluster real
+    part_once "ranks: central parallel tests, 4 ranks" yielding on_ranks 4 tests/parallel --cluster real "${central[@]}"
+    part_once "ranks: central parallel tests, 1 rank" on_ranks 1 tests/parallel --cluster real "${central[@]}"
+  fi
+  if is_chosen torch; then
+    part_once "torch: parallel tests, 3 ranks" on_torch_ranks 3 tests/parallel --cluster real --default-settings
+  fi
+  in_each_area multi_host "multi-host tests" yielding python -m pytest --instafail
+  is_chosen mpi || return 0
+  part_once "mpi: mailbox tests, 4 ranks" yielding on_ranks 4 tests/mailbox
   # The other MPI gets a separate environment without torch and Horovod. With --mpi all, that is unnecessary.
   if [ -z "${PUSHREDUCE_TEST_ENVIRONMENT-}" ]; then
     other_mpi=mpich
     if [[ $(mpirun --version) == *HYDRA* ]]; then other_mpi=openmpi; fi
-    part "environment for the mailbox on $other_mpi" scripts/mailbox_environment.sh $other_mpi
-    part "mailbox tests, 4 ranks, $other_mpi" yielding on_ranks_of_other_mpi 4 tests/mailbox
+    part "mpi: environment for the mailbox on $other_mpi" scripts/mailbox_environment.sh $other_mpi
+    # This part always runs, because the fingerprint does not cover that environment.
+    part "mpi: mailbox tests, 4 ranks, $other_mpi" yielding on_ranks_of_other_mpi 4 tests/mailbox
   else
-    skip "mailbox tests on the second MPI" "PUSHREDUCE_TEST_ENVIRONMENT names the only environment to use"
+    skip "mpi: mailbox tests on the second MPI" "PUSHREDUCE_TEST_ENVIRONMENT names the only environment to use"
   fi
 }
 
 # Eight ranks would take the cores from any other test, so these parts have the machine to themselves.
 parts_with_eight_ranks() {
-  # The -k expression selects each graph and each overlap at least once.
-  part "SGP against its oracle, 8 ranks" yielding on_ranks 8 tests/parallel/test_every_algorithm.py --cluster real \
-    -k "equals and (sgp-0 or sgp-1 or ring or sgp-tau) and not (patience or num_peers or biased)"
-  part "soak test" yielding python -m pytest tests/end_to_end/test_soak.py
+  if is_chosen ranks; then
+    # The -k expression selects each graph and each overlap at least once.
+    part_once "ranks: SGP against its oracle, 8 ranks" yielding on_ranks 8 tests/parallel/test_every_algorithm.py --cluster real \
+      -k "equals and (sgp-0 or sgp-1 or ring or sgp-tau) and not (patience or num_peers or biased)"
+  fi
+  in_each_area soak "soak test" yielding python -m pytest
 }
 
-part "ruff check" ruff check .
-part "ruff format" ruff format --check .
-part "shellcheck" shellcheck --external-sources scripts/*.sh scripts/slurm.sbatch .ci/run
-start_in_background parts_that_compute
-part "mypy" mypy
-parts_that_wait
-wait_for_background
-[ "$extent" != all ] || parts_with_eight_ranks
+# The linters belong to no area.
+has_linters=yes
+[ "$extent" != all ] || [ $# = 1 ] || has_linters=no
+if [ "$has_linters" = yes ]; then
+  part "ruff check" ruff check .
+  part "ruff format" ruff format --check .
+  part "shellcheck" shellcheck --external-sources scripts/*.sh scripts/slurm.sbatch .ci/run
+fi
+if [ "$extent" = all ]; then
+  start_in_background all_parts_that_compute
+  [ "$has_linters" = no ] || part "mypy" mypy
+  all_parts_that_wait
+  wait_for_background
+  parts_with_eight_ranks
+else
+  start_in_background short_parts_that_compute
+  part "mypy" mypy
+  short_parts_that_wait
+  wait_for_background
+fi
 
 echo
 echo "Tests with $(cat "$venv/mpi" 2>/dev/null || echo unknown) MPI in $venv ($SECONDS s):"

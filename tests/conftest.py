@@ -1,10 +1,15 @@
-"""Settings for all tests: a private cache of tokens, SIGINT, cheap garbage collection, and the mark `slow_except`."""
+"""Settings for all tests: a private cache of tokens, SIGINT, cheap garbage collection, and the mark `slow_except`.
+
+It also adds the option `--file-durations`.
+"""
 
 import gc
 import os
 import signal
 import tempfile
+from collections import Counter
 from fnmatch import fnmatchcase
+from pathlib import Path
 
 import pytest
 
@@ -19,6 +24,25 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 
 # With Python's own threshold, garbage collection takes a quarter of the time that importing the libraries takes.
 gc.set_threshold(100_000)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--file-durations", type=Path, metavar="PATH", help="write each test file's seconds there"
+    )
+
+
+def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
+    """Writes how long each file's tests have taken, with their fixtures and the processes that they waited for."""
+    path = config.getoption("--file-durations")
+    if path is None:
+        return
+    seconds = Counter[str]()
+    for reports in terminalreporter.stats.values():
+        for report in reports:
+            if isinstance(report, pytest.TestReport):
+                seconds[report.fspath] += report.duration
+    path.write_text("".join(f"{total:7.1f} {file}\n" for file, total in seconds.most_common()))
 
 
 def pytest_collection_finish() -> None:
