@@ -19,6 +19,8 @@ COLLECTIVES = (
 
 The calls for objects are built from these. Some of the names exist only in some versions of torch.
 """
+FUNCTIONAL_GATHERS = ("all_gather_single", "all_gather_tensor", "all_gather_tensor_autograd")
+"""The names that the functional form of an all-gather has in different versions of torch."""
 
 TARGETS = (
     "sys:exit",
@@ -45,6 +47,7 @@ TARGETS = (
     "torch.distributed.distributed_c10d:_object_to_tensor",
     "torch.distributed.distributed_c10d:_tensor_to_object",
     *(f"torch.distributed:{name}" for name in COLLECTIVES),
+    *(f"torch.distributed._functional_collectives:{name}" for name in FUNCTIONAL_GATHERS),
     "accelerate.accelerator:Accelerator.prepare",
     "accelerate.accelerator:Accelerator.prepare_optimizer",
     "accelerate.accelerator:Accelerator.prepare_data_loader",

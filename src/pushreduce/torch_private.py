@@ -194,6 +194,11 @@ def backends_by_group() -> dict[Any, str]:
     return dict(torch.distributed.distributed_c10d._world.pg_backend_config)
 
 
+def num_collectives() -> int:
+    """Returns the number of calls that this rank has made in all of torch's own process groups."""
+    return sum(group._get_sequence_number_for_group() for group in backends_by_group())
+
+
 def gloo_options(address: str, timeout: timedelta) -> Any:
     """Returns the options of a gloo group that listens on `address`."""
     backend: Any = torch.distributed.ProcessGroupGloo

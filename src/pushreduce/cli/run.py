@@ -12,7 +12,8 @@ With --ddp, a script for torchrun and DistributedDataParallel needs none.
 With --ssh, this terminal copies the working directory, starts all hosts, and fetches the results.
 With --hosts, start the same command on each machine, with the same PUSHREDUCE_SECRET.
 One listed host must then be reachable, on port 29600 unless its entry names another.
-In both cases, all traffic is encrypted. Under horovodrun, mpirun or torchrun, none is.
+In both cases, all traffic is encrypted, unless you give --trusted-network.
+Under horovodrun, mpirun or torchrun, none is.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from pushreduce import algorithms
 from pushreduce.cli.entry import fail
 from pushreduce.cluster.run.options import Options, command_of, is_launcher, visible_gpus
 from pushreduce.cluster.run.rendezvous import MAX_RANKS
+from pushreduce.cluster.run.terminal import Terminal
 from pushreduce.cluster.run.under_launcher import become_script
 from pushreduce.cluster.ssh.messages import Command
 from pushreduce.cluster.ssh.targets import DEFAULT_DIRECTORY, DEFAULT_PYTHON, named_variables, parse_targets
@@ -71,6 +73,11 @@ def build_parser() -> Parser:
         "--ddp",
         action="store_true",
         help="Run a script for torchrun. It gets DDP's batch, which in most scripts grows with the number of GPUs.",
+    )
+    parser.add_argument(
+        "--trusted-network",
+        action="store_true",
+        help="Train over gloo and NCCL, which are faster on fast links, but neither encrypt nor authenticate.",
     )
     parser.add_argument(
         "--min-hosts",
@@ -163,7 +170,9 @@ def main() -> int:
         options = _options_of(arguments)
         from pushreduce.cluster.run.agent import Agent  # gRPC is slow to import.
 
-        return Agent(options).run()
+        agent = Agent(options)
+        _announce_trust(arguments)
+        return agent.run()
     except UsageError as error:
         fail(str(error))
     except OSError as error:
@@ -192,10 +201,21 @@ def _run_over_ssh(arguments: argparse.Namespace) -> int:
         algorithm=arguments.algorithm,
         settings=_settings_of(arguments),
         is_ddp=arguments.ddp,
+        trusts_network=arguments.trusted_network,
     )
+    variables = named_variables(arguments.env)
     from pushreduce.cluster.ssh.job import run_job  # The other ways need none of its libraries.
 
-    return run_job(targets, command, named_variables(arguments.env), max_copy_bytes=max_gb * 1e9)
+    _announce_trust(arguments)
+    return run_job(targets, command, variables, max_copy_bytes=max_gb * 1e9)
+
+
+def _announce_trust(arguments: argparse.Namespace) -> None:
+    """Prints the job's first line if the user has turned the encryption off."""
+    if arguments.trusted_network:
+        Terminal().say(
+            "with --trusted-network, the training traffic between the hosts is neither encrypted nor authenticated"
+        )
 
 
 def _as_hosts_find_it(script: str) -> str:
@@ -288,6 +308,7 @@ def _options_of(arguments: argparse.Namespace) -> Options:
         algorithm=arguments.algorithm,
         settings=_settings_of(arguments),
         is_ddp=arguments.ddp,
+        trusts_network=arguments.trusted_network,
     )
 
 

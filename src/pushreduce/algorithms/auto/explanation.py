@@ -12,10 +12,11 @@ gradients.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, MAX_BLOCKED_SHARE, WHITENED, Candidate
-from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS, Facts, Job
+from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS, Facts, Job, are_unequal
 from pushreduce.algorithms.auto.options import (
     TOLERANCE,
     Option,
@@ -69,6 +70,16 @@ def reason_for(option: Option, facts: Facts) -> str:
     )
 
 
+def reason_for_ddp(seconds_by_rank: Sequence[float], waiting_seconds: float, *, uses_hook: bool) -> str:
+    """Returns the two lines of `auto` if DDP itself goes on averaging, with or without its 16-bit hook."""
+    choice = "DDP's bfloat16 hook" if uses_hook else f"`{ALL_REDUCE.options}`"
+    return (
+        f"you get {'nearly ' if uses_hook else ''}the same model as DDP's\n"
+        f"auto chose {choice}, because a step takes {duration(max(seconds_by_rank))} and DDP then waits "
+        f"{duration(waiting_seconds)} for the gradients, so DDP itself averages them{_pace_of_ddp(seconds_by_rank)}"
+    )
+
+
 def _model_of(option: Option, facts: Facts) -> str:
     """Describes the result. It is called the same model only if nothing is known that may make it differ."""
     reference = "DDP's" if facts.job is None or facts.job.follows_ddp else "one machine's"
@@ -91,7 +102,8 @@ def _exceptions(option: Option, facts: Facts) -> str:
     if job is None:
         return ""
     if job.follows_ddp:
-        return _pace_of_ddp(facts) + ("" if _is_exact(option, job) else f". {UNLIKE_DDP}")
+        pace = _pace_of_ddp(facts.seconds_by_rank) if facts.is_timed else ""
+        return pace + ("" if _is_exact(option, job) else f". {UNLIKE_DDP}")
     text = f". Unlike on one machine, {'; '.join(job.differences)}" if job.differences else ""
     if job.rests_on_trials:
         text += ". The result holds if the loss treats each row by itself in all steps, as it has in the trials so far"
@@ -101,10 +113,9 @@ def _exceptions(option: Option, facts: Facts) -> str:
     return text
 
 
-def _pace_of_ddp(facts: Facts) -> str:
+def _pace_of_ddp(seconds: Sequence[float]) -> str:
     """Returns a sentence about the slowest rank, if the others wait for it."""
-    seconds = list(facts.seconds_by_rank)
-    if not facts.is_timed or not facts.has_unequal_steps:
+    if not are_unequal(seconds):
         return ""
     return (
         f". Rank {seconds.index(max(seconds))} sets the pace, because its step takes {duration(max(seconds))} and "

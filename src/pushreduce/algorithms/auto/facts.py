@@ -60,6 +60,8 @@ class Job(NamedTuple):
     """Whether only trials in some steps have shown that the batches can be divided exactly."""
     follows_ddp: bool = False
     """Whether the job should match a script under DDP, rather than one machine. See `of_ddp`."""
+    ddp_waiting_seconds: float | None = None
+    """The wait for the gradients in a step if DDP itself goes on averaging them, or None if it cannot."""
     has_inexact_start: bool = False
     """Whether a DDP script has taken its first steps with an algorithm other than exact all-reduce SGD."""
     compares_ranks: bool = False
@@ -154,12 +156,7 @@ class Facts:
         if self.pace == "equal" or (self.pace == "any" and self.is_one_host):
             return EQUAL
         seconds = self.seconds_of_workers
-        return speeds_of(seconds) if _are_unequal(seconds) else EQUAL
-
-    @property
-    def has_unequal_steps(self) -> bool:
-        """Whether the ranks' step times differ by more than noise."""
-        return _are_unequal(self.seconds_by_rank)
+        return speeds_of(seconds) if are_unequal(seconds) else EQUAL
 
     @cached_property
     def batch(self) -> BatchTimes:
@@ -203,7 +200,7 @@ class BatchTimes(NamedTuple):
     """A rank of the fastest host."""
 
 
-def _are_unequal(seconds: Sequence[float]) -> bool:
+def are_unequal(seconds: Sequence[float]) -> bool:
     """Returns whether the longest and the shortest of these times differ by more than noise."""
     return max(seconds) >= max(_NOISE_IN_SPEEDS * min(seconds), min(seconds) + NEGLIGIBLE_SECONDS)
 

@@ -54,6 +54,8 @@ TOLERANCE = 1.03
 """The factor within which two step times count as equal, so that the more exact option is preferred."""
 _GAIN_OF_FORECAST = 1.1
 """The speed-up over waiting for the gradients that a forecast must reach."""
+GAIN_OVER_DDP = 1.1
+"""The speed-up that compressed gradients must promise over DDP's own all-reduce, whose time has been measured."""
 _GAIN_OF_LOCAL_STEPS = 1.3
 """The speed-up that local steps must reach over the best option that averages gradients in every step."""
 _GAIN_OVER_ONE_HOST = 1.1
@@ -130,6 +132,11 @@ def best_option(facts: Facts) -> Option:
 def best_together(facts: Facts, job: Job) -> Option:
     """Returns the best option in which all hosts compute."""
     best = _waiting(facts, job)
+    if job.ddp_waiting_seconds is not None:
+        ddp = Option(OptionKind.WAITING, ALL_REDUCE, facts.batch.divided + job.ddp_waiting_seconds)
+        # In 32 and 16 bits, DDP does the same work with torch's own engines.
+        if best.candidate.bits >= 16 or GAIN_OVER_DDP * best.seconds > ddp.seconds:
+            best = ddp
     is_link_slow = best.seconds - facts.batch.divided > NEGLIGIBLE_SECONDS
     # The other options change the result, so they need measured step times. The exception is a job whose GPUs have no
     # room for the residuals of compression, which would otherwise have to wait for gradients in float32.

@@ -419,6 +419,7 @@ class Agent:
             "--setting": ascii(sorted(options.settings.items())),
             job_facts.SEED: str(options.seed),
             "--script-resumes": str(options.script_resumes),
+            "--trusted-network": str(options.trusts_network),
         }
 
     def _end_if_facts_differ(self, others: Statuses, *, has_begun: bool) -> None:
@@ -500,9 +501,10 @@ class Agent:
         script.switchboard.workers = addresses  # The switchboard routes the ranks' messages by this list.
         run_id = " ".join(each.attempt_id for each in group)
         hosts_by_rank = [labels_by_name[each.host] for each in addresses]
+        neighbour_ip = self._network.neighbour_ip()
         for rank, address in enumerate(addresses):
             if address.host == self._network.name:
-                script.assign(address.local_rank, RendezvousInfo(run_id, rank, hosts_by_rank))
+                script.assign(address.local_rank, RendezvousInfo(run_id, rank, hosts_by_rank, neighbour_ip))
         line = f"training on {listed(labels_by_name.values(), 'and')}"
         if len(group) == 1:
             line += " alone"

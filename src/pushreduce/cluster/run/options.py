@@ -64,6 +64,8 @@ class Options:
     """Whether the script is written for DDP, and not for one GPU."""
     job_id: str = ""
     """A name that a launcher keeps until the job has finished, however often it starts the agents."""
+    trusts_network: bool = False
+    """Whether the hosts' ranks connect to each other directly, without encryption."""
 
     @cached_property
     def folder(self) -> Path:

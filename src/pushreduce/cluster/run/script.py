@@ -336,6 +336,7 @@ def _common_variables(
         command_facts=options.command_facts,
         gpu=gpu,
         job_id=options.job_id,
+        trusts_network=options.trusts_network,
     )
     variables = {
         name: value

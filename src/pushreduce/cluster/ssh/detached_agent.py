@@ -129,6 +129,7 @@ def _options_of(order: Order) -> Options:
         settings=command.settings,
         is_ddp=command.is_ddp,
         job_id=order.job_id,
+        trusts_network=command.trusts_network,
     )
 
 

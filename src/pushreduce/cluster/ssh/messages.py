@@ -25,6 +25,7 @@ class Command(Struct, frozen=True):
     algorithm: str | None
     settings: dict[str, Any]
     is_ddp: bool
+    trusts_network: bool = False
 
 
 class Order(Struct, frozen=True):

@@ -118,6 +118,11 @@ class EncryptedNetwork(HostNetwork):
         """Returns the last status of a host that may have gone since, or None if it is no longer known."""
         return self._cards.get(name, (None, None))[1]
 
+    def neighbour_ip(self) -> str:
+        """Returns the IP address of a host to which this one has a link, or "". A tunnel's end is the last resort."""
+        ips = [neighbour.outside[0] for neighbour in self._own.neighbours.values()]
+        return min(ips, key=lambda ip: ip_address(ip).is_loopback, default="")
+
     def has_departed(self, name: str) -> bool:
         return name in self._departed
 

@@ -50,6 +50,8 @@ class RankEnvironment(Struct, frozen=True):
     """The value of CUDA_VISIBLE_DEVICES that the agent has set, if any."""
     job_id: str = ""
     """A name that a launcher keeps until the job has finished, however often it starts the agents."""
+    trusts_network: bool = False
+    """Whether the ranks of different hosts connect to each other directly, without encryption."""
 
 
 class Ready(Struct, frozen=True, tag=True):
@@ -96,6 +98,8 @@ class RendezvousInfo(Struct, frozen=True, tag=True):
     rank: int
     hosts: list[str]
     """The label of each rank's host."""
+    neighbour_ip: str = ""
+    """The IP address of another host to which this one has a link, if any. It shows which network the job uses."""
 
 
 class Interruption(Struct, frozen=True, tag=True):

@@ -7,6 +7,7 @@ import queue
 import socket
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
@@ -32,6 +33,9 @@ from pushreduce.communication.runtime.launch import AGENT_VARIABLE
 
 _SECONDS_TO_BE_KILLED = 600.0
 """A rank that exited by itself would make a wrapper such as `accelerate launch` print a traceback."""
+_SECONDS_TO_NOTICE_LOSS = 30.0
+"""The time in which the agent notices a host or a rank whose connections have been closed."""
+_POLL_SECONDS = 0.1
 
 
 class Connection:
@@ -105,6 +109,8 @@ class AgentClient:
         """Makes all ranks save and exit, which needs all of them."""
         self.at_interruption: Callable[[], object] = lambda: None
         self._interruption: Interruption | None = None
+        self.was_interrupted = threading.Event()
+        """Is set once the agent has asked this rank to stop, in whichever way."""
         self._is_stopping = False
         self._control: Connection | None = None
         self._rendezvous_results: queue.SimpleQueue[RendezvousInfo] = queue.SimpleQueue()
@@ -144,6 +150,7 @@ class AgentClient:
 
     def interrupt(self, interruption: Interruption) -> None:
         """Makes the rank stop when it next needs the others. A script that has finished its training runs on."""
+        self.was_interrupted.set()
         if self.stop_together is not None and not interruption.has_lost_rank:
             if not self._is_stopping:
                 self._is_stopping = True
@@ -170,6 +177,21 @@ class AgentClient:
                 return
             save()
         self.end_with(Stopped(), 1)
+
+    def stop_if_peer_is_lost(self, has_other_cause: Callable[[], bool] = lambda: False) -> None:
+        """Lets the agent decide what a broken connection to another rank means. It returns if no rank is lost.
+
+        After a loss, the main thread saves and stops here. Any other thread just stays, because the script may have
+        finished its training.
+        """
+        deadline = time.monotonic() + _SECONDS_TO_NOTICE_LOSS
+        while not self.was_interrupted.wait(_POLL_SECONDS):
+            if has_other_cause() or time.monotonic() > deadline:
+                return
+        while True:
+            if threading.current_thread() is threading.main_thread():
+                self.stop_if_interrupted()
+            time.sleep(_POLL_SECONDS)
 
     def end_with(self, message: FromRank, exit_code: int) -> NoReturn:
         with suppress(OSError):  # The terminal may have been closed.

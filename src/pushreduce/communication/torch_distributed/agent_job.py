@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from pushreduce.communication.interface.agent_messages import Ending, Failed, Line
 from pushreduce.communication.runtime import agent
 from pushreduce.communication.runtime.accounting import account_of
-from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.health import script_sockets, shutdown
 from pushreduce.communication.runtime.job import own_code
 from pushreduce.communication.runtime.launch import StartupError
 
@@ -33,7 +33,7 @@ def connect(problem: str, worker: str, settings: Mapping[str, str]) -> Communica
 
 @cache
 def _start() -> Communicator:
-    from pushreduce.communication.torch_distributed import links
+    from pushreduce.communication.torch_distributed import links, trusted_network
     from pushreduce.communication.torch_distributed.agent_groups import AgentGroups
     from pushreduce.communication.torch_distributed.communicator import TorchDistributed
     from pushreduce.communication.torch_distributed.ranks import Ranks, Topics
@@ -43,7 +43,7 @@ def _start() -> Communicator:
         connections = {line: agent.Connection(client.assignment, line) for line in (Line.SHORT, Line.LONG)}
     except OSError as error:
         raise StartupError("pushreduce run has ended before its script: start it again") from error
-    client.at_interruption = shutdown.leave_without_others
+    client.at_interruption = _give_up_on_others
     links.while_waiting = client.stop_if_interrupted
     shutdown.register_exit_handler()
     atexit.register(client.tell, Ending())
@@ -51,12 +51,21 @@ def _start() -> Communicator:
     size = len(rendezvous.hosts)
     groups = AgentGroups(rendezvous, connections)
     world = Ranks(Topics(groups if size > 1 else None, rendezvous.rank, size), "world", range(size))
+    if trusted_network.is_trusted(rendezvous):
+        world = trusted_network.connect(world, rendezvous)
     shutdown.install_exit_barrier(world)
     local = client.assignment.local_rank, rendezvous.hosts.count(rendezvous.hosts[rendezvous.rank])
     communicator = TorchDistributed(world.Dup(), rendezvous.hosts, local)
     communicator.can_mix_devices = True
-    account_of(communicator).bytes_by_process = lambda: groups.bytes_to_other_hosts
+    if world.torch_groups is None or len(set(rendezvous.hosts)) == 1:
+        account_of(communicator).bytes_by_process = lambda: groups.bytes_to_other_hosts
     return communicator
+
+
+def _give_up_on_others() -> None:
+    """Keeps an interrupted rank from waiting for others, in the script's own groups or at the exit."""
+    script_sockets.hang_up()
+    shutdown.leave_without_others()
 
 
 def rank() -> int:
@@ -73,8 +82,11 @@ def abort(message: str, exit_code: int) -> NoReturn:
 
 
 def stop() -> None:
-    """Does nothing, because the waits of other ranks notice an exiting rank."""
+    """Ends the script's own connections. All other waits notice an exiting rank by themselves."""
+    script_sockets.hang_up()
 
 
 def describe() -> dict[str, Any]:
+    if agent.client().assignment.trusts_network:
+        return {"all_reduce": "over gloo on CPUs, and NCCL on GPUs", "settings_made": {}}
     return {"all_reduce": "through the encrypted port of each host", "settings_made": {}}

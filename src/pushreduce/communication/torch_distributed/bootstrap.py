@@ -73,17 +73,24 @@ def meet(job: Launch) -> tuple[Topics, list[Greeting], list[str]]:
         own = own_greeting(store_host)
         store, greetings = exchange_greetings(store, job, own, seconds)
         addresses = choose_addresses(greetings)
-        address = addresses[job.rank]
-        connect = partial(
-            Topics, Groups(store, job.rank, address, set(addresses) - {address}), job.rank, job.num_ranks
-        )
-        topics = connect_or_explain(store, job.rank, [each.host for each in greetings], addresses, connect)
+        topics = connect_ranks(store, job.rank, [each.host for each in greetings], addresses)
     except (RuntimeError, OSError) as error:
-        raise StartupError(
-            f"rank {job.rank} cannot connect to the other ranks ({one_line(error)}): check that all hosts are up, and "
-            "allow TCP connections on all ports between them"
-        ) from error
+        raise cannot_connect(job.rank, error) from error
     return topics, greetings, addresses
+
+
+def connect_ranks(store: dist.Store, rank: int, hosts: Sequence[str], addresses: Sequence[str]) -> Topics:
+    """Connects all ranks by gloo. It is collective, and the sequences have an entry for each rank."""
+    groups = Groups(store, rank, addresses[rank], set(addresses) - {addresses[rank]})
+    return connect_or_explain(store, rank, hosts, addresses, partial(Topics, groups, rank, len(addresses)))
+
+
+def cannot_connect(rank: int, cause: Exception) -> StartupError:
+    """Returns the error for a failure of the store or of gloo while the ranks connect."""
+    return StartupError(
+        f"rank {rank} cannot connect to the other ranks ({one_line(cause)}): check that all hosts are up, and "
+        "allow TCP connections on all ports between them"
+    )
 
 
 def seconds_to_start() -> float:

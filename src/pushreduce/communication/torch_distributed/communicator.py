@@ -56,6 +56,7 @@ class TorchDistributed(RealCommunicator):
         self._ranks, self._machines = ranks, list(machines)
         super().__init__(ranks.rank, ranks.size)
         self.local_rank, self.local_size = local
+        self.torch_groups = ranks.torch_groups
         if ranks.size > 1:
             self._scheduler = Scheduler(ranks, machines)
             self.sums_within_hosts = self._scheduler.sums_within_hosts

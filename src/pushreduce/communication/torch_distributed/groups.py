@@ -33,7 +33,10 @@ class Groups:
     """
 
     def __init__(self, store: dist.Store, rank: int, address: str, peers: Collection[str] = ()) -> None:
-        self._store, self._rank, self._address, self._peers = store, rank, address, peers
+        self.store = store
+        self._rank = rank
+        self.address = address
+        self.peers = peers
         while isinstance(store, dist.PrefixStore):
             store = store.underlying_store
         self._is_tcp = isinstance(store, dist.TCPStore)
@@ -42,9 +45,9 @@ class Groups:
 
     def gloo(self, name: str, members: Sequence[int]) -> Any:
         """Returns a new gloo group of `members`. Its name must not have been used before."""
-        store = dist.PrefixStore(name, self._store)
-        with keepalive.for_new_sockets(opens_listener=True, peers=self._peers, outlasts_outages=True):
-            options = torch_private.gloo_options(self._address, timedelta(seconds=_SECONDS_TO_CONNECT))
+        store = dist.PrefixStore(name, self.store)
+        with keepalive.for_new_sockets(opens_listener=True, peers=self.peers, outlasts_outages=True):
+            options = torch_private.gloo_options(self.address, timedelta(seconds=_SECONDS_TO_CONNECT))
             group = dist.ProcessGroupGloo(store, members.index(self._rank), len(members), options)
         torch_private.set_timeout(group, FOREVER)
         return group
@@ -55,12 +58,10 @@ class Groups:
 
         def create(purpose: str) -> Any:
             # A connection to the store serves one call at a time, and NCCL's may never return.
-            store = dist.PrefixStore(
-                f"{name}/{purpose}", self._store.clone() if self._is_tcp else self._store
-            )
+            store = dist.PrefixStore(f"{name}/{purpose}", self.store.clone() if self._is_tcp else self.store)
             return dist.ProcessGroupNCCL(store, rank, size, torch_private.nccl_options(FOREVER))
 
-        probe = nccl_probe.Probe(dist.PrefixStore(name, self._store), rank, size, device)
+        probe = nccl_probe.Probe(dist.PrefixStore(name, self.store), rank, size, device)
         own = keepalive.own_addresses()
         of_all = " ".join(probe.allgather("addresses", " ".join(own))).split()
         with keepalive.for_new_sockets(peers=set(of_all) - own, outlasts_outages=True):

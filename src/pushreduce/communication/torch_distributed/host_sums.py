@@ -18,6 +18,7 @@ import torch
 from pushreduce.communication.interface.communicator import HostGroup
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.runtime.health.shutdown import say
+from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.communication.torch_distributed.groups import FOREVER
 from pushreduce.communication.torch_distributed.links import ending_job_on_failure
 from pushreduce.communication.torch_distributed.ranks import Ranks
@@ -32,7 +33,7 @@ class HostSums:
     """One rank's side of the sums within its host. All ranks of the host must make the same calls in the same order.
 
     Args:
-        leaders: The process group of the hosts' leaders. It is None on all other ranks.
+        leaders: The process group of the hosts' leaders. It is None on all other ranks, and on a single host.
         index: The place of this host's leader in that group.
 
     Raises:
@@ -84,14 +85,16 @@ def open_host_sums(ranks: Ranks, machines: Sequence[str], count: int) -> list[Ho
         machines: A value for each rank that is equal for the ranks that share memory.
     """
     hosts = list(dict.fromkeys(machines))
-    if not 1 < len(hosts) < ranks.size:
+    # Another launcher's single host has gloo and NCCL to itself, as it would have under DDP.
+    least_hosts = 1 if has_agent() else 2
+    if not least_hosts <= len(hosts) < ranks.size:
         return [None] * count
     in_host, leaders = ranks.split_by(machines)
     sums: list[HostSums | None] = []
     problem = ""
     for _ in range(count):
         of_host = in_host.new_gloo_group() if in_host.size > 1 else None
-        of_leaders = None if leaders is None else leaders.new_gloo_group()
+        of_leaders = leaders.new_gloo_group() if leaders is not None and len(hosts) > 1 else None
         memory = HostMemory(
             in_host.rank, in_host.size, barrier=partial(_barrier, of_host), allgather=in_host.allgather
         )

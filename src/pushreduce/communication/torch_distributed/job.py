@@ -17,7 +17,7 @@ from pushreduce.communication.runtime.consistency import (
     raise_first_problem,
     warn_if_crowded,
 )
-from pushreduce.communication.runtime.health import heartbeat, outage, shutdown
+from pushreduce.communication.runtime.health import heartbeat, outage, script_sockets, shutdown
 from pushreduce.communication.runtime.launch import (
     SIZE_OF_TORCHRUN,
     Launch,
@@ -164,7 +164,8 @@ def _follow_abort(source: int, order: list[Any]) -> NoReturn:
 
 
 def stop() -> None:
-    """Does nothing. The waits of other ranks notice an exiting rank, and each connection closes itself at shutdown."""
+    """Ends the script's own connections. All other waits notice an exiting rank by themselves."""
+    script_sockets.hang_up()
 
 
 def describe() -> dict[str, Any]:

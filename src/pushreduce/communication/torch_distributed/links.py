@@ -20,8 +20,9 @@ from typing import Any
 import torch
 
 from pushreduce.communication.runtime import waiting
+from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.communication.runtime.launch import one_line
+from pushreduce.communication.runtime.launch import has_agent, one_line
 from pushreduce.communication.torch_distributed.groups import FOREVER
 
 LINKS_GROUP = "links"
@@ -60,8 +61,10 @@ def ending_job_on_failure(peer: str) -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        # The peer or the watchdog usually knows the cause, and ends the job first.
-        time.sleep(_SECONDS_FOR_REPORT)
+        if has_agent():
+            client().stop_if_peer_is_lost()
+        else:  # The peer or the watchdog usually knows the cause, and ends the job first.
+            time.sleep(_SECONDS_FOR_REPORT)
         shutdown.abort(
             f"error: the connection to {peer} has failed ({one_line(error)}): look for the first error in the other "
             "ranks' output",

@@ -142,6 +142,8 @@ class Runner:
             host.sum_on_leader(total)
             if host.leaders is not None:
                 self._average_in_segments(host.leaders, total, total)
+            elif host.num_hosts == 1:
+                total.div_(self._size)
             host.broadcast(total)
             if total is not mean:
                 mean.copy_(total)
@@ -200,7 +202,7 @@ class Runner:
     def _average_compressed(self, group: Any, operations: Sequence[Operation]) -> None:
         averages = [each.compressed for each in operations if each.compressed is not None]
         # The sum of a host's sparse messages would have more values than the format can hold.
-        if self._host is None or averages[0].wire_format.is_sparse:
+        if self._host is None or self._host.num_hosts == 1 or averages[0].wire_format.is_sparse:
             self._run_lanes(group, averages, None)
         else:
             averages = [each.among_hosts(self._host.index, self._host.num_hosts) for each in averages]

@@ -151,6 +151,12 @@ class Ranks:
         assert self._topics.groups is not None
         return self._topics.groups.gloo(self._new_topic(), self.members)
 
+    @property
+    def torch_groups(self) -> Groups | None:
+        """The maker of the job's gloo and NCCL groups, or None for a single rank or if agents carry the messages."""
+        groups = self._topics.groups
+        return groups if isinstance(groups, Groups) else None
+
     def nccl_group_maker(self) -> Callable[[Any], Any]:
         """Returns a function that takes this rank's device, and calls `Groups.nccl` for these ranks."""
         groups, name = self._topics.groups, self._new_topic()

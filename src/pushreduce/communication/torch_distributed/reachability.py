@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import torch.distributed as dist
 
-from pushreduce.communication.runtime.launch import StartupError
+from pushreduce.communication.runtime.launch import StartupError, has_agent
 
 T = TypeVar("T")
 _SECONDS_TO_TRY, _SECONDS_FOR_GLOO = 10.0, 8.0
@@ -33,7 +33,7 @@ def connect_or_explain(
             store.set(f"port/{rank}", str(listener.getsockname()[1]))
             ports = store.multi_get([f"port/{each}" for each in leaders])
             with ThreadPoolExecutor(len(leaders)) as pool:
-                answers = pool.map(_answers, [addresses[each] for each in leaders], map(int, ports))
+                answers = pool.map(is_listening, [addresses[each] for each in leaders], map(int, ports))
             store.set(
                 f"missed/{rank}", " ".join(str(a) for a, b in zip(leaders, answers, strict=True) if not b)
             )
@@ -53,13 +53,22 @@ def connect_or_explain(
     if wait([outcome], _SECONDS_FOR_GLOO).done and outcome.exception() is None:
         return outcome.result()
     caller, callee = pairs[0]
-    raise StartupError(
-        f"{hosts[caller]} cannot reach {hosts[callee]} at {addresses[callee]}: allow TCP connections on all ports "
-        "between them, or use --join, which needs one port on one host"
+    raise unreachable(hosts[caller], hosts[callee], addresses[callee])
+
+
+def unreachable(caller: str, callee: str, address: str) -> StartupError:
+    """Returns the error for a host that cannot call another at `address`."""
+    alternative = "remove --trusted-network, so that one port is enough"
+    if not has_agent():
+        alternative = "use --join, which needs one port on one host"
+    return StartupError(
+        f"{caller} cannot reach {callee} at {address}: allow TCP connections on all ports between them, "
+        f"or {alternative}"
     )
 
 
-def _answers(address: str, port: int) -> bool:
+def is_listening(address: str, port: int) -> bool:
+    """Returns whether a call from this host to a port is accepted."""
     try:
         socket.create_connection((address, port), _SECONDS_TO_TRY).close()
     except OSError:

@@ -55,10 +55,18 @@ def gather(coordinator: Coordinator, name: str, tensor: torch.Tensor) -> list[to
     """Returns every rank's tensor in rank order, on this rank's device. The shapes may differ."""
     parts = [unpack_tensor(each).to(tensor.device) for each in coordinator.meet(name, pack_tensor(tensor))]
     _count(coordinator, parts)
-    if tensor.is_floating_point() and tensor.dim() > 1:
-        coordinator.num_gathered_matrices += 1
-        coordinator.has_gathered_features |= tensor.requires_grad
+    count_gathered(coordinator, tensor)
     return parts
+
+
+def count_gathered(coordinator: Coordinator, tensor: torch.Tensor) -> None:
+    """Notes that this rank contributes `tensor` to a gather, if it may be a batch of features."""
+    if not (tensor.is_floating_point() and tensor.dim() > 1):
+        return
+    if tensor.requires_grad:
+        coordinator.has_gathered_features = True
+    if not torch.compiler.is_compiling():  # Each new count would be compiled again.
+        coordinator.num_gathered_matrices += 1
 
 
 def broadcast(coordinator: Coordinator, name: str, tensor: torch.Tensor, root: int) -> torch.Tensor:

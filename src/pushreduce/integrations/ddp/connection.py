@@ -1,4 +1,4 @@
-"""Connects the ranks when a script under `--ddp` calls `init_process_group`, whichever backend and address it names."""
+"""Connects the ranks when a script under `--ddp` calls `init_process_group`, whichever address it names."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from pushreduce import torch_private
 from pushreduce.algorithms import AUTO
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
@@ -19,6 +20,7 @@ from pushreduce.engine import process
 from pushreduce.engine.collectives import process_group
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.integrations.attached import facts
+from pushreduce.integrations.ddp import torch_group
 from pushreduce.integrations.ddp.request import RankRequest
 
 _num_setup_calls: int | None = None
@@ -28,7 +30,7 @@ _num_setup_calls: int | None = None
 def start(
     request: RankRequest, original: Callable[..., None], arguments: Sequence[Any], keywords: Mapping[str, Any]
 ) -> None:
-    """Makes pushreduce's process group the default one. It is collective.
+    """Starts the default process group: torch's own if the ranks can have it, or else pushreduce's. It is collective.
 
     Args:
         original: torch's `init_process_group`, for which the script has given the other arguments.
@@ -43,6 +45,10 @@ def start(
     if _num_setup_calls is None:
         _connect(request)
     ranks = process.own_communicator()
+    if torch_group.is_possible(arguments_by_name.get("backend")):
+        torch_group.start(original, arguments_by_name)
+        return
+    process_group.register(coordinator_of(ranks))
     # This backend uses the existing connection. The store that torch asks for can thus be a local one.
     original(process_group.BACKEND, store=dist.HashStore(), rank=ranks.rank, world_size=ranks.size)
 
@@ -69,11 +75,13 @@ def has_made_calls() -> bool:
     """Returns whether this rank has made a collective call, apart from those that connected the ranks."""
     if _num_setup_calls is None:
         return False
+    if torch_group.is_default() and torch_private.num_collectives():
+        return True
     return coordinator_of(process.own_communicator()).num_calls > _num_setup_calls
 
 
 def _connect(request: RankRequest) -> None:
-    """Connects the ranks, registers pushreduce's backend with torch, and compares the ranks' code.
+    """Connects the ranks, and compares their code.
 
     It is collective, and raises UsageError if the script or its own modules differ between the ranks.
     """
@@ -87,7 +95,6 @@ def _connect(request: RankRequest) -> None:
     # With "host", the ranks of a host train one replica together. With "process", each rank has its own.
     ranks = process.connect(worker="host" if request.algorithm == AUTO else "process")
     os.environ.update(placeholders)
-    process_group.register(coordinator_of(ranks))
     facts.compare(own_code.facts(), ranks, "init_process_group()")
     _num_setup_calls = coordinator_of(ranks).num_calls
     if ranks.rank == 0:

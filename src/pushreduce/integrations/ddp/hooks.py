@@ -57,7 +57,7 @@ class _Hooks:
             patches.install(target, replacement, in_all_modules=is_reexported, layer="ddp")
 
     def _init_process_group(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
-        """Connects the ranks, and starts pushreduce's process group instead of the one that is asked for."""
+        """Connects the ranks, and starts a process group among them."""
         from pushreduce.integrations.ddp import connection
 
         connection.start(self._request, original, arguments, keywords)

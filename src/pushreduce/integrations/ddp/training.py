@@ -18,6 +18,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 import torch
+from msgspec.structs import replace
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -37,7 +38,8 @@ from pushreduce.engine.guards.parameters import sharding_of
 from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.worker import unfrozen
-from pushreduce.integrations.ddp import connection, wrappers
+from pushreduce.integrations.ddp import connection, torch_group, wrappers
+from pushreduce.integrations.ddp.automatic import ChoiceAgainstDDP
 from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
 from pushreduce.integrations.ddp.request import RankRequest
 from pushreduce.integrations.ddp.resumption import ResumePoint, refuse_differing
@@ -82,13 +84,14 @@ class Training:
       which means that they send nothing. There is no way back.
 
     An optimizer becomes attached when it steps parameters of a wrapper that the script has called, unless there is an
-    obstacle, such as a communication hook. All ranks decide alike, because DDP already needs them to use their wrappers
-    in the same order.
+    obstacle, such as a communication hook, or `auto` keeps DDP. All ranks decide alike, because DDP already needs
+    them to use their wrappers in the same order.
     """
 
     def __init__(self, request: RankRequest) -> None:
         self._request = request
         self.wrappers = wrappers.Wrappers()
+        self._choice = ChoiceAgainstDDP(self.wrappers, request.settings)
         self._attached: dict[Optimizer, AttachedOptimizer] = {}
         self._resume_points = WeakIdKeyDictionary()
         """The `ResumePoint` of each optimizer that has loaded a state."""
@@ -195,11 +198,14 @@ class Training:
             return False
         # If the script calls only the module inside a wrapper, DDP averages nothing to take over.
         is_in_use = all(map(wrappers.has_averaged, ddp_wrappers))
-        if is_in_use or call.closure is not None:  # A closure is about to call the wrapper.
+        is_about_to_be_used = call.closure is not None
+        if (is_in_use or is_about_to_be_used) and all(map(wrappers.spans_all_ranks, ddp_wrappers)):
             self._compare_resume_points(optimizer)
         if not is_in_use:
             return False
         self._has_stepped_wrapper = True
+        if self._choice.keeps(ddp_wrappers):
+            return False
         if (self._request.algorithm, self._request.settings) == (ALL_REDUCE.algorithm, ALL_REDUCE.settings):
             _say_once("you get the same model as DDP's, because DDP itself averages the gradients")
             return False
@@ -209,6 +215,13 @@ class Training:
             if not _is_any_passive(ddp_wrappers):  # Otherwise `step` raises an error.
                 _say_nothing_is_hidden(obstacle)
             return False
+        request = self._request
+        # On pushreduce's process group, DDP overlaps nothing, so an algorithm takes over at once and chooses later.
+        if request.algorithm == AUTO and torch_group.is_default() and not _is_any_passive(ddp_wrappers):
+            candidate = self._choice.at_step(optimizer, ddp_wrappers)
+            if candidate is None:
+                return False
+            request = replace(request, algorithm=candidate.algorithm, settings=candidate.settings)
         for each in ddp_wrappers:
             wrappers.make_passive(each)
         # The algorithm must synchronise the same tensors as DDP. `unfrozen` makes it include the parameters
@@ -219,7 +232,7 @@ class Training:
             unfrozen(self.wrappers.trained_in(ddp_wrappers)),
             keeping(wrappers.own_buffers_in(ddp_wrappers)),
         ):
-            attached = AttachedOptimizer(optimizer, wrappers.model_in(ddp_wrappers), self._request)
+            attached = AttachedOptimizer(optimizer, wrappers.model_in(ddp_wrappers), request)
         if not self._attached:
             atexit.register(self._finish_at_exit)
         self._attached[optimizer] = attached

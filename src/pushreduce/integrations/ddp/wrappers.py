@@ -55,7 +55,10 @@ class Wrappers:
             return
         given = inspect.signature(original).bind(wrapper, *arguments, **keywords)
         copies_from_rank_0 = given.arguments.get("init_sync", True)
-        given.arguments["init_sync"] = False  # DDP would broadcast all tensors, even those that are equal.
+        # A wrapper over only some ranks is left to torch. Otherwise DDP would broadcast even the equal tensors.
+        has_all_ranks = _num_ranks_in(given.arguments) == process.size()
+        if has_all_ranks:
+            given.arguments["init_sync"] = False
         original(*given.args, **given.kwargs)
         self._trained[wrapper] = [
             each
@@ -65,7 +68,7 @@ class Wrappers:
         # A hook has made the new wrapper passive if an algorithm synchronises its model already.
         if isinstance(wrapper, PassiveDDP):
             wrapper.reducer = _IdleReducer()  # type: ignore[assignment]
-        elif copies_from_rank_0:
+        elif copies_from_rank_0 and has_all_ranks:
             _copy_from_rank_0(wrapper, _copies_initial_buffers(given.arguments))
 
     @property
@@ -88,10 +91,17 @@ def has_averaged(wrapper: DistributedDataParallel) -> bool:
     return isinstance(wrapper, PassiveDDP) or torch_private.has_run_forward(wrapper)
 
 
+def spans_all_ranks(wrapper: DistributedDataParallel) -> bool:
+    """Returns whether the wrapper's process group holds all ranks of the job."""
+    return dist.get_world_size(wrapper.process_group) == process.size()
+
+
 def obstacle_in(wrapper: DistributedDataParallel) -> str:
     """Returns why only DDP itself can average this wrapper's gradients, or ""."""
     if isinstance(wrapper, PassiveDDP):
         return ""
+    if not spans_all_ranks(wrapper):
+        return "the script's DDP wrapper averages over only some of the ranks"
     if torch_private.has_communication_hook(wrapper):
         return "the script has given DDP a communication hook"
     if torch_private.is_joining(wrapper):
@@ -143,6 +153,12 @@ class _IdleReducer:
         if name.startswith("__"):  # Otherwise `copy` would find a `__deepcopy__` that returns None.
             raise AttributeError(name)
         return lambda *_, **__: None
+
+
+def _num_ranks_in(given: dict[str, Any]) -> int:
+    """Returns the number of ranks over which a wrapper averages, given the arguments of DDP's constructor."""
+    mesh = given.get("device_mesh")
+    return dist.get_world_size(given.get("process_group")) if mesh is None else int(mesh.size())
 
 
 def _copies_initial_buffers(given: dict[str, Any]) -> bool:

@@ -173,20 +173,22 @@ def open_store(host: HostGroup) -> dist.Store:
     port = host.shared(1, torch.int64)
     if host.rank > 0:
         host.barrier()
-        return dist.TCPStore(_LOOPBACK, int(port), host.size, is_master=False)
-    # By default, the store would listen on all interfaces and accept any client.
-    store_socket = socket.create_server((_LOOPBACK, 0))
-    port.fill_(store_socket.getsockname()[1])
-    store = dist.TCPStore(
-        _LOOPBACK,
-        int(port),
-        host.size,
-        is_master=True,
-        wait_for_workers=False,
-        master_listen_fd=store_socket.detach(),
-    )
+        return dist.TCPStore(_LOOPBACK, int(port), is_master=False)
+    store = serve_store(_LOOPBACK)
+    port.fill_(store.port)
     host.barrier()
     return store
+
+
+def serve_store(address: str) -> dist.TCPStore:
+    """Starts a store on a free port of one address. By default, it would listen on all interfaces."""
+    listener = socket.create_server(
+        (address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET
+    )
+    port = listener.getsockname()[1]
+    return dist.TCPStore(
+        address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
+    )
 
 
 def _nccl_among(

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from pushreduce import torch_private
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.communication.runtime.launch import has_agent, is_under_ddp
 
 USED_BY_SCRIPT = (
     "the script has an NCCL group of its own, which could deadlock with a second one: use the process group that "
@@ -71,6 +71,8 @@ def announce_fallback(route: str, problem: str) -> None:
     """Says once that GPU tensors take another route. `problem` gives the cause and the remedy."""
     if problem == USED_BY_SCRIPT and any(each.group_desc == HOST_GROUP for each in _groups_of_script()):
         return  # FSDP2 needs that group, and the messages of a sharded host are in host memory in any case.
+    if problem == USED_BY_SCRIPT and is_under_ddp():
+        return  # DDP's own averages use NCCL, and compressed ones never do.
     shutdown.say(f"note: GPU tensors are sent through {route} instead of NCCL, because {problem}")
 
 

@@ -31,10 +31,11 @@ _TCP_RTO_MAX_MS, _LONGEST_PAUSE_MILLISECONDS = 44, 4000
 @contextmanager
 def for_new_sockets(
     *, opens_listener: bool = False, peers: Collection[str] = (), outlasts_outages: bool = False
-) -> Iterator[None]:
+) -> Iterator[list[str]]:
     """Enables keepalive on the listeners that a library opens during the block, and on what they have accepted.
 
     The script's threads may open sockets meanwhile, so other connections and Python's own sockets are left alone.
+    It yields a list, which after the block holds the names of the library's sockets.
 
     Args:
         opens_listener: whether the library always does. If only one is found, that saves the search for its owner.
@@ -42,14 +43,17 @@ def for_new_sockets(
         outlasts_outages: whether the connections also keep retransmitting, and at short intervals.
     """
     before = open_sockets()
-    yield
-    new = _ends(descriptor for name, descriptor in open_sockets().items() if name not in before)
+    names: list[str] = []
+    yield names
+    opened = {descriptor: name for name, descriptor in open_sockets().items() if name not in before}
+    new = _ends(opened)
     if peers or sum(peer is None for _, peer in new.values()) > opens_listener:
         for descriptor in _held_by_python():
             new.pop(descriptor, None)
     ports = {port for port, peer in new.values() if peer is None}
     chosen = [each for each, (port, peer) in new.items() if port in ports or (peer and peer[0] in peers)]
     _enable(chosen, outlasts_outages=outlasts_outages)
+    names.extend(opened[descriptor] for descriptor in chosen)
 
 
 def for_server(host: str, port: int) -> None:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import atexit
 import multiprocessing.util
 import os
+import re
 import socket
 import sys
 import threading
@@ -27,7 +28,7 @@ from typing import Any, NoReturn
 
 from pushreduce import patches
 from pushreduce.communication.interface.errors import TimeLimitError, UsageError
-from pushreduce.communication.runtime import backend, emulated_host, launch
+from pushreduce.communication.runtime import agent, backend, emulated_host, launch
 from pushreduce.communication.runtime.health import heartbeat
 from pushreduce.settings.section import BAD_INPUT
 
@@ -39,6 +40,8 @@ SECONDS_FOR_RANK_0 = 2.0
 
 Most such errors are raised on all ranks, and should appear only once.
 """
+_BROKEN_CONNECTION = re.compile(r"gloo/transport/tcp/pair|DistNetworkError")
+"""Matches the traceback of a connection to another rank that has ended. gloo has no exception class for that."""
 _first_at_shut_down: list[Callable[[], object]] = []
 _before_shut_down: list[Callable[[], object]] = []
 _left_undone: list[Callable[[], str]] = []
@@ -121,6 +124,8 @@ def install_exception_hook(*, usage_errors_in_one_line: bool = False, is_own_com
             abort(f"error: {value}", BAD_INPUT)
         name = f"[rank {backend.current().rank()} on {socket.gethostname()}] "
         lines = "".join(traceback.format_exception(kind, value, trace)).rstrip().split("\n")
+        if any(map(_BROKEN_CONNECTION.search, lines)):
+            _end_if_cause_is_known()
         abort("\n".join(name + line for line in lines), 1)
 
     def end_thread(arguments: threading.ExceptHookArgs) -> None:
@@ -133,6 +138,20 @@ def install_exception_hook(*, usage_errors_in_one_line: bool = False, is_own_com
     threading.excepthook = end_thread
     # SystemExit never reaches an exception hook.
     patches.install("sys:exit", _exit, in_all_modules=not is_own_command)
+
+
+def _end_if_cause_is_known() -> None:
+    """Ends this rank without a traceback if its connection has broken because another rank is lost or has ended."""
+    if launch.has_agent():
+        agent.client().stop_if_peer_is_lost(has_exiting_rank)
+    else:
+        time.sleep(SECONDS_TO_FORWARD)  # An exiting rank hangs up just before it announces itself.
+    if has_exiting_rank():
+        abort(
+            f"error: another rank has ended, but rank {backend.current().rank()} still waits for it in a collective "
+            "call: if that rank reported no error, give all ranks the same number of steps and calls",
+            BAD_INPUT,
+        )
 
 
 def _is_of_own_thread(trace: TracebackType | None) -> bool:

@@ -1,0 +1,128 @@
+"""`auto` for a script that has torch's own process group: DDP keeps the job unless something is clearly faster.
+
+DDP takes the first steps, which are timed. Its 16-bit hook and pushreduce's algorithms must then beat that time.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Sequence
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
+
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, SCALED, Candidate
+from pushreduce.algorithms.auto.choice import Choice, Chooser
+from pushreduce.algorithms.auto.explanation import reason_for_ddp
+from pushreduce.algorithms.auto.facts import Job
+from pushreduce.algorithms.auto.options import GAIN_OVER_DDP, TOLERANCE
+from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.engine import process
+from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.notices import say_above_bars
+from pushreduce.engine.worker import unfrozen
+from pushreduce.integrations.ddp import wrappers
+from pushreduce.integrations.ddp.timing import DDPClock, DDPTimes, waiting_in_16_bits
+
+
+class ChoiceAgainstDDP:
+    """Decides for each optimizer whether DDP goes on averaging its gradients.
+
+    Args:
+        settings: The user's settings of `auto`.
+    """
+
+    def __init__(self, all_wrappers: wrappers.Wrappers, settings: dict[str, Any]) -> None:
+        self._all_wrappers = all_wrappers
+        self._outer = settings.get("outer", SCALED)
+        self._clocks = WeakIdKeyDictionary()
+        """The `DDPClock` of each optimizer that is being timed."""
+        self._kept: WeakSet[DistributedDataParallel] = WeakSet()
+
+    def keeps(self, ddp_wrappers: Sequence[DistributedDataParallel]) -> bool:
+        """Returns whether any of these wrappers has been chosen to average its gradients for good."""
+        return any(wrapper in self._kept for wrapper in ddp_wrappers)
+
+    def at_step(
+        self, optimizer: Optimizer, ddp_wrappers: Sequence[DistributedDataParallel]
+    ) -> Candidate | None:
+        """Returns the algorithm that is to take over at this step, or None if DDP has averaged it. It is collective."""
+        parameters = self._all_wrappers.trained_in(ddp_wrappers)
+        if optimizer not in self._clocks:
+            self._clocks[optimizer] = DDPClock(ddp_wrappers, parameters)
+            return None
+        times = self._clocks[optimizer].at_step()
+        if times is None:
+            return None
+        self._stop_clocks_of(ddp_wrappers)
+        with account_of(process.own_communicator()).during("measurement"), unfrozen(parameters):
+            best_wait = min(times.waiting, _waiting_with_hook(ddp_wrappers[0], parameters, times))
+            choice = self._best_algorithm(optimizer, ddp_wrappers, times._replace(waiting=best_wait))
+        if choice is not None and choice.candidate is not ALL_REDUCE:
+            _say(choice.reason, choice.warning)
+            return choice.candidate
+        uses_hook = best_wait < times.waiting
+        for wrapper in ddp_wrappers:
+            self._kept.add(wrapper)
+            if uses_hook:
+                wrapper.register_comm_hook(wrapper.process_group, _in_16_bits)
+        reason = reason_for_ddp(times.computing_by_rank, times.waiting, uses_hook=uses_hook)
+        _say(reason, "" if choice is None else choice.warning)
+        return None
+
+    def _stop_clocks_of(self, ddp_wrappers: Sequence[DistributedDataParallel]) -> None:
+        """Stops timing these wrappers. The choice for them also holds for their other optimizers."""
+        for optimizer, clock in list(self._clocks.items()):
+            if not set(clock.wrappers).isdisjoint(ddp_wrappers):
+                self._clocks.pop(optimizer).close()
+
+    def _best_algorithm(
+        self, optimizer: Optimizer, ddp_wrappers: Sequence[DistributedDataParallel], times: DDPTimes
+    ) -> Choice | None:
+        """Measures the link and applies the rule of `auto`, unless no rank waits enough for that to matter."""
+        if times.step < GAIN_OVER_DDP * min(times.computing_by_rank):
+            return None
+        ranks = process.own_communicator()
+        coordinator = coordinator_of(ranks)
+        compares_ranks = any(coordinator.meet("the choice of auto", coordinator.has_gathered_features))
+        with coordinator.lock:
+            chooser = Chooser(ranks, wrappers.model_in(ddp_wrappers), optimizer, outer=self._outer)
+            chooser.measure(has_trained=True)
+        chooser.job = Job.of_ddp(ranks.size)._replace(
+            compares_ranks=compares_ranks, ddp_waiting_seconds=times.waiting
+        )
+        chooser.is_timed = True
+        return chooser.choose(max(times.computing_by_rank), seconds_by_rank=times.computing_by_rank)
+
+
+def _waiting_with_hook(
+    wrapper: DistributedDataParallel, parameters: Sequence[nn.Parameter], times: DDPTimes
+) -> float:
+    """Returns the wait in a step with DDP's 16-bit hook if that clearly gains, and else DDP's. It is collective."""
+    computing = max(times.computing_by_rank)
+    if times.step <= TOLERANCE * computing:
+        return times.waiting
+    can_round = all(
+        weight.dtype == torch.float32 and (weight.grad is None or not weight.grad.is_sparse)
+        for weight in parameters
+    )
+    if not all(coordinator_of(process.own_communicator()).meet("the timing of DDP's hook", can_round)):
+        return times.waiting
+    waiting = waiting_in_16_bits(wrapper, parameters, times)
+    return waiting if TOLERANCE * (computing + waiting) < times.step else times.waiting
+
+
+def _in_16_bits(group, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings.
+    """Runs torch's hook. Under its own name, DDP would refuse it for gloo, which can sum bfloat16 too."""
+    return bf16_compress_hook(group, bucket)
+
+
+def _say(*texts: str) -> None:
+    if process.rank() == 0:
+        say_above_bars(textwrap.indent("\n".join(filter(None, texts)), "pushreduce: "))

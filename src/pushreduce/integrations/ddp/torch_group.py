@@ -1,0 +1,150 @@
+"""Gives a script under `--ddp` the gloo or NCCL group that it asks for, wherever the ranks are connected directly.
+
+DDP then overlaps its buckets as under torchrun. The group meets in the job's store, and uses the job's network.
+"""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+import psutil
+import torch
+import torch.distributed as dist
+
+from pushreduce import patches
+from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.devices import nccl
+from pushreduce.communication.runtime.health import keepalive, script_sockets
+from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.communication.torch_distributed.bootstrap import INTERFACE_VARIABLE, LOOPBACK
+from pushreduce.communication.torch_distributed.communicator import TorchDistributed
+from pushreduce.communication.torch_distributed.groups import Groups
+from pushreduce.engine import process
+from pushreduce.engine.collectives import process_group, tensors
+from pushreduce.engine.collectives.coordinator import Coordinator, coordinator_of
+
+_FUNCTIONAL = "torch.distributed._functional_collectives"
+_GATHERED_ARGUMENTS = {
+    "all_gather": 1,
+    "all_gather_into_tensor": 1,
+    "all_gather_single": 1,
+    "gather": 0,
+}
+"""The position of the rank's own tensor among the arguments of each function that gathers."""
+_SECONDS_TO_LEAVE_NCCL = 30.0
+"""The time that an interrupted script with NCCL gets to finish. It is as long as torchrun waits for a script."""
+
+_numbers = itertools.count()
+"""Numbers the script's default groups, which must not find each other's keys in the store."""
+
+
+def is_possible(backend: str | None) -> bool:
+    """Returns whether all ranks can have torch's own group with the script's `backend`. It is collective."""
+    ranks = process.own_communicator()
+    if not isinstance(ranks, TorchDistributed) or (ranks.size > 1 and ranks.torch_groups is None):
+        return False
+    offers = coordinator_of(ranks).meet("init_process_group()", _offer(backend, ranks.local_size))
+    return bool(offers[0]) and len(set(offers)) == 1
+
+
+def _offer(backend: str | None, local_size: int) -> str:
+    """Returns the libraries with which this rank would serve `backend`, or "" if it cannot. All must have the same."""
+    if backend in (None, dist.Backend.UNDEFINED):
+        backend = "nccl" if torch.cuda.device_count() else "gloo"
+    # A backend may also name one library for each device, as in "cpu:gloo,cuda:nccl".
+    libraries = {entry.rpartition(":")[2] for entry in str(backend).lower().split(",")}
+    if libraries == {"gloo"}:
+        return "gloo"
+    has_own_gpu = torch.cuda.device_count() >= local_size  # NCCL refuses ranks that share a GPU.
+    if libraries <= {"gloo", "nccl"} and has_own_gpu and dist.is_nccl_available():
+        return f"NCCL {nccl.version()}"
+    return ""
+
+
+def is_default() -> bool:
+    """Returns whether the default process group is one of torch's own."""
+    return dist.is_initialized() and not isinstance(dist.group.WORLD, process_group.ProcessGroupOverMPI)
+
+
+def start(init_process_group: Callable[..., None], given: Mapping[str, Any]) -> None:
+    """Calls torch's `init_process_group` with the script's arguments `given`, but with the job's store."""
+    ranks = process.own_communicator()
+    assert isinstance(ranks, TorchDistributed)
+    groups = ranks.torch_groups or Groups(dist.HashStore(), ranks.rank, LOOPBACK)
+    # Otherwise gloo would listen on the address of the host's name, which may be on another network.
+    os.environ.setdefault(INTERFACE_VARIABLE, _interface_with(groups.address))
+    store = dist.PrefixStore(f"script {next(_numbers)}", groups.store)
+    store.set_timeout(given.get("timeout") or dist.constants.default_pg_timeout)
+    creation = "torch.distributed.distributed_c10d:_new_process_group_helper"
+    patches.install(creation, partial(_create_group, groups), in_all_modules=False, layer="ddp")
+    init_process_group(
+        **{**given, "init_method": None, "store": store, "rank": ranks.rank, "world_size": ranks.size}
+    )
+    _watch_calls(coordinator_of(ranks))
+    if has_agent() and nccl.sizes_of_scripts_groups():
+        threading.Thread(target=_stop_after_interruption, name="interruption", daemon=True).start()
+
+
+def _interface_with(address: str) -> str:
+    """Returns the name of the network interface that has one of this host's addresses."""
+    addresses_by_name = psutil.net_if_addrs()
+    return next(
+        name for name, entries in addresses_by_name.items() if address in (entry.address for entry in entries)
+    )
+
+
+def _create_group(groups: Groups, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    """Creates one of the script's groups, whose connections then outlast an outage and can be ended."""
+    with keepalive.for_new_sockets(peers={groups.address, *groups.peers}, outlasts_outages=True) as names:
+        result = original(*arguments, **keywords)
+    script_sockets.names.update(names)
+    return result
+
+
+def _stop_after_interruption() -> None:
+    """Stops a script that the agent has interrupted, because nothing can safely end a wait inside NCCL."""
+    client().was_interrupted.wait()
+    time.sleep(_SECONDS_TO_LEAVE_NCCL)
+    client().stop_if_interrupted()
+
+
+def _watch_calls(coordinator: Coordinator) -> None:
+    """Coordinates the script's collective calls with any algorithm, and counts them as pushreduce's group does."""
+
+    def count_gather(
+        position: int, name: str, original: Callable[..., Any], *arguments: Any, **keywords: Any
+    ) -> Any:
+        tensors.count_gathered(
+            coordinator, arguments[position] if len(arguments) > position else keywords[name]
+        )
+        return original(*arguments, **keywords)
+
+    def count_reduction(
+        original: Callable[..., Any], tensor: torch.Tensor, *arguments: Any, **keywords: Any
+    ) -> Any:
+        if not torch.compiler.is_compiling():
+            coordinator.num_reduced_elements += tensor.numel()
+        return original(tensor, *arguments, **keywords)
+
+    def watch_gathers(module: str, positions: Mapping[str, int]) -> None:
+        for name, position in positions.items():
+            if function := getattr(sys.modules[module], name, None):
+                argument = list(inspect.signature(function).parameters)[position]
+                patches.install(f"{module}:{name}", partial(count_gather, position, argument), layer="ddp")
+
+    process_group.coordinate_calls(
+        coordinator, lambda group: isinstance(group, process_group.ProcessGroupOverMPI)
+    )
+    patches.install("torch.distributed:all_reduce", count_reduction, layer="ddp")
+    watch_gathers("torch.distributed", _GATHERED_ARGUMENTS)
+    patches.after_import(
+        _FUNCTIONAL, partial(watch_gathers, _FUNCTIONAL, dict.fromkeys(patches.FUNCTIONAL_GATHERS, 0))
+    )
