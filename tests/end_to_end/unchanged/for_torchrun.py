@@ -324,6 +324,60 @@ def sharded():
         optimizer.step()
 
 
+def torchs_own_calls():
+    """Needs what only torch's own groups have, and notes on which addresses this process listens."""
+    import psutil
+
+    received = torch.zeros(1)
+    sending = dist.isend(torch.tensor([float(RANK)]), (RANK + 1) % SIZE)
+    dist.recv(received, (RANK - 1) % SIZE)
+    sending.wait()
+    own_group, _ = dist.new_subgroups(1)
+    model = DistributedDataParallel(new_model(), process_group=own_group)
+    connections = psutil.Process().net_connections()
+    listening = {each.laddr.ip for each in connections if each.status == psutil.CONN_LISTEN}
+    seen = {"backend": dist.get_backend(), "received": int(received), "listening": sorted(listening)}
+    return train(model, adamw(model)) | seen
+
+
+def contrastive_in_compiled_code():
+    from torch.distributed import _functional_collectives as functional
+
+    @torch.compile(backend="eager")
+    def contrastive_loss(features):
+        gather = getattr(functional, "all_gather_single", functional.all_gather_tensor_autograd)
+        return (features @ gather(features, 0, dist.group.WORLD).T).logsumexp(1).mean()
+
+    model = DistributedDataParallel(new_model())
+    optimizer = adamw(model)
+    for inputs, _ in batches(5):
+        optimizer.zero_grad()
+        contrastive_loss(model(inputs)).backward()
+        optimizer.step()
+
+
+def uneven_without_join():
+    model = DistributedDataParallel(new_model())
+    optimizer = adamw(model)
+    for batch in batches(NUM_STEPS + RANK):
+        optimizer.zero_grad()
+        loss_of(model, batch).backward()
+        optimizer.step()
+
+
+def wide():
+    """Has 1 MB of gradients."""
+    model = DistributedDataParallel(new_model(nn.Linear(64, 2048), nn.Tanh(), nn.Linear(2048, 64)))
+    return train(model, adamw(model))
+
+
+def wide_and_contrastive():
+    """Gathers features with their gradient, which rules out everything but waiting for the mean."""
+    model = DistributedDataParallel(new_model(nn.Linear(64, 2048), nn.Tanh(), nn.Linear(2048, 64)))
+    features = torch.zeros(2, 2, requires_grad=True)
+    return train(model, adamw(model), lambda: dist.all_gather([torch.empty(2, 2)] * SIZE, features))
+
+
 def alone():
     model = new_model()
     return train(model, adamw(model))

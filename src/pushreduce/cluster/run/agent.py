@@ -522,7 +522,8 @@ class Agent:
         """
         stop = _Stop()
         for others in self._ticks(script):
-            if script.has_finished:
+            # A script that waits at its exit for a failed member ends with code 0, but the job has failed.
+            if script.has_finished and stop.error is None:
                 return
             self._publish(is_leaving=bool(self._signals))
             self._update_stop(stop, script, others)

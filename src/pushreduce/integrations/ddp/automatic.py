@@ -20,7 +20,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, SCALED, Candidate
 from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.algorithms.auto.explanation import reason_for_ddp
-from pushreduce.algorithms.auto.facts import Job
+from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS, Job
 from pushreduce.algorithms.auto.options import GAIN_OVER_DDP, TOLERANCE
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.engine import process
@@ -29,6 +29,9 @@ from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.ddp import wrappers
 from pushreduce.integrations.ddp.timing import DDPClock, DDPTimes, waiting_in_16_bits
+
+_MIN_SAVED_SECONDS = 0.003
+"""The least time that rounding must save in a step. A smaller difference between two timings may be noise."""
 
 
 class ChoiceAgainstDDP:
@@ -86,7 +89,8 @@ class ChoiceAgainstDDP:
         self, optimizer: Optimizer, ddp_wrappers: Sequence[DistributedDataParallel], times: DDPTimes
     ) -> Choice | None:
         """Measures the link and applies the rule of `auto`, unless no rank waits enough for that to matter."""
-        if times.step < GAIN_OVER_DDP * min(times.computing_by_rank):
+        fastest = min(times.computing_by_rank)
+        if times.step < max(GAIN_OVER_DDP * fastest, fastest + NEGLIGIBLE_SECONDS):
             return None
         ranks = process.own_communicator()
         coordinator = coordinator_of(ranks)
@@ -105,8 +109,8 @@ def _waiting_with_hook(
     wrapper: DistributedDataParallel, parameters: Sequence[nn.Parameter], times: DDPTimes
 ) -> float:
     """Returns the wait in a step with DDP's 16-bit hook if that clearly gains, and else DDP's. It is collective."""
-    computing = max(times.computing_by_rank)
-    if times.step <= TOLERANCE * computing:
+    longest_accepted = times.waiting - max(times.step - times.step / TOLERANCE, _MIN_SAVED_SECONDS)
+    if longest_accepted <= 0:
         return times.waiting
     can_round = all(
         weight.dtype == torch.float32 and (weight.grad is None or not weight.grad.is_sparse)
@@ -115,7 +119,7 @@ def _waiting_with_hook(
     if not all(coordinator_of(process.own_communicator()).meet("the timing of DDP's hook", can_round)):
         return times.waiting
     waiting = waiting_in_16_bits(wrapper, parameters, times)
-    return waiting if TOLERANCE * (computing + waiting) < times.step else times.waiting
+    return waiting if waiting < longest_accepted else times.waiting
 
 
 def _in_16_bits(group, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings.

@@ -147,7 +147,7 @@ def waiting_in_16_bits(
             synchronise_stream(device)
             trials.append(time.perf_counter() - began_at)
         # The first trial waits for the other ranks, and a traffic shaper may let it pass as a burst.
-        return process.mean(median_low(trials[1:])) * num_sent / size
+        return process.mean(min(trials[1:])) * num_sent / size
 
     saved = seconds_of(partial(send, sample)) - seconds_of(partial(hook, send))
     rounding = seconds_of(partial(hook, lambda _: None))

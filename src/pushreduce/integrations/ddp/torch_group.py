@@ -51,7 +51,7 @@ def is_possible(backend: str | None) -> bool:
     ranks = process.own_communicator()
     if not isinstance(ranks, TorchDistributed) or (ranks.size > 1 and ranks.torch_groups is None):
         return False
-    offers = coordinator_of(ranks).meet("init_process_group()", _offer(backend, ranks.local_size))
+    offers = ranks.allgather(_offer(backend, ranks.local_size))
     return bool(offers[0]) and len(set(offers)) == 1
 
 

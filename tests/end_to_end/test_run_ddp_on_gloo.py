@@ -1,0 +1,159 @@
+"""`pushreduce run --ddp` where the script gets torch's own process group. The reference is torchrun."""
+
+import re
+import sys
+
+import pytest
+import torch
+from launch import launched, run_command
+from slow_cases import slow
+from test_run import EXACT, SECONDS, await_text, finish, hosts  # noqa: F401
+from test_run_ddp import (
+    FORECAST,
+    HABITS,
+    HIDDEN,
+    LEFT_TO_DDP,
+    SCRIPT,
+    assert_same_branches,
+    distance,
+    results_of,
+    under_torchrun,
+)
+
+TRUSTED = ("--trusted-network", "--ddp")
+ONE_HOST = ("--min-hosts", "1", "--processes", "2", "--ddp")
+WITH_HOOK = """
+import runpy, sys
+from pushreduce.integrations.ddp import automatic
+
+automatic._waiting_with_hook = lambda wrapper, parameters, times: times.waiting / 2
+automatic.ChoiceAgainstDDP._best_algorithm = lambda *_: None
+runpy.run_path(sys.argv.pop(1), run_name="__main__")
+"""
+"""Runs a script as if the timings had favoured DDP's hook. `multi_host` has links on which they do."""
+
+
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory):
+    return under_torchrun(tmp_path_factory.mktemp("torchrun"), [*HABITS, "torchs_own_calls"])
+
+
+def assert_has_gloo(results):
+    for rank, result in enumerate(results):
+        seen = result["torchs_own_calls"]
+        assert (seen["backend"], seen["received"]) == ("gloo", 1 - rank)
+        assert seen["listening"] == ["127.0.0.1"]
+
+
+def test_auto_gives_ddps_weights_on_a_trusted_network_if_it_says_so(hosts, reference):  # noqa: F811
+    habits = ["usual", "scaler", "skipping", "subclass", "two_optimizers", "static_graph"]
+    outputs = finish(hosts.start_both(*TRUSTED, SCRIPT, *habits, "torchs_own_calls"))
+    for output in outputs:
+        assert output.splitlines()[0].endswith("is neither encrypted nor authenticated")
+    results = results_of(hosts)
+    assert_has_gloo(results)
+    assert_same_branches(results)
+    *promises, of_subgroup = re.findall("pushreduce: you get (.*)", outputs[0])
+    for name, promise in zip(habits, promises, strict=False):
+        # A busy machine makes even loopback slow.
+        is_promised = promise == "the same model as DDP's"
+        assert (distance(results[0][name], reference[name]) == 0) == is_promised, promise
+    assert of_subgroup.endswith("averages over only some of the ranks")
+    assert distance(results[0]["torchs_own_calls"], reference["torchs_own_calls"]) == 0
+
+
+@pytest.mark.slow
+def test_a_single_host_has_gloo_on_loopback_whatever_interface_is_set(hosts, reference, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "elsewhere0")
+    finish([hosts.start(0, *ONE_HOST, *EXACT, SCRIPT, "usual", "torchs_own_calls")])
+    results = [torch.load(hosts.disk(0) / f"rank{rank}.pt") for rank in range(2)]
+    assert_has_gloo(results)
+    assert distance(results[0]["usual"], reference["usual"]) == 0
+
+
+@pytest.mark.slow
+def test_torchrun_gives_the_script_gloo(tmp_path, reference):
+    program = [
+        sys.executable,
+        "-m",
+        "pushreduce",
+        "run",
+        "--ddp",
+        *EXACT,
+        SCRIPT,
+        "usual",
+        "torchs_own_calls",
+    ]
+    done = run_command(launched(2, program, "torchrun"), cwd=tmp_path, timeout_seconds=SECONDS)
+    assert done.exit_code == 0, done.output
+    result = torch.load(tmp_path / "rank0.pt")
+    assert result["torchs_own_calls"]["backend"] == "gloo"
+    assert distance(result["usual"], reference["usual"]) == 0
+
+
+@pytest.mark.slow
+def test_a_missing_backend_is_replaced_by_pushreduces_group(hosts, reference, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("BACKEND", "nccl")
+    finish(hosts.start_both(*TRUSTED, *EXACT, SCRIPT, "usual"))
+    assert distance(results_of(hosts)[0]["usual"], reference["usual"]) < 1e-4
+
+
+@pytest.mark.slow
+def test_a_forecast_beside_gloo_stays_near_ddp_whatever_the_habits(hosts, reference, tmp_path):  # noqa: F811
+    output = "".join(finish(hosts.start_both(*TRUSTED, *FORECAST, SCRIPT, *HABITS)))
+    reseeded = under_torchrun(tmp_path, HIDDEN, DATA_SEED="1")
+    results = results_of(hosts)
+    for name in HIDDEN:
+        assert (
+            0 < distance(results[0][name], reference[name]) < distance(reseeded[name], reference[name]) / 2
+        ), name
+    for name in LEFT_TO_DDP:
+        assert distance(results[0][name], reference[name]) < 1e-5, name
+    assert_same_branches(results)
+    assert not re.search("warning:|UserWarning", output)
+
+
+@pytest.mark.slow
+def test_ddps_hook_can_be_added_after_the_first_steps_whatever_the_habits(hosts, reference, tmp_path):  # noqa: F811
+    (script := tmp_path / "with_hook.py").write_text(WITH_HOOK)
+    habits = [*HIDDEN, "gan", "clipping_by_value"]
+    output, _ = finish(hosts.start_both(*TRUSTED, str(script), SCRIPT, *habits))
+    results = results_of(hosts)
+    for name in habits:
+        assert 0 < distance(results[0][name], reference[name]) < 0.02, name
+        assert torch.equal(results[0][name]["end"], results[1][name]["end"]), name
+    assert "you get nearly the same model as DDP's\npushreduce: auto chose DDP's bfloat16 hook" in output
+    assert "no communication is hidden" not in output
+
+
+@pytest.mark.parametrize(
+    ("options", "habit", "exit_code", "text"),
+    [
+        slow(FORECAST, "alone", 2, "error: the script trains without a DistributedDataParallel wrapper"),
+        slow(FORECAST, "by_hand_too", 0, "warning: the script itself all-reduces as many values"),
+        slow(FORECAST, "contrastive", 0, "which may learn nothing, because the script gathers features"),
+        slow(FORECAST, "contrastive_in_compiled_code", 0, "because the script gathers features"),
+        slow(FORECAST, "contrastive_without_gradient", 0, "If the loss compares the ranks' features"),
+        slow((), "sharded", 0, "no communication is hidden"),
+        slow((), "uneven_without_join", 2, "error: another rank has ended, but rank 1 still waits for it"),
+        slow((), "killed", 2, "with signal 9"),
+    ],
+)
+def test_a_habit_is_noticed_on_gloo_too(hosts, options, habit, exit_code, text):  # noqa: F811
+    for output in finish(hosts.start_both(*TRUSTED, *options, SCRIPT, habit), exit_code)[:1]:
+        assert text in output
+        assert "Traceback" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [EXACT, FORECAST], ids=["DDP", "forecast"])
+def test_the_survivor_of_a_lost_host_goes_on_with_gloo(hosts, monkeypatch, options):  # noqa: F811
+    monkeypatch.setenv("STEP_SECONDS", "0.05")
+    words = [*TRUSTED, "--script-resumes", *options, SCRIPT, "usual"]
+    first = hosts.start(0, "--processes", "2", *words)
+    second = hosts.start(1, *words)
+    await_text(first, "you get")
+    second.kill()
+    (output,) = finish([first])
+    assert "Traceback" not in output
+    assert torch.load(hosts.disk(0) / "rank0.pt")["variables"]["WORLD_SIZE"] == "2"
