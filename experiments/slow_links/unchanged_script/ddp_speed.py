@@ -6,7 +6,9 @@ python -m experiments.slow_links.unchanged_script.ddp_speed
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from pathlib import Path
+from subprocess import CompletedProcess
 from typing import NamedTuple
 
 from experiments.harness import own_results, peers, timing
@@ -20,7 +22,8 @@ HERE = Path(__file__).parent
 _STEP_SECONDS = 0.5
 _BITS_PER_WEIGHT = 4
 _NUM_RUNS = 3
-_UNDER_DDP = "RANK={host} WORLD_SIZE=2 MASTER_ADDR=node0 MASTER_PORT=29500 GLOO_SOCKET_IFNAME=eth0 {python}"
+UNDER_DDP = "RANK={host} WORLD_SIZE=2 MASTER_ADDR=node0 MASTER_PORT=29500 GLOO_SOCKET_IFNAME=eth0 {python}"
+UNDER_RUN = "{python} -m pushreduce run --ddp --hosts node0"
 
 
 class _Method(NamedTuple):
@@ -30,25 +33,32 @@ class _Method(NamedTuple):
 
 
 _METHODS = {
-    "`run --ddp`": _Method("{python} -m pushreduce run --ddp --hosts node0", 30),
-    "DDP": _Method(_UNDER_DDP, 3),
-    "DDP with float16": _Method(_UNDER_DDP, 3, "fp16"),
-    f"DDP with PowerSGD of rank {peers.POWER_SGD_RANK}": _Method(_UNDER_DDP, 10, "powersgd"),
+    "`run --ddp`": _Method(UNDER_RUN, 30),
+    "DDP": _Method(UNDER_DDP, 3),
+    "DDP with float16": _Method(UNDER_DDP, 3, "fp16"),
+    f"DDP with PowerSGD of rank {peers.POWER_SGD_RANK}": _Method(UNDER_DDP, 10, "powersgd"),
 }
 
 
-def _step_seconds(cluster: Emulated, method: _Method) -> float:
-    script = ["-m", sleeping_ddp_job.__name__, str(_STEP_SECONDS), str(method.num_steps), method.hook]
+def run_on_hosts(
+    cluster: Emulated, launcher: str, script: Sequence[str], hosts: str = "01"
+) -> list[CompletedProcess[str]]:
+    """Runs a script to its end on each of the `hosts`. `launcher` may contain {host} and {python}."""
     processes = []
-    for host in "01":
-        launcher = [each.format(host=host, python=sys.executable) for each in method.launcher.split()]
-        words = ["env", f"PUSHREDUCE_SECRET={SECRET}", "OMP_NUM_THREADS=1", *launcher, *script]
+    for host in hosts:
+        start = [word.format(host=host, python=sys.executable) for word in launcher.split()]
+        words = ["env", f"PUSHREDUCE_SECRET={SECRET}", "OMP_NUM_THREADS=1", *start, *script]
         processes.append(cluster.start("run", "--host", host, "--", *words, cwd=ROOT))
     results = [cluster.finish(each, 600) for each in processes]
     for done in results:
         sys.stderr.write(done.stderr)
         done.check_returncode()
-    return max(float(done.stdout) for done in results)
+    return results
+
+
+def _step_seconds(cluster: Emulated, method: _Method) -> float:
+    script = ["-m", sleeping_ddp_job.__name__, str(_STEP_SECONDS), str(method.num_steps), method.hook]
+    return max(float(done.stdout) for done in run_on_hosts(cluster, method.launcher, script))
 
 
 def _measure() -> dict[str, list[float]]:
