@@ -18,6 +18,10 @@ from pushreduce.algorithms.base.differing import is_plain
 from pushreduce.communication.interface.broadcast import SMALL_BYTES, broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
 
+_LARGE_BYTES = 1 << 16
+"""The C library reuses the memory of smaller tensors by itself."""
+_ALIGNMENT_BYTES = 64
+
 
 def computing_device(tensor: torch.Tensor) -> torch.device:
     """Returns the device whose kernels update a state tensor."""
@@ -28,7 +32,11 @@ def computing_device(tensor: torch.Tensor) -> torch.device:
 
 @contextmanager
 def keeping_state(
-    optimizer: torch.optim.Optimizer, *, offloads: bool = False, untouched: Set[torch.Tensor] = frozenset()
+    optimizer: torch.optim.Optimizer,
+    *,
+    offloads: bool = False,
+    untouched: Set[torch.Tensor] = frozenset(),
+    memory: torch.Tensor | None = None,
 ) -> Iterator[None]:
     """Returns a context that undoes all changes to the optimizer's state.
 
@@ -38,6 +46,8 @@ def keeping_state(
     Args:
         offloads: Whether to back up all tensors in host memory instead, which is slower.
         untouched: The parameters whose state will not change, and so needs no copy.
+        memory: A uint8 vector on the CPU, which grows to hold the copies of large CPU tensors. Pass the same one in
+            every step, because the page faults of fresh memory take several times as long as the copying.
     """
     entries = {
         parameter: {key: each if torch.is_tensor(each) else deepcopy(each) for key, each in state.items()}
@@ -45,7 +55,8 @@ def keeping_state(
         if parameter not in untouched
     }
     tensors = {each for state in entries.values() for each in state.values() if torch.is_tensor(each)}
-    copies = {} if offloads else _copies_of([each for each in tensors if is_plain(each) and not vars(each)])
+    ordinary = [tensor for tensor in tensors if is_plain(tensor) and not vars(tensor)]
+    copies = {} if offloads else _copies_of(ordinary, memory)
     backups = {
         each: each.detach().to("cpu" if offloads else each.device, copy=True)
         for each in tensors - copies.keys()
@@ -67,14 +78,36 @@ def keeping_state(
 
 
 @torch.no_grad()
-def _copies_of(tensors: Sequence[torch.Tensor]) -> dict[torch.Tensor, torch.Tensor]:
-    copies = {each: torch.empty_like(each) for each in tensors}
+def _copies_of(
+    tensors: Sequence[torch.Tensor], memory: torch.Tensor | None
+) -> dict[torch.Tensor, torch.Tensor]:
+    places = {} if memory is None else _places_in(memory, tensors)
+    copies = {tensor: places[tensor] if tensor in places else torch.empty_like(tensor) for tensor in tensors}
     by_kind = defaultdict(list)  # A mixed list would need a kernel for each tensor.
     for each in tensors:
         by_kind[each.device, each.dtype].append(each)
     for originals in by_kind.values():
         torch_private.foreach_copy_([copies[each] for each in originals], originals)
     return copies
+
+
+def _places_in(memory: torch.Tensor, tensors: Sequence[torch.Tensor]) -> dict[torch.Tensor, torch.Tensor]:
+    """Returns a part of `memory` with the layout of each large and dense CPU tensor."""
+    large = [
+        tensor
+        for tensor in tensors
+        if tensor.device.type == "cpu"
+        and tensor.layout == torch.strided
+        and tensor.nbytes >= _LARGE_BYTES
+        and torch.ops.aten.is_non_overlapping_and_dense(tensor)
+    ]
+    sizes = [tensor.nbytes + -tensor.nbytes % _ALIGNMENT_BYTES for tensor in large]
+    if len(memory) < sum(sizes):
+        memory.resize_(sum(sizes))
+    return {
+        tensor: part.view(tensor.dtype).as_strided(tensor.size(), tensor.stride())
+        for tensor, part in zip(large, memory[: sum(sizes)].split(sizes), strict=True)
+    }
 
 
 @torch.no_grad()

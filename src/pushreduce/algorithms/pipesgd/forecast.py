@@ -13,7 +13,7 @@ from pushreduce.algorithms.base.local_update import without_gradients
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.algorithms.components.optimizer_state import keeping_state
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.flat import FlatParameters, in_cpu_pieces
 from pushreduce.compression.error_feedback import views_of
 
 _KNOWN_MODULES = ("torch.optim.", "bitsandbytes.", "transformers.", "pushreduce.")
@@ -58,6 +58,7 @@ class Forecast:
         self._shared: torch.Tensor | None = None
         """The shared weights as a payload. It is None unless a forecast is in place."""
         self._copies = [torch.zeros_like(each) for each in flat.buffers]
+        self._state_memory = torch.empty(0, dtype=torch.uint8, device="cpu")
 
     @property
     def writes(self) -> list[torch.Tensor]:
@@ -76,9 +77,9 @@ class Forecast:
             if has_gradients:
                 self._step()
         finally:  # A script may go on after it has run out of memory.
-            for buffer, writes in zip(self._flat.buffers, self.writes, strict=True):
-                buffer.add_(writes)
-            self._subtract_copies_from_weights()
+            for weights, copy in self._pieces():
+                weights.add_(copy)
+                torch.sub(weights, copy, out=copy)  # The copy held the writes, and now holds the forecast.
             self._shared = memory
 
     def _step(self) -> None:
@@ -90,22 +91,25 @@ class Forecast:
                 others = parameters - portion
                 with (
                     without_gradients(others),
-                    keeping_state(part, untouched=others),
+                    keeping_state(part, untouched=others, memory=self._state_memory),
                     torch_private.without_step_hooks(part),
                 ):
                     part.step()
 
-    def _subtract_copies_from_weights(self) -> None:
-        """Turns the stored writes into the forecast or the reverse, because the weights are the sum of both."""
+    def _pieces(self) -> Iterator[Sequence[torch.Tensor]]:
+        """Yields matching pieces of the weights and of their copy."""
         for buffer, copy in zip(self._flat.buffers, self._copies, strict=True):
-            torch.sub(buffer, copy, out=copy)
+            yield from in_cpu_pieces(buffer, copy)
 
     def retract(self) -> None:
         """Restores the shared weights, and keeps a script's changes in `writes`."""
         if self._shared is None:
             return
-        self._subtract_copies_from_weights()
-        self._flat.copy_from(self._shared)
+        first = 0
+        for weights, copy in self._pieces():
+            torch.sub(weights, copy, out=copy)  # The copy held the forecast, and now holds the writes.
+            weights.copy_(self._shared[first : first + len(weights)])
+            first += len(weights)
         self._shared = None
 
     @contextmanager
@@ -124,6 +128,7 @@ class Forecast:
     def release(self) -> None:
         """Frees the copy of the weights after a drain. No forecast can be made afterwards."""
         self._copies = []
+        self._state_memory = self._state_memory.new_empty(0)
 
     def discard(self) -> list[nn.Parameter]:
         """Restores the shared weights, drops the `writes`, and returns the parameters that had none."""

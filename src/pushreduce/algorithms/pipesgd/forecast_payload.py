@@ -22,6 +22,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.averaged_gradients import Contributions, own_gradients
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.staging import Staging
 from pushreduce.compression.compressors import CombinedHandle
 from pushreduce.compression.error_feedback import ErrorFeedback, views_of
@@ -51,8 +52,9 @@ class Rounding:
 class ForecastPayload:
     """One slot of the pipeline, with the methods of `ElementwisePayload`. No kernel is launched per parameter.
 
-    Its only vector is `message`. That holds in turn the weighted gradient, the errors of rounding it, and the mean. It
-    is free from the update with that mean until the next `write`.
+    The vector `message` holds in turn the weighted gradient, the errors of rounding it, and the mean. It
+    is free from the update with that mean until the next `write`. A CPU decodes slowly, so it has a second vector, into
+    which a compressed mean is decoded in the background.
     """
 
     def __init__(self, algorithm: Algorithm, rounding: Rounding | None) -> None:
@@ -64,7 +66,9 @@ class ForecastPayload:
         self.num_elements = self.contributions.num_elements
         self.message = message = algorithm.parameters.new_payload()
         self._parts = views_of(message, self._parameters)
-        self._mean = DeferredMean()
+        self._mean = torch.empty_like(message) if rounding and message.is_cpu else message
+        self._mean_parts = views_of(self._mean, self._parameters)
+        self._deferred = DeferredMean()
         self._sent_while_idle: torch.Tensor | None = None
         """A copy of the message in host memory, if this rank had no gradient."""
         self._staging = Staging(message.device, len(message))
@@ -80,45 +84,56 @@ class ForecastPayload:
             self.message.zero_()
         if gradients:
             torch_private.foreach_copy_([self._parts[index] for index in gradients], list(gradients.values()))
-            self.message.mul_(weight)
         if not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, [self.message])
         if self._rounding and weight:
-            expected = weight / (self._algorithm.relative_batch_size or 1.0)
-            self.message.add_(self._rounding.residual, alpha=_RETURNED_SHARE * expected)
-            self._rounding.residual.mul_(1 - _RETURNED_SHARE)
+            self._add_residual(self._rounding, weight)
         elif self._rounding:
             share = _RETURNED_SHARE * self._rounding.mean_weight
             torch.mul(self._rounding.residual, share, out=self.message)
             self._sent_while_idle = self._staging.empty(len(self.message), self.message.dtype)
             self._sent_while_idle.copy_(self.message, non_blocking=self.message.is_cuda)
+        elif weight not in (0, 1):
+            self.message.mul_(weight)
+
+    def _add_residual(self, rounding: Rounding, weight: float) -> None:
+        """Weighs the gradient in `message`, and moves a share of the residual into it."""
+        expected = weight / (self._algorithm.relative_batch_size or 1.0)
+        for message, residual in in_cpu_pieces(self.message, rounding.residual):
+            if weight != 1:
+                message.mul_(weight)
+            message.add_(residual, alpha=_RETURNED_SHARE * expected)
+            residual.mul_(1 - _RETURNED_SHARE)
 
     def average_async(self, weight: float, name: str, counters: Handle) -> Handle:
         ranks = self._algorithm.communicator
-        if self._rounding:
-            handle = ranks.average_deferred_async(self.message, name, self._rounding.format, self._mean)
-        else:
+        if self._rounding is None:
             handle = ranks.average_async(self.message, name, out=self.message)
+        elif self._mean is self.message:
+            handle = ranks.average_deferred_async(self.message, name, self._rounding.format, self._deferred)
+        else:
+            handle = ranks.average_compressed_async(self.message, name, self._rounding.format, out=self._mean)
         return CombinedHandle([counters, handle], handle.wait)
 
     def read(self, num_samples: int, payload: torch.Tensor, reduced: torch.Tensor) -> None:
         *presences, mean_weight = reduced.tolist()
         if self._rounding:
             self._keep_errors(self._rounding, mean_weight)
-            self._mean.write()
-        self.message.div_(mean_weight)
+            self._deferred.write()
+        if mean_weight != 1:
+            self._mean.div_(mean_weight)
         if self._rounding:
-            unused = {index: each for index, each in enumerate(self._parts) if not presences[index]}
+            unused = {index: each for index, each in enumerate(self._mean_parts) if not presences[index]}
             self._rounding.feedback.add(unused)
-        by_dtype = {self.message.dtype: self._parts}
+        by_dtype = {self._mean.dtype: self._mean_parts}
         for dtype in {each.dtype for each in self._parameters} - by_dtype.keys():
-            by_dtype[dtype] = views_of(self.message.to(dtype), self._parameters)
+            by_dtype[dtype] = views_of(self._mean.to(dtype), self._parameters)
         gradients = [by_dtype[each.dtype][index] for index, each in enumerate(self._parameters)]
         self.contributions.place(gradients, reduced, num_samples)
 
     def end_round(self) -> None:
         """Frees the host memory of a round that has been applied or dropped."""
-        self._mean.discard()
+        self._deferred.discard()
         self._sent_while_idle = None
 
     def _keep_errors(self, rounding: Rounding, mean_weight: float) -> None:

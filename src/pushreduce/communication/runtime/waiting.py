@@ -63,8 +63,6 @@ class RealCommunicator(Communicator):
     def average_deferred_async(
         self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
     ) -> Handle:
-        if buffer.is_cpu:  # A CPU decodes slowly, so that is worth a second vector in the background.
-            return super().average_deferred_async(buffer, name, wire_format, mean)
         return self._start_compressed(
             CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
         )
