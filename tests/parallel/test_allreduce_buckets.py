@@ -239,6 +239,29 @@ def test_a_compressed_run_equals_the_oracle(compression, drop_in):
         assert num_bytes < 0.3 * 5 * x.nbytes
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_without_a_residual_backward_returns_the_rounded_mean_and_forgets_the_error(dtype):
+    """bfloat16 has 8 significant bits, so it rounds 1 + 2^-9 to 1. A residual would make a later message larger."""
+
+    def body(communicator):
+        model = nn.ParameterList([torch.zeros(512, dtype=dtype)])
+        optimizer = wrap(communicator, model, compression="bfloat16", without_residual=True)
+        means = []
+        for _ in range(6):
+            optimizer.zero_grad()
+            (model[0] * (1 + 2 * communicator.rank) * (1 + 2**-9)).sum().backward()
+            means += model[0].grad.unique().tolist()
+            optimizer.step()
+        optimizer.finish()
+        return (
+            means,
+            optimizer.algorithm.stats.bytes_sent,
+            optimizer.state_dict()["pushreduce"]["own"]["rests"],
+        )
+
+    assert SimulatedCluster(2).run(body) == [([2.0] * 6, 6 * 512 * 2, {})] * 2
+
+
 @pytest.mark.parametrize("compression", ["1bit", "2bit:hadamard", "lowrank:2"])
 def test_nothing_is_lost_through_an_unused_parameter_or_a_checkpoint(compression):
     """The layers end inside blocks, so the zeros of the unused one are quantised together with other values."""
@@ -322,6 +345,7 @@ def test_an_overflow_in_one_bucket_resets_all_residuals(compression):
     ("settings", "message"),
     [
         ({"compression": torch.float16}, "compression must be a string"),
+        ({"compression": "4bit", "without_residual": True}, "needs a 16-bit format"),
         ({"compression": "5bit"}, "^compression is '5bit': give none, bfloat16"),
         (
             {"compression": "topk:0.1", "wire_dtype": "float16"},

@@ -52,7 +52,7 @@ EXTRA_SETTINGS = {
         DPSGDSettings(mixing="after", correction="d2"),
     ],
     "easgd": [EASGD_SHARED, EASGD_SYNCHRONOUS],
-    "allreduce": [GRADIENTS_ROUNDED],
+    "allreduce": [GRADIENTS_ROUNDED, AllReduceSettings(compression="bfloat16", without_residual=True)],
     "lasgd": [
         LASGDSettings(tau_max=3),
         LAGGING_CENTRE,

@@ -18,7 +18,7 @@ SPEC = AlgorithmSpec(
     traffic_model_sizes=2.0,
     payload_model_sizes=lambda settings, shapes: settings.chosen_compression.share_of(shapes),
     # The buckets take one model size, and the residual of compression takes another.
-    memory_model_sizes=lambda settings: 1.0 + settings.is_compressed,
+    memory_model_sizes=lambda settings: 1.0 + (settings.is_compressed and not settings.without_residual),
     exact="the steps equal those of one machine with the global batch",
     straggler="all workers wait for it in every step",
     choose_when="the backward pass hides the communication, or the accuracy must match that of one machine",

@@ -10,6 +10,7 @@ loop divides every rank's summed loss by the same number D (`loss_divisor`), bec
 
 With `compression`, what a message leaves out is added to the next gradient (error feedback: Seide et al. 2014,
 Karimireddy et al. 2019). Small gradients keep full precision. A run may resume in any format, or without compression.
+With `without_residual`, the buckets only round their messages, and everything else works as without compression.
 
 In every round, each rank sends one control message (`control_messages.py`), and is doing one of three things:
 
@@ -81,9 +82,9 @@ _NON_FINITE_SECONDS = 20.0
 class AllReduceSGD(Algorithm):
     """One worker of synchronous all-reduce SGD.
 
-    In addition to the gradients, it stores one model size for the buckets. Compression adds one for the residual, and
-    keeps both in at least float32. A step briefly needs one more if the batch sizes differ and there is no
-    `loss_divisor`, or if a rank without gradients has to set its residual aside.
+    In addition to the gradients, it stores one model size for the buckets, on a GPU only until the means are cleared.
+    Compression adds one for the residual, and keeps both in at least float32. A step briefly needs one more if the
+    batch sizes differ and there is no `loss_divisor`, or if a rank without gradients has to set its residual aside.
 
     A backward pass inside `accumulating()` sends nothing. If the last pass of a step is inside it too, `step()` sends
     the gradients. A loop must work that way if it changes the gradients before `step()` (its own clipping,
@@ -123,7 +124,10 @@ class AllReduceSGD(Algorithm):
             seed=seed,
             may_overflow=self.updater.tolerates_non_finite,
             overlaps=overlaps,
+            has_residuals=not self.settings.without_residual,
         )
+        if self.settings.without_residual:
+            self._compression = Compression()
         self._leftovers = LeftoverResiduals(self.communicator, self._trainable, self._name("residuals"))
         self._accumulating = False
         self._loss_divisor = 0  # D of the current step, or 0 if there is none.
@@ -393,7 +397,7 @@ class AllReduceSGD(Algorithm):
             self._local_update()
         self._own = []
         facts: dict[str, Any] = {}
-        if self._buckets.compressors and self._round == 0:
+        if self._buckets.compressed_indices and self._round == 0:
             facts = {"pieces": self._compressed_pieces(), "keeps_zeros": True}
         if self._loss_divisor > 0 and num_samples > 0:
             facts["loss_divisor"] = self._loss_divisor
@@ -600,7 +604,7 @@ class AllReduceSGD(Algorithm):
         whose = f"on rank {', '.join(map(str, ranks))}" if ranks else "as a sum over the ranks"
         if is_late and not ranks:
             whose += ", or its update overflowed"
-        if self._compression.name == "float16" and not ranks:
+        if self.settings.chosen_compression.name == "float16" and not ranks:
             whose += ", or does not fit float16 (bfloat16 has a larger range)"
         raise FloatingPointError(f"the gradient at step {step} is not finite {whose}")
 

@@ -20,8 +20,11 @@ from pushreduce.algorithms.base.progress import Stats
 from pushreduce.algorithms.components.averaged_gradients import dense_gradient
 from pushreduce.communication.interface.communicator import Communicator, Handle, dtype_of_sum
 from pushreduce.communication.interface.compressed_average import checksum
-from pushreduce.compression.compressors import Compressor, compressor_for, states_of
+from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.wire_format import WireFormat
+from pushreduce.compression.compressors import CombinedHandle, Compressor, compressor_for, states_of
 from pushreduce.compression.error_feedback import ErrorFeedback, Tensors
+from pushreduce.compression.formats import format_named
 from pushreduce.compression.setting import Compression
 
 Wait = Callable[[Handle], torch.Tensor]
@@ -40,6 +43,7 @@ class Bucket:
     Args:
         indices: the positions of the bucket's parameters in `parameters`.
         compressor: the compressor of exactly these parameters, or None to send them as they are.
+        rounding: the format to which a bucket without a compressor is rounded, if any. Its errors are dropped.
     """
 
     def __init__(
@@ -49,9 +53,11 @@ class Bucket:
         parameters: Sequence[nn.Parameter],
         indices: Sequence[int],
         compressor: Compressor | None,
+        rounding: WireFormat | None = None,
     ) -> None:
         self._communicator, self._name, self.indices = communicator, name, indices
         self.compressor = compressor
+        self.rounding = rounding
         self.parameters = own = [parameters[index] for index in indices]
         *offsets, self._num_elements = accumulate((each.numel() for each in own), initial=0)
         self._layouts = [(each.size(), each.stride(), at) for each, at in zip(own, offsets, strict=True)]
@@ -129,7 +135,16 @@ class Bucket:
             values = {i: each for i, each in zip(self.indices, gradients, strict=True) if each is not None}
             return self.compressor.average_async(values, self._name, out=buffer), self.compressor.num_bytes
         self._pack(gradients, buffer)
-        return self._communicator.average_async(buffer, self._name, out=buffer), buffer.nbytes
+        if self.rounding is None:
+            return self._communicator.average_async(buffer, self._name, out=buffer), buffer.nbytes
+        mean = DeferredMean()
+        handle = self._communicator.average_deferred_async(buffer, self._name, self.rounding, mean)
+
+        def complete() -> torch.Tensor:
+            mean.write()
+            return buffer
+
+        return CombinedHandle([handle], complete), self.rounding.num_bytes(len(buffer))
 
     def _pack(self, gradients: Sequence[torch.Tensor | None], flat: torch.Tensor) -> None:
         pairs = list(zip(self._views(flat), gradients, strict=True))
@@ -149,9 +164,15 @@ class Bucket:
         After `zero_grad(set_to_none=False)`, this rank's next gradients accumulate in the last mean's buffer, so two
         buffers take turns. A mean that a script has kept for itself stays intact as well.
         """
+        dtype = (
+            self._dtype if self.compressor is None and self.rounding is None else dtype_of_sum(self._dtype)
+        )
+        if (
+            self._device.type == "cuda"
+        ):  # Torch's allocator reuses the memory, and the next forward pass may need it.
+            return torch.empty(self._num_elements, dtype=dtype, device=self._device)
         is_used = [torch_private.shares_memory(each) for each in self._buffers]
         if all(is_used):
-            dtype = self._dtype if self.compressor is None else self.compressor.dtype
             buffer = torch.empty(self._num_elements, dtype=dtype, device=self._device)
         else:
             buffer = self._buffers[is_used.index(False)]
@@ -171,6 +192,7 @@ class GradientBuckets:
         compression: the format of the large gradients.
         seed, may_overflow: see `compressor_for`.
         overlaps: whether buckets are sent during the backward pass. If not, splitting them only costs round trips.
+        has_residuals: whether what compression leaves out is added to the next gradient.
     """
 
     def __init__(
@@ -184,6 +206,7 @@ class GradientBuckets:
         seed: int,
         may_overflow: bool,
         overlaps: bool,
+        has_residuals: bool = True,
     ) -> None:
         self._stats, self._may_overflow = stats, may_overflow
         sizes = [each.nbytes for each in parameters]
@@ -197,17 +220,18 @@ class GradientBuckets:
         for (_, is_compressed), group in groups.items():
             for indices in split_into_buckets(sizes, group) if overlaps else [group]:
                 compressor = None
-                if is_compressed:
+                rounding = format_named(compression.name) if is_compressed and not has_residuals else None
+                if is_compressed and has_residuals:
                     own = {index: parameters[index] for index in indices}
                     compressor = compressor_for(
                         communicator, compression, own, seed=seed, may_overflow=may_overflow
                     )
                 self._buckets.append(
-                    Bucket(communicator, f"{name}.{indices[0]}", parameters, indices, compressor)
+                    Bucket(communicator, f"{name}.{indices[0]}", parameters, indices, compressor, rounding)
                 )
         self.compressors = [each.compressor for each in self._buckets if each.compressor is not None]
-        self.compressed_indices = [each.indices for each in self._buckets if each.compressor is not None]
-        """The parameter indices of each compressor."""
+        self.compressed_indices = [each.indices for each in self._buckets if each.compressor or each.rounding]
+        """The parameter indices of each bucket that is compressed or rounded."""
         self._bucket_of = {index: bucket for bucket in self._buckets for index in bucket.indices}
         self.ready: set[int] = set()
         """The indices of the parameters whose gradients have been added in this round."""

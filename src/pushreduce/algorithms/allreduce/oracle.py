@@ -21,7 +21,7 @@ from math import prod
 import numpy as np
 
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
-from pushreduce.algorithms.oracles.compressed import CompressedMean
+from pushreduce.algorithms.oracles.compressed import CompressedMean, compressed_mean
 from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector, reject, rounded_mean
 
 
@@ -54,7 +54,7 @@ def replay(
     num_steps = [0] * len(events)
     num_rounds = max(len(trace) for trace in events)
     first_trace = events[0]
-    wire = _Wire(settings.chosen_compression.name, first_trace[0] if first_trace else {}, len(events), seed)
+    wire = _Wire(settings, first_trace[0] if first_trace else {}, len(events), seed)
     for k in range(num_rounds):
         gradients, samples, learning_rates = np.zeros((len(events), len(x))), np.zeros(len(events)), []
         divisor = max(trace[k].get("loss_divisor", 0) for trace in events if k < len(trace))
@@ -98,13 +98,17 @@ class _RoundedMean:
 class _Wire:
     """Computes the mean over samples of gradients that are compressed as the trace's first event says."""
 
-    def __init__(self, compression: str, first: Event, num_workers: int, seed: int) -> None:
+    def __init__(self, settings: AllReduceSettings, first: Event, num_workers: int, seed: int) -> None:
+        compression = settings.chosen_compression.name
         self._pieces: list[tuple[Vector, Callable[[Vector, Vector], Vector]]] = [
             (np.arange(a, b), _RoundedMean(compression, num_workers, b - a).mean)
             for a, b in first.get("rounded", [])
         ]
         for piece in first.get("pieces", []):
             elements = np.concatenate([np.arange(a, a + prod(shape)) for a, _, *shape in piece])
+            if settings.without_residual:
+                self._pieces.append((elements, lambda values, _: compressed_mean(values, compression)[0]))
+                continue
             compressed = CompressedMean(compression, [each[1:] for each in piece], num_workers, seed, first)
             self._pieces.append((elements, compressed.mean))
 
@@ -114,8 +118,8 @@ class _Wire:
         if loss_divisor > 0:
             gradients = gradients * samples[:, None] / loss_divisor
         contributing = samples[samples > 0]
-        for own, compressed_mean in self._pieces:
-            sent = compressed_mean(gradients[:, own], (samples > 0).astype(np.float64))
+        for own, mean_of_piece in self._pieces:
+            sent = mean_of_piece(gradients[:, own], (samples > 0).astype(np.float64))
             if loss_divisor > 0:
                 mean[own] = sent * len(samples) * loss_divisor / samples.sum()
             elif (contributing == contributing[0]).all():
