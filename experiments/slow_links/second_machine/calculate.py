@@ -15,6 +15,7 @@ from experiments.harness.table_files import markdown_table, write_table
 from pushreduce.algorithms.auto.candidates import FORMATS, SCALED, WHITENED
 from pushreduce.algorithms.auto.facts import Facts, Job
 from pushreduce.algorithms.auto.measurement import Link
+from pushreduce.algorithms.auto.memory import FOR_ROUNDING, UNLIMITED
 from pushreduce.algorithms.auto.options import OptionKind, best_option
 
 FOLDER = Path(__file__).parent
@@ -61,6 +62,7 @@ def cell(case: Case, megabits_per_second: float) -> str:
         arithmetic_seconds=_ARITHMETIC_SECONDS_PER_WEIGHT * num_weights,
         outer=case.outer,
         offloads=not case.has_spare_memory,
+        room=UNLIMITED if case.has_spare_memory else FOR_ROUNDING,
         obstacle_to_forecast="" if case.has_spare_memory else "no memory",
     )
     option = best_option(facts)

@@ -27,6 +27,7 @@ from pushreduce.algorithms.auto.candidates import (
 from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.algorithms.auto.facts import Job, Pace
 from pushreduce.algorithms.auto.joining_choice import first_choice
+from pushreduce.algorithms.auto.memory import FOR_FORECAST, UNLIMITED, held_copies
 from pushreduce.algorithms.auto.review import Reviews, Tally
 from pushreduce.algorithms.base.initial_model import keeping
 from pushreduce.algorithms.base.shares import Shares
@@ -40,7 +41,7 @@ from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.reviewer import Reviewer
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.step_clock import NUM_TIMED_STEPS, StepClock
-from pushreduce.engine.switching import NUM_MOMENTS, expect_noisier_gradients, share_state
+from pushreduce.engine.switching import expect_noisier_gradients, share_state
 from pushreduce.engine.trial_steps import LONG_PASS_SECONDS, TrialSteps
 
 _ASSUMED_STEP_SECONDS = 1.0
@@ -95,8 +96,9 @@ class AutomaticChoice:
                     communicator, model, optimizer, pace=pace, outer=outer, is_sharded=is_sharded(model)
                 )
             # A DDP script has run its first passes already.
-            if job is not None and job.follows_ddp and self._chooser.offloads:
-                self._measure_after_first_passes()
+            if job is not None and job.follows_ddp and self._chooser.room != UNLIMITED:
+                self._chooser.memory.end_passes(held=0.0)
+                self._measure_memory(held=0.0)
             self._chooser.job = Job() if divides_batches else job
         self._parameters: list[nn.Parameter] | None = None
         self._chosen_for_seconds, self._num_passes = [_ASSUMED_STEP_SECONDS] * communicator.size, 1
@@ -122,9 +124,14 @@ class AutomaticChoice:
                 self._chooser.measure_new_model()
             self.chosen = self.chosen._replace(settings=self._chooser.placed(self.chosen.settings))
         self._parameters = parameters
-        # With more parameters, a forecast may no longer fit in memory.
+        # With more parameters, a forecast or the residuals of compression may no longer fit in memory.
         is_forecast = self.chosen.settings.items() >= FORECAST.settings.items()
-        if not self._has_begun or (has_grown and is_forecast and self._chooser.obstacle_to_forecast):
+        is_outgrown = has_grown and (
+            self._chooser.obstacle_to_forecast
+            if is_forecast
+            else self._chooser.offloads and self._held_copies
+        )
+        if not self._has_begun or is_outgrown:
             self.chosen = _as_data(self._choose())
         return self.chosen
 
@@ -144,22 +151,31 @@ class AutomaticChoice:
         Until then, a large model is not known to have room for compressed gradients. If it began with local steps
         instead, the ranks would later have to broadcast the optimizer's state.
         """
-        if self._has_begun or self.is_final or worker.sharded or not self._chooser.offloads:
+        if self._has_begun or self.is_final or worker.sharded or self._chooser.room == UNLIMITED:
             return
         self._has_begun = True
         worker.coordinator.meet("the first step")
         with worker.coordinator.lock:
-            self._measure_after_first_passes()
+            self._measure_memory(self._held_copies)
         if (chosen := _as_data(self._choose()))[:2] != self.chosen[:2]:
             worker.coordinator.meet(RESTART, drains=[worker.algorithm.number])
             with keeping(self._frozen_weights()):
                 self._switch_to(worker, chosen)
 
-    def _measure_after_first_passes(self) -> None:
-        """Measures the spare memory, less that of the optimizer's state if no step has created it. It is collective."""
+    def end_passes(self, num_rows: int = 1) -> None:
+        """Notes the memory that the passes of a step have taken, as long as the choice depends on it."""
+        if not self.is_final:
+            self._chooser.memory.end_passes(self._held_copies, num_rows)
+
+    @property
+    def _held_copies(self) -> float:
+        """The memory that the running algorithm occupies on a GPU, in copies of the weights."""
+        return held_copies(self.chosen.algorithm, self.chosen.settings)
+
+    def _measure_memory(self, held: float) -> None:
+        """Finds out what fits beside the passes so far, if an algorithm that holds `held` goes. It is collective."""
         with account_of(self._communicator).during("measurement"):
-            have_states = all(self._communicator.allgather(bool(self._optimizer.state)))
-            self._chooser.measure(has_trained=True, reserved_copies=0 if have_states else NUM_MOMENTS)
+            self._chooser.measure(has_trained=True, held=held)
 
     def _frozen_weights(self) -> set[torch.Tensor]:
         """Returns the weights that a switch need not compare between the ranks, which takes seconds per gigabyte."""
@@ -183,12 +199,12 @@ class AutomaticChoice:
         chooser, job = self._chooser, (self._communicator, self._model, self._optimizer)
         chooser.is_timed = True
         start = self._communicator.clock.now()
-        seconds = trial.seconds_by_rank(*job, chooser.settles_choice)
+        seconds = trial.watched_by(chooser.memory).seconds_by_rank(*job, chooser.settles_choice)
         is_long = max(seconds) > LONG_PASS_SECONDS * trial.passes_per_step
         if whole is not None and not (is_long and chooser.settles_choice(seconds)):
             self.describe(whole_seconds=whole.seconds_by_rank(*job, lambda _: True))
         chooser.start_up_seconds += max(self._communicator.allgather(self._communicator.clock.now() - start))
-        return self._choose_finally(seconds)
+        return self._choose_finally(seconds, held=0.0)
 
     def after_step(self, worker: GuardedWorker, clock: StepClock | None = None) -> None:
         """Makes the final choice when enough steps have been timed. Programs of release a5a8bcc pass no clock."""
@@ -205,6 +221,7 @@ class AutomaticChoice:
             clock.end_step(waits_for_gpu=True)
         self._has_begun = True
         self._num_timed += 1
+        self._chooser.memory.end_step(self._held_copies)
         if self._count_pass is None:
             self._count_pass = partial(self._add_pass, worker)
             worker.passes.listen(self._count_pass)
@@ -216,7 +233,7 @@ class AutomaticChoice:
         with worker.coordinator.lock:
             waits = self._communicator.allgather(worker.algorithm.stats.blocked_seconds)
             self._chooser.start_up_seconds += min(waits)
-            choice = self._choose_finally(seconds)
+            choice = self._choose_finally(seconds, self._held_copies)
         self._announce(worker, choice)
         self._reviewer = Reviewer(self._chooser, choice) if choice.step else None
         clock.begin_step()
@@ -224,8 +241,11 @@ class AutomaticChoice:
     def _num_steps_to_time(self) -> int:
         """Returns how many steps to time before the choice is made.
 
-        They are fewer if they wait long for the link, provided that a review can correct the choice later.
+        They are fewer if they wait long for the link, provided that a review can correct the choice later. A full GPU
+        needs all of them, because its reserve shrinks with each peak that has been seen.
         """
+        if not self._chooser.room.holds(FOR_FORECAST):
+            return NUM_TIMED_STEPS
         step = None if self.shares is None else self._choose().step
         return _NUM_COSTLY_STEPS if step and step.waiting > _COSTLY_WAIT_SECONDS else NUM_TIMED_STEPS
 
@@ -358,10 +378,9 @@ class AutomaticChoice:
             self._num_timed = 0
             self._passes_by_step = []
 
-    def _choose_finally(self, seconds_by_rank: list[float]) -> Choice:
+    def _choose_finally(self, seconds_by_rank: list[float], held: float) -> Choice:
         self._chosen_for_seconds, self._chooser.is_timed = seconds_by_rank, True
-        with account_of(self._communicator).during("measurement"):
-            self._chooser.measure(has_trained=True)
+        self._measure_memory(held)
         return self._choose()
 
     def _choose(self, time_factor: float = 1.0) -> Choice:

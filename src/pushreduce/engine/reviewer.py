@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, MAX_BLOCKED_SHARE, Candidate, is_lean
 from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.algorithms.auto.facts import Job
+from pushreduce.algorithms.auto.memory import held_copies
 from pushreduce.algorithms.auto.review import Reviews
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.shares import Shares, StepTime
@@ -56,6 +57,9 @@ class Reviewer:
         ranks = drained.communicator
         self._chooser.is_review = True
         with account_of(ranks).during("measurement"):
+            # A step since the last choice may have had a higher peak of memory.
+            held = held_copies(self._candidate.algorithm, self._candidate.settings)
+            self._chooser.measure(has_trained=True, held=held)
             self._chooser.time_link(keeps_faster=not self._has_changed)
             self._num_steps_left = min(ranks.allgather(self._num_steps_left))
         best = choose(1.0)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from statistics import fmean
 
 import torch
 from torch import nn
 
+from pushreduce.algorithms.auto.memory import MemoryWatch
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.devices.gpus import synchronise
@@ -22,6 +24,16 @@ class TrialSteps:
     passes: Iterator[Callable[[], None]]
     """Yields functions that each run one forward and backward pass on a batch that is already loaded."""
     passes_per_step: float = 1
+
+    def watched_by(self, memory: MemoryWatch) -> TrialSteps:
+        """Returns the same steps, which report each pass to `memory` as a step."""
+
+        def run_watched(run_pass: Callable[[], None]) -> None:
+            memory.end_step(held=0.0)
+            run_pass()
+            memory.end_passes(held=0.0)
+
+        return replace(self, passes=(partial(run_watched, run_pass) for run_pass in self.passes))
 
     def seconds_by_rank(
         self,

@@ -12,7 +12,7 @@ NUM_WEIGHTS = 1 << 14
 MODEL_BYTES = 4 * NUM_WEIGHTS
 
 
-def train(activation_copies):
+def train(activation_copies, float32_seconds=12):
     """Returns each step's algorithm, and the error of the first update. A GPU holds 60 copies of the weights."""
     gradients = torch.randn(4, NUM_WEIGHTS, generator=torch.Generator().manual_seed(0))
 
@@ -40,7 +40,9 @@ def train(activation_copies):
         optimizer.finish()
         return names, float(weights[0].dist(-gradients.sum(0)) / gradients.sum(0).norm())
 
-    cluster = SimulatedCluster(2, average_seconds=lambda num_bytes, _: 0.01 + 12 * num_bytes / MODEL_BYTES)
+    cluster = SimulatedCluster(
+        2, average_seconds=lambda num_bytes, _: 0.01 + float32_seconds * num_bytes / MODEL_BYTES
+    )
     return run_on_fake_gpus(cluster, body, copy_seconds=0.0)[0]
 
 
@@ -50,6 +52,12 @@ def test_a_job_that_ends_with_gradients_takes_no_local_step():
     assert error == pytest.approx(0, abs=0.2)  # It is rounded to 4 bits, and a local step would be off by 1.
 
 
-def test_a_full_gpu_is_not_given_the_state_of_compressed_gradients():
-    names, _ = train(activation_copies=50)
+def test_a_full_gpu_waits_for_rounded_gradients_until_its_steps_are_timed():
+    names, error = train(activation_copies=55)
+    assert names == ["allreduce"] * 5
+    assert error == pytest.approx(0, abs=0.01)
+
+
+def test_a_full_gpu_begins_with_local_steps_if_that_wait_would_be_very_long():
+    names, _ = train(activation_copies=55, float32_seconds=30)
     assert set(names) == {"localsgd"}

@@ -340,6 +340,12 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
         lambda device=None: (mode.gpu.capacity - mode.gpu.num_bytes, mode.gpu.capacity),
     )
     patch(torch.cuda, "memory_reserved", lambda device=None: mode.gpu.num_bytes)
+    patch(torch.cuda, "memory_allocated", lambda device=None: mode.gpu.num_bytes)
+    patch(
+        torch.cuda,
+        "memory_stats",
+        lambda device=None: {"allocated_bytes.all.allocated": mode.gpu.total_bytes},
+    )
     patch(torch.cuda, "max_memory_allocated", lambda device=None: mode.gpu.peak_bytes)
     patch(torch.cuda, "get_rng_state", lambda device=None: torch.get_rng_state())
     patch(torch.cuda, "set_rng_state", lambda state, device=None: None)
@@ -353,6 +359,8 @@ def _patch_cluster(patch, mode: _FakeGpus) -> None:
     def meet_when_computed(exchange, rank, key, kind, value, *arguments, **keywords):
         transport, scheduler = exchange._transport, exchange.scheduler
         own = mode.gpu.stream.idle_at if mode.gpu and any(map(_memory, _tensors([value]))) else 0.0
+        if kind.startswith("average '") and (memory := _memory(value)) is not None:
+            memory.stop_counting()  # Only the simulated network keeps this copy of the message.
         start = ready_at[exchange, key] = max(ready_at.get((exchange, key), 0.0), own)
 
         def collective(*arguments, **keywords):

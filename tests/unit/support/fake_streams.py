@@ -41,6 +41,8 @@ class Gpu:
         self.streams: list[Stream] = []
         self._default_stream, self._stream_of_thread = Stream(self), WeakKeyDictionary()
         self.num_launches = self.num_bytes = self.peak_bytes = 0
+        self.total_bytes = 0
+        """The bytes of all allocations so far, including those that have been freed."""
         self.work: Counter[str] = Counter()
         """The totals of all ranks, because the simulated network does some of a rank's work while no rank runs."""
         self.capacity = 24e9
@@ -164,6 +166,7 @@ class Memory:
         self.is_pinned, self._owner, self._num_bytes = is_pinned, stream, num_bytes
         if stream is not None:
             stream.gpu.num_bytes += num_bytes
+            stream.gpu.total_bytes += num_bytes
             stream.gpu.peak_bytes = max(stream.gpu.peak_bytes, stream.gpu.num_bytes)
         self.recorded_streams: set[Stream] = set()
         self._accesses: dict[Stream, int] = {}
@@ -185,9 +188,14 @@ class Memory:
         if stream is not None:
             self._accesses[stream] = self._by_range[stream, first, end, writes] = stream.clock[stream]
 
-    def __del__(self) -> None:
+    def stop_counting(self) -> None:
+        """Takes this allocation out of its GPU's used memory."""
         if self._owner is not None:
             self._owner.gpu.num_bytes -= self._num_bytes
+        self._num_bytes = 0
+
+    def __del__(self) -> None:
+        self.stop_counting()
         # Torch's allocator gives freed memory to the next kernel of the stream that allocated it.
         others = {each: at for each, at in self._accesses.items() if each not in self.recorded_streams}
         if self._owner is not None and not _covers(self._owner.gpu, self._owner, others):

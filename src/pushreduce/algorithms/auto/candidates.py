@@ -106,6 +106,8 @@ class Candidate:
 
 ALL_REDUCE = Candidate("allreduce", {})
 """Uncompressed all-reduce SGD. A copy with a compression is another object, so `is` tells the two apart."""
+ROUNDED = ALL_REDUCE.with_settings(compression=FORMATS[16], without_residual=True)
+"""All-reduce SGD in 16 bits for a GPU that has no room for residuals, the rounding errors that are carried forward."""
 FORECAST = Candidate("pipesgd", {"forecast": True})
 """Pipelined SGD, where a rank takes a provisional step with its own gradient while the mean is in flight."""
 

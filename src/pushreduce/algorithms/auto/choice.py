@@ -11,7 +11,6 @@ something cannot be used, or "" if it can. A collective method must be called by
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -39,8 +38,8 @@ from pushreduce.algorithms.auto.measurement import (
     measure_links_of_hosts,
     measure_within_hosts,
     obstacle_within_hosts,
-    spare_bytes,
 )
+from pushreduce.algorithms.auto.memory import FOR_FORECAST, FOR_LOCAL_STEPS, UNLIMITED, Copies, MemoryWatch
 from pushreduce.algorithms.auto.options import Option, OptionKind, best_option
 from pushreduce.algorithms.auto.speeds import EQUAL
 from pushreduce.algorithms.base.group import group_of
@@ -52,14 +51,8 @@ from pushreduce.communication.interface.errors import UsageError
 
 _MAX_FAST_RATIO = 1.5
 """A worker keeps up with the fastest if its steps take at most this many times as long."""
-_MAX_EXTRA_COPIES = 4
-"""The most memory that local steps need, with their intermediate results, in copies of the float32 weights."""
-_COPIES_OF_FORECAST = 6
-"""The memory that a forecast needs, in copies of the float32 weights."""
 _FOR_ONE_SHARDED_HOST = Candidate("lasgd", {"worker": "host"})
 """The choice if a single host shards the model. With one worker, this algorithm only runs the optimizer."""
-_NEGLIGIBLE_MEMORY_SHARE = 0.05
-"""The share of a GPU's spare memory that counts as available before a step has shown how much training needs."""
 _MAX_PLAIN_MOMENTUM = 0.5
 """The highest momentum of SGD without Nesterov's method for which `may_oscillate` is false."""
 _MAX_NESTEROV_MOMENTUM = 0.9
@@ -159,6 +152,8 @@ class Chooser:
         self._link: Link | None = None
         """The measured link. It stays None if there is only one worker or no trainable parameter."""
         self._offloads = False
+        self.room = UNLIMITED
+        """The memory that every GPU had free at the last measurement. It is unlimited if no rank uses a GPU."""
         self._may_oscillate = False
         self.measure_new_model()
 
@@ -177,7 +172,7 @@ class Chooser:
 
     @property
     def offloads(self) -> bool:
-        """Whether some GPU has no room for an algorithm's state, or is not yet known to have it."""
+        """Whether some GPU has no room for the state of local steps, or is not yet known to have it."""
         return self._offloads
 
     @property
@@ -195,24 +190,30 @@ class Chooser:
             return "", 0.0
         if obstacle := obstacle_within_hosts(self._communicator, hosts, self._parameters):
             return obstacle, 0.0
-        return "", measure_within_hosts(self._communicator, hosts, self._parameters)
+        return "", measure_within_hosts(self._communicator, hosts, self._timed_elements(), self._device)
 
-    def _spare_copies(self, *, has_trained: bool) -> float:
-        """Returns how many copies of the float32 weights every GPU has room for. It is collective.
-
-        The result is infinite if no rank uses a GPU. `measure` explains `has_trained`.
-        """
+    def _measure_room(self, held: float, *, has_trained: bool) -> Copies:
+        """Returns the memory that every GPU has free. It is collective, and `measure` explains the arguments."""
         if self._is_sharded:
-            # A GPU that holds only shards has no room for the whole outer state. A result of 1 makes
+            # A GPU that holds only shards has no room for the whole outer state. One copy makes
             # `measure` offload, and is just enough for it to let the hosts be workers.
-            return 1.0 if self._device.type == "cuda" else math.inf
-        own_spare_bytes = spare_bytes(self._device) * (1.0 if has_trained else _NEGLIGIBLE_MEMORY_SHARE)
-        bytes_per_copy = 4 * sum(each.numel() for each in self._parameters)
-        return float(min(self._communicator.allgather(own_spare_bytes))) / bytes_per_copy
+            return Copies(1, 1) if self._device.type == "cuda" else UNLIMITED
+        job = self.job
+        # With `timed_rows`, all steps that have been watched had the same number of rows.
+        are_uneven = None if job is None or job.timed_rows else job.has_uneven_steps
+        own_room = self.memory.room(held, has_trained=has_trained, are_uneven=are_uneven)
+        in_passes, in_update = zip(*self._communicator.allgather(own_room), strict=True)
+        return Copies(min(in_passes), min(in_update))
+
+    def _timed_elements(self) -> int:
+        """Returns the size of the largest message that every rank has the memory to time. It is collective."""
+        return int(min(self._communicator.allgather(self.memory.timed_elements())))
 
     def measure_new_model(self) -> None:
         """Measures everything afresh, for the parameters that are trainable now. It is collective."""
         self._parameters = [each for each in self._model.parameters() if each.requires_grad]
+        self.memory = MemoryWatch(self._parameters, self._optimizer)
+        """The watch on this rank's GPU, to which the caller reports the steps."""
         self._link = None
         self._lasting_obstacle = ""
         """A reason why hosts cannot be workers that, unlike a lack of GPU memory, `measure` does not check again."""
@@ -223,7 +224,7 @@ class Chooser:
             self._lasting_obstacle, self._host_seconds_per_element = self._measure_within(self._split)
         self.measure(has_trained=False)
 
-    def measure(self, *, has_trained: bool, reserved_copies: int = 0) -> None:
+    def measure(self, *, has_trained: bool, held: float = 0.0) -> None:
         """Finds out which algorithms the memory and the optimizer allow. It is collective.
 
         It decides whether hosts are workers and whether to offload, and times the link if either has changed or the
@@ -231,7 +232,7 @@ class Chooser:
 
         Args:
             has_trained: whether the peak memory so far includes a step. Otherwise only a small model is sure to fit.
-            reserved_copies: the copies of the weights that the optimizer has yet to allocate.
+            held: the `held_copies` of the running algorithm, which another one could use instead.
         """
         communicator = self._communicator
         # Only a sharded model has a split with a single host, in which every rank's host has the index 0.
@@ -239,19 +240,17 @@ class Chooser:
         if communicator.size == 1 or is_one_sharded_host or not self._parameters:
             return
         num_elements = sum(each.numel() for each in self._parameters)
-        spare_copies = self._spare_copies(has_trained=has_trained) - reserved_copies
-        obstacles = communicator.allgather(self._own_obstacle_to_forecast(spare_copies, num_elements))
+        self.room = room = self._measure_room(held, has_trained=has_trained)
+        obstacles = communicator.allgather(self._own_obstacle_to_forecast(num_elements, held))
         self.obstacle_to_forecast = next(filter(None, obstacles), "")
         # The ranks must agree, but at their own pace they may be at different points of a momentum schedule.
         self._may_oscillate = any(communicator.allgather(may_oscillate(self._optimizer)))
         self._obstacle = self._lasting_obstacle
-        if self._split is not None and spare_copies < 1:
+        if self._split is not None and room.in_passes < 1:
             self._obstacle = "a GPU has no room for the sum of its host's gradients"
         hosts = None if self._obstacle else self._split
-        needed_copies = _MAX_EXTRA_COPIES
-        if hosts is not None:
-            needed_copies += 1  # This copy holds the sum of the host's gradients.
-        offloads = spare_copies < needed_copies
+        for_sum = 0 if hosts is None else 1  # This copy holds the sum of the host's gradients.
+        offloads = not Copies(room.in_passes - for_sum, room.in_update - for_sum).holds(FOR_LOCAL_STEPS)
         if self._link is not None and (hosts, offloads) == (self._hosts, self._offloads):
             return
         self._hosts = hosts
@@ -266,7 +265,7 @@ class Chooser:
         """
         communicator = self._communicator
         start = communicator.clock.now()
-        num_elements = sum(each.numel() for each in self._parameters)
+        num_elements = self._timed_elements()
         candidates = all_streaming(offload=self._offloads, outer=self.outer)
         state_device = torch.device("cpu") if self._offloads else self._device
         # Only the least lossy candidate is timed. The times of the other formats are estimated from it.
@@ -349,6 +348,7 @@ class Chooser:
             outer=self.outer,
             is_sharded=self._is_sharded,
             offloads=self._offloads,
+            room=self.room,
             host_of_rank=self._hosts.host_of_rank if self._hosts else None,
             host_seconds=self._host_seconds_per_element * num_elements if self._hosts else 0.0,
             obstacle_to_hosts=self._obstacle,
@@ -365,25 +365,27 @@ class Chooser:
             )
         return _choice_of(option, facts, self)
 
-    def _own_obstacle_to_forecast(self, spare_copies: float, num_elements: int) -> str:
+    def _own_obstacle_to_forecast(self, num_elements: int, held: float) -> str:
         """Returns the reason why this rank cannot use a forecast, or "".
 
         A forecast takes an extra optimizer step and undoes it, so that step must leave no other trace.
 
         Args:
-            spare_copies: the copies of the weights that every GPU has room for. It is ignored on a CPU.
             num_elements: the number of trainable weights.
+            held: see `measure`.
         """
         if name := irreversible_part(self._optimizer):
             return f"the steps of {name} may not be reversible"
         if any(map(torch_private.has_scripts_code_in_step, parts_of(self._optimizer))):
             return "the script has a pre-hook or a wrapper on the optimizer's step"
+        room = self.room
         if self._device.type == "cpu":
             # All ranks of the host take their float32 copies from the same memory.
             bytes_per_copy = 4 * num_elements * self._communicator.local_size
-            spare_copies = psutil.virtual_memory().available / bytes_per_copy
-        if spare_copies < _COPIES_OF_FORECAST:
-            return f"a rank has no memory for {_COPIES_OF_FORECAST} more copies of the trained weights"
+            spare_copies = psutil.virtual_memory().available / bytes_per_copy + held
+            room = Copies(spare_copies, spare_copies)
+        if not room.holds(FOR_FORECAST):
+            return f"a rank has no memory for {FOR_FORECAST.in_update} more copies of the trained weights"
         return ""
 
     def settles_choice(self, first_seconds: list[float]) -> bool:

@@ -23,7 +23,9 @@ from pushreduce.algorithms.auto.options import (
     OptionKind,
     best_option,
     best_together,
+    bits_of_waiting,
     gradient_seconds,
+    lacks_room_to_wait,
 )
 from pushreduce.algorithms.auto.speeds import EQUAL, speeds_of
 
@@ -51,6 +53,8 @@ def reason_for(option: Option, facts: Facts) -> str:
         because = _reason_with_own_batches(option, facts)
     else:
         because = _reason_with_divided_batches(option, facts)
+    if lacks_room_to_wait(facts):
+        because += ". It cannot wait for the gradients, because a GPU has no room for their mean"
     if option.kind is OptionKind.LOCAL_STEPS and facts.num_workers > _MAX_TRIED_WORKERS:
         because += (
             f". Local steps have been tried on at most {_MAX_TRIED_WORKERS} workers, so check your loss"
@@ -184,7 +188,7 @@ def _reason_with_divided_batches(option: Option, facts: Facts) -> str:
     if option.kind in (OptionKind.WAITING, OptionKind.FORECAST):
         bits = option.candidate.bits
     else:  # The option sends no gradients, so the text gives the fewest bits that all-reduce SGD could use.
-        bits = 32 if facts.offloads else 4
+        bits = min(bits_of_waiting(facts))
     work = "a step" if facts.job is not None and facts.job.follows_ddp else "a divided batch"
     text = (
         f"{work} takes {duration(facts.batch.divided)} and averaging its gradients in {bits} bits "

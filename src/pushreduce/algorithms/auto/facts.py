@@ -19,6 +19,7 @@ from typing import Literal, NamedTuple
 
 from pushreduce.algorithms.auto.candidates import SCALED
 from pushreduce.algorithms.auto.measurement import Link
+from pushreduce.algorithms.auto.memory import UNLIMITED, Copies
 from pushreduce.algorithms.auto.speeds import EQUAL, Speeds, speeds_of
 from pushreduce.algorithms.base.shares import Speed, divide, seconds_of_step
 
@@ -108,7 +109,9 @@ class Facts:
     is_sharded: bool = False
     """Whether the ranks of each host shard the model."""
     offloads: bool = False
-    """Whether some GPU has no room for the state of outer steps, or for the residuals of compression."""
+    """Whether some GPU has no room for the state of outer steps."""
+    room: Copies = UNLIMITED
+    """The memory that every GPU has free for an algorithm."""
     host_of_rank: Sequence[int] | None = None
     """The index of each rank's host if each host would be one worker, or None if each rank would be one."""
     host_seconds: float = 0.0

@@ -1,4 +1,4 @@
-"""Measures what `auto` chooses by: the times of averages and of the arithmetic around them, and a GPU's memory.
+"""Measures what `auto` chooses by: the times of averages and of the arithmetic around them.
 
 An average is an all-reduce that returns the mean. Its format is a value of --compression, where "none" is float32. The
 arithmetic is that of streaming Local SGD, which compresses and updates one fragment of the model at a time.
@@ -42,8 +42,6 @@ _SUSPECT_RATIO = 1.5
 """An average that takes this many times as long as the one before may have met a busy moment, and is timed again."""
 _FIRST_WINDOW_BYTES = 14_600
 """TCP's initial congestion window, which is ten segments of 1,460 bytes."""
-_USABLE_SHARE = 0.85
-"""The share of a GPU's memory that may be filled. The rest is a reserve for larger batches."""
 _SAMPLE_COLUMNS = 2048
 """The width of the matrix on which the arithmetic is timed."""
 _MAX_ELEMENTS_ON_CPU = 1 << 21
@@ -299,7 +297,7 @@ def obstacle_within_hosts(
 
 
 def measure_within_hosts(
-    communicator: Communicator, hosts: HostSplit, parameters: Sequence[torch.Tensor]
+    communicator: Communicator, hosts: HostSplit, num_elements: int, device: torch.device
 ) -> float:
     """Returns the slowest host's time per element to sum its GPUs' gradients and return the weights. It is collective.
 
@@ -307,9 +305,9 @@ def measure_within_hosts(
     """
     host = hosts.host
     trials: list[float] = []
-    if host.size > 1 and parameters[0].device.type == "cuda":
-        size = min(sum(each.numel() for each in parameters), _MAX_ELEMENTS)
-        values = torch.zeros(size, dtype=torch.float32, device=parameters[0].device)
+    if host.size > 1 and device.type == "cuda":
+        size = min(num_elements, _MAX_ELEMENTS)
+        values = torch.zeros(size, dtype=torch.float32, device=device)
         with closing(host.on_devices(values)) as devices:
             for _ in range(1 + _NUM_TRIALS):  # The extra first trial waits for the other ranks.
                 start = communicator.clock.now()
@@ -320,19 +318,6 @@ def measure_within_hosts(
                 trials.append((communicator.clock.now() - start) / size)
     own_seconds = min(trials, default=0.0)
     return float(max(communicator.allgather(own_seconds)))
-
-
-def spare_bytes(device: torch.device) -> float:
-    """Returns the bytes that a GPU had left at this process's peak so far, less a reserve for larger batches.
-
-    The result is infinite for a device other than a CUDA GPU.
-    """
-    if device.type != "cuda":
-        return math.inf
-    free_bytes, _ = torch.cuda.mem_get_info(device)
-    # The driver does not count the memory of PyTorch's allocator as free, but this process can use it.
-    usable = free_bytes + torch.cuda.memory_reserved(device)
-    return _USABLE_SHARE * usable - torch.cuda.max_memory_allocated(device)
 
 
 def _random_values(size: int) -> torch.Tensor:

@@ -20,7 +20,7 @@ flight. A row is the unit in which batches are divided. The functions often read
 - `facts.arithmetic_seconds` is the time to compress the whole model and take an outer step.
 - `facts.host_seconds` is the time that the exchange within a host adds to a step, if hosts are workers.
 - `facts.unknown_optimizer` is the optimizer's name if it may need averaged gradients, and otherwise "".
-- `facts.offloads` says whether some GPU has no room for an algorithm's state.
+- `facts.offloads` says whether some GPU has no room for the state of local steps.
 - `facts.can_compare_hosts` says whether there are several hosts whose step times have been measured.
 """
 
@@ -37,6 +37,7 @@ from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
     FORECAST,
     FORMATS,
+    ROUNDED,
     SCALED,
     Candidate,
     all_streaming,
@@ -46,6 +47,7 @@ from pushreduce.algorithms.auto.candidates import (
 )
 from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS, Facts, Job
 from pushreduce.algorithms.auto.measurement import Link
+from pushreduce.algorithms.auto.memory import FOR_GRADIENTS, FOR_RESIDUALS, FOR_ROUNDING
 from pushreduce.algorithms.auto.speeds import EQUAL, Speeds
 
 OVERLAPPED_SHARE = 0.2
@@ -62,6 +64,8 @@ _GAIN_OVER_ONE_HOST = 1.1
 """The speed-up over the fastest host alone that local steps must reach."""
 _BITS_OF_WAITING = (32, 16, 8, 4)
 """The numbers of bits per element in which all-reduce SGD may send gradients."""
+_MAX_FIRST_WAIT_SECONDS = 10.0
+"""The longest step with which a job on a full GPU waits for its gradients until its steps have been timed."""
 _BITS_OF_FORECAST = (16, 8, 4, 3)
 """The numbers of bits in which a forecast may send gradients.
 
@@ -114,7 +118,7 @@ class Option(NamedTuple):
 def best_option(facts: Facts) -> Option:
     """Returns the option that `auto` takes."""
     if facts.job is None:  # Each rank has batches of its own.
-        may_all_reduce = not facts.is_sharded and facts.pace != "own"
+        may_all_reduce = not facts.is_sharded and facts.pace != "own" and not lacks_room_to_wait(facts)
         return _with_own_batches(facts, may_all_reduce=may_all_reduce)
     best = best_together(facts, facts.job)
     # The more an option changes the model, the more it must gain over the fastest host alone. All-reduce SGD
@@ -131,6 +135,8 @@ def best_option(facts: Facts) -> Option:
 
 def best_together(facts: Facts, job: Job) -> Option:
     """Returns the best option in which all hosts compute."""
+    if lacks_room_to_wait(facts):
+        return _local_steps(facts, job)
     best = _waiting(facts, job)
     if job.ddp_waiting_seconds is not None:
         ddp = Option(OptionKind.WAITING, ALL_REDUCE, facts.batch.divided + job.ddp_waiting_seconds)
@@ -139,8 +145,9 @@ def best_together(facts: Facts, job: Job) -> Option:
             best = ddp
     is_link_slow = best.seconds - facts.batch.divided > NEGLIGIBLE_SECONDS
     # The other options change the result, so they need measured step times. The exception is a job whose GPUs have no
-    # room for the residuals of compression, which would otherwise have to wait for gradients in float32.
-    may_change_result = facts.is_timed or facts.offloads
+    # room for the residuals of compression, if it would wait very long for gradients in 16 bits.
+    is_wait_long = not facts.room.holds(FOR_RESIDUALS) and best.seconds > _MAX_FIRST_WAIT_SECONDS
+    may_change_result = facts.is_timed or is_wait_long
     # A loss that compares features from several ranks needs the same weights on all of them.
     needs_equal_weights = job.compares_ranks
     if facts.unknown_optimizer or needs_equal_weights or not may_change_result:
@@ -161,6 +168,20 @@ def best_together(facts: Facts, job: Job) -> Option:
 # -- gradients in every step ---------------------------------------------------------------------------------------
 
 
+def lacks_room_to_wait(facts: Facts) -> bool:
+    """Returns whether a job that could take local steps must do so, because a GPU has no room for a mean gradient."""
+    # DDP needs the same room, so a script that is written for it has enough.
+    must_wait = facts.job is not None and (facts.job.follows_ddp or facts.job.compares_ranks)
+    return not (facts.room.holds(FOR_GRADIENTS) or facts.is_sharded or must_wait or facts.unknown_optimizer)
+
+
+def bits_of_waiting(facts: Facts) -> tuple[int, ...]:
+    """Returns the numbers of bits for which all-reduce SGD has room. Only 16 are enough without residuals."""
+    if facts.room.holds(FOR_RESIDUALS):
+        return _BITS_OF_WAITING
+    return (32, 16) if facts.room.holds(FOR_ROUNDING) else (32,)
+
+
 def _waiting(facts: Facts, job: Job) -> Option:
     """Returns the option of all-reduce SGD, with as many bits as the link allows."""
     link = facts.link
@@ -169,10 +190,8 @@ def _waiting(facts: Facts, job: Job) -> Option:
     # pass, or 0 if the job sends nothing during it. `largest_part` is the rows of the busiest rank.
     share_of_last_pass = min(job.sending_rows / facts.batch.largest_part, 1.0)
     overlap_seconds = OVERLAPPED_SHARE * divided * share_of_last_pass
-    # Compression needs room on the GPU for its residuals, the rounding errors that it carries forward.
-    allowed_bits = (32,) if facts.offloads else _BITS_OF_WAITING
     seconds = {}
-    for bits in allowed_bits:
+    for bits in bits_of_waiting(facts):
         transfer = _transfer_seconds(facts, bits)
         # The gradients leave in about `MIN_BUCKETS` messages or more. The last of these buckets is ready only
         # at the end of the backward pass, so its transfer cannot be hidden.
@@ -185,6 +204,8 @@ def _waiting(facts: Facts, job: Job) -> Option:
             seconds[bits] += link.restart_seconds(facts.num_elements * bits / 8)
     bits = _most_bits(seconds, divided)
     candidate = ALL_REDUCE if bits == 32 else ALL_REDUCE.with_settings(compression=FORMATS[bits])
+    if bits == 16 and not facts.room.holds(FOR_RESIDUALS):
+        candidate = ROUNDED
     return Option(OptionKind.WAITING, candidate, seconds[bits])
 
 

@@ -230,6 +230,7 @@ class DividedMicroBatches(DividedScript):
             for index, rows in own_rows.items():
                 run(index, rows)
         if self._automatic is not None:
+            self._automatic.end_passes(num_own)
             # `auto` may replace the algorithm once the first passes have shown the peak of memory.
             self._automatic.before_update(worker)
         if num_own:

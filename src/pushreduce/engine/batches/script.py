@@ -231,6 +231,8 @@ class ScriptBatches:
         self._worker.refuse_closed()
         if self.schedule_check is not None:
             self.schedule_check.before_step()
+        if self._automatic is not None:
+            self._automatic.end_passes()
         self.source.take_step(num_samples, is_usable=is_usable)
         # `auto` chooses by these times, which arrive a step or two late unless the clock waits for the GPU.
         awaits_choice = self._automatic is not None and not self._automatic.is_final

@@ -1,0 +1,223 @@
+"""`auto` on a GPU of 24 GB that a job alone fills to 80, 90 or 98 %. The sizes are scaled down for the fake GPU."""
+
+import gc
+from pkgutil import resolve_name
+from typing import NamedTuple
+
+import pytest
+import torch
+from fake_device import CUDA, run_on_fake_gpus
+from slow_cases import slow
+from torch import nn
+
+from pushreduce import DistributedOptimizer
+from pushreduce.algorithms.auto import memory
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, FORECAST, ROUNDED, streaming
+from pushreduce.algorithms.auto.facts import Job
+from pushreduce.algorithms.base import differing
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+
+NUM_MATRICES = 16
+NUM_WEIGHTS = 1 << 16
+COPY_BYTES = 4 * NUM_WEIGHTS
+RESNET = 25.6e6
+GPT2 = 124e6
+STEP_SECONDS = 0.4
+# These are the seconds of an average in float32. Only a forecast or local steps can hide the first.
+SLOW_LINK = 2.0
+MEDIUM_LINK = 0.2
+FAST_LINK = 0.01
+PIECES = (
+    "algorithms.allreduce.algorithm._NUM_SAMPLED_ELEMENTS",
+    "algorithms.auto.measurement._MAX_ELEMENTS",
+    "algorithms.auto.measurement._MAX_ELEMENTS_ON_CPU",
+    "algorithms.base.differing._PIECE_WORDS",
+    "algorithms.localsgd.replicas._PIECE_ELEMENTS",
+    "algorithms.pipesgd.forecast._MIN_PORTION_ELEMENTS",
+    "communication.interface.compressed_average._MAX_CHUNK_ELEMENTS",
+    "communication.interface.flat._PIECE_ELEMENTS",
+    "communication.interface.flat._STAGED_ELEMENTS",
+    "communication.interface.staging._MIN_ELEMENTS",
+)
+EVEN = (1.0,) * 8
+# These are the activations of each step, relative to the largest. That comes only after the choice.
+RISING = (0.90, 0.90, 0.92, 0.94, 0.91, 0.93, 1.0, 0.9)
+FALLING = (0.93, 0.86, 0.91, 0.88, 0.87, 0.90, 1.0, 0.9)
+WILD = (0.80, 0.60, 0.75, 0.55, 0.70, 0.65, 1.0, 0.7)
+WITH_RESIDUALS = ALL_REDUCE.with_settings(compression="4bit:hadamard")
+WITH_FORECAST = FORECAST.with_settings(compression="4bit:hadamard")
+OFFLOADED = streaming(4, 1, 4, True)
+
+
+@pytest.fixture(autouse=True)
+def pieces_in_proportion(monkeypatch):
+    for path in PIECES:
+        monkeypatch.setattr(f"pushreduce.{path}", resolve_name(f"pushreduce.{path}") // 512)
+    monkeypatch.setattr("pushreduce.algorithms.auto.measurement._SAMPLE_COLUMNS", 256)
+    # The cached factors must follow the size of the pieces, and must not outlast it.
+    monkeypatch.setattr(differing, "_factors", differing._factors.__wrapped__)
+    gc.disable()  # Memory that only a collection frees could stay for any time.
+    yield
+    gc.enable()
+
+
+class DdpOptimizer(DistributedOptimizer):
+    """Starts with the facts of a script under `run --ddp`."""
+
+    def _first_job(self, ranks):
+        return Job.of_ddp(ranks.size)
+
+
+class Outcome(NamedTuple):
+    choices: list[tuple[str, dict]]
+    """The algorithm and the settings of each step."""
+    peak_share: float
+    """The share of the GPU's memory that was in use at the peak."""
+
+
+def new_model():
+    shape = (16, NUM_WEIGHTS // NUM_MATRICES // 16)
+    return nn.ParameterList([torch.ones(shape) for _ in range(NUM_MATRICES)]).to(CUDA)
+
+
+def run_pass(model, activation_bytes):
+    """Allocates the activations, and frees them before the gradients are computed."""
+    torch.empty(int(activation_bytes), dtype=torch.uint8, device=CUDA)
+    for parameter in model:
+        parameter.backward(torch.randn_like(parameter))
+
+
+def train(kind, num_weights, filled, sizes=EVEN, float32_seconds=SLOW_LINK):
+    """Trains with AdamW on two hosts. Alone, the largest step would use the share `filled` of the memory."""
+    capacity = 24e9 * NUM_WEIGHTS / num_weights
+    # Only a rank's second micro-batch has the gradients beside its activations, the weights and Adam's state.
+    largest_bytes = filled * capacity - (3 if kind == "ddp" else 4) * COPY_BYTES
+
+    def body(communicator, gpu):
+        gpu.capacity = capacity
+        model = new_model()
+        plain = torch.optim.AdamW(model.parameters(), fused=True)
+        optimizer = None
+        if kind == "divided":
+            optimizer = DistributedOptimizer(
+                plain, model, "auto", communicator=communicator, divide_batches=True
+            )
+            source = optimizer.batches.divide_micro_batches(4)
+            source.communicates = False
+        choices = []
+        for size in sizes:
+
+            def run(_, size=size):
+                gpu.compute(STEP_SECONDS if kind == "ddp" else STEP_SECONDS / 2)
+                gpu.synchronize()  # A simulated peer refers to this rank's messages until it has ended its step.
+                run_pass(model, size * largest_bytes)
+
+            if kind == "divided":
+                source.accumulate(4, run)
+            else:
+                run(0)
+                optimizer = optimizer or DdpOptimizer(plain, model, "auto", communicator=communicator)
+            choices.append(optimizer._automatic.chosen[:2])
+            optimizer.step()
+            optimizer.zero_grad()
+        optimizer.finish()
+        return Outcome(choices, gpu.peak_bytes / capacity)
+
+    cluster = SimulatedCluster(2, average_seconds=lambda size, _: 1e-3 + float32_seconds * size / COPY_BYTES)
+    first, second = run_on_fake_gpus(cluster, body, copy_seconds=0.0)
+    assert first.choices == second.choices
+    return Outcome(first.choices, max(first.peak_share, second.peak_share))
+
+
+def pair_of(candidate):
+    return candidate.algorithm, candidate.settings
+
+
+@pytest.mark.slow_except("ddp-resnet-0.9-even", "divided-resnet-0.9-falling")
+@pytest.mark.parametrize("sizes", [EVEN, RISING, FALLING], ids=["even", "rising", "falling"])
+@pytest.mark.parametrize(
+    ("num_weights", "filled"),
+    [(RESNET, 0.8), (RESNET, 0.9), (GPT2, 0.8)],
+    ids=["resnet-0.8", "resnet-0.9", "gpt2-0.8"],
+)
+@pytest.mark.parametrize("kind", ["ddp", "divided"])
+def test_a_gpu_with_room_for_a_forecast_gets_one(kind, num_weights, filled, sizes):
+    outcome = train(kind, num_weights, filled, sizes)
+    assert outcome.choices[-1] == pair_of(WITH_FORECAST)
+    assert all(algorithm != "localsgd" for algorithm, _ in outcome.choices)
+    assert filled < outcome.peak_share < 0.98
+
+
+@pytest.mark.slow_except("ddp-gpt2-even")
+@pytest.mark.parametrize("sizes", [EVEN, RISING, FALLING], ids=["even", "rising", "falling"])
+@pytest.mark.parametrize("num_weights", [RESNET, GPT2], ids=["resnet", "gpt2"])
+@pytest.mark.parametrize("kind", ["ddp", "divided"])
+def test_a_gpu_without_room_gets_16_bits_that_add_nothing_to_its_peak(kind, num_weights, sizes):
+    outcome = train(kind, num_weights, 0.98, sizes, MEDIUM_LINK)
+    assert outcome.choices[-1] == pair_of(ROUNDED)
+    assert outcome.peak_share == pytest.approx(0.98, abs=0.002)
+
+
+@pytest.mark.parametrize("kind", [slow("ddp"), "divided"])
+def test_a_gpu_with_room_for_residuals_but_no_forecast_gets_4_bits(kind):
+    outcome = train(kind, GPT2, 0.9, float32_seconds=0.6)
+    assert outcome.choices[-1] == pair_of(WITH_RESIDUALS)
+    assert outcome.peak_share < 0.98
+
+
+@pytest.mark.parametrize("kind", ["ddp", slow("divided")])
+def test_peaks_that_vary_widely_leave_no_room_although_those_seen_are_low(kind):
+    """The first steps reach 80 % of the memory, as an even job does that gets a forecast."""
+    outcome = train(kind, GPT2, 0.98, WILD)
+    assert outcome.choices[-1] == pair_of(OFFLOADED)
+    assert outcome.peak_share < 0.99
+
+
+@pytest.mark.slow_except("1200000000.0-*")
+@pytest.mark.parametrize(
+    ("num_weights", "expected"), [(GPT2, ALL_REDUCE), (1e9, ALL_REDUCE), (1.2e9, OFFLOADED)]
+)
+def test_a_fast_link_gives_exact_gradients_if_the_update_has_room_for_their_mean(num_weights, expected):
+    """The largest model's state fills four fifths of the GPU, so the timing of the link must be frugal too."""
+    outcome = train("divided", num_weights, 0.98, float32_seconds=FAST_LINK)
+    assert outcome.choices == [pair_of(expected)] * len(EVEN)
+    assert outcome.peak_share < 1
+
+
+@pytest.mark.parametrize(
+    ("candidate", "need"),
+    [
+        (ALL_REDUCE, memory.FOR_GRADIENTS),
+        (ROUNDED, memory.FOR_ROUNDING),
+        slow(ALL_REDUCE.with_settings(compression="bfloat16"), memory.FOR_RESIDUALS),
+        slow(ALL_REDUCE.with_settings(compression="8bit"), memory.FOR_RESIDUALS),
+        slow(WITH_RESIDUALS, memory.FOR_RESIDUALS),
+        slow(FORECAST.with_settings(compression="bfloat16"), memory.FOR_FORECAST),
+        (WITH_FORECAST, memory.FOR_FORECAST),
+        slow(streaming(4, 1, 4, False), memory.FOR_LOCAL_STEPS),
+    ],
+)
+def test_each_option_holds_and_needs_the_memory_that_auto_counts(candidate, need):
+    def body(communicator, gpu):
+        model = new_model()
+        plain = torch.optim.AdamW(model.parameters(), fused=True)
+        optimizer = DistributedOptimizer(
+            plain, model, candidate.algorithm, communicator=communicator, **candidate.settings
+        )
+        resting = []
+        for _ in range(5):
+            with optimizer.no_sync():
+                run_pass(model, 0)
+            optimizer.step()
+            optimizer.zero_grad()
+            communicator.barrier()
+            resting.append(gpu.num_bytes / COPY_BYTES - 3)  # The weights and Adam's state are three copies.
+        optimizer.finish()
+        return resting[1:], gpu.peak_bytes / COPY_BYTES - 4
+
+    resting, at_peak = run_on_fake_gpus(SimulatedCluster(2), body, copy_seconds=0.0)[0]
+    small_tensors = 0.1
+    simulated_message = 0.25 * (candidate is ALL_REDUCE)  # The simulated network copies a bucket.
+    assert memory.held_copies(*pair_of(candidate)) <= min(resting)
+    assert max(resting) <= need.in_passes + small_tensors
+    assert at_peak <= need.in_update + small_tensors + simulated_message
