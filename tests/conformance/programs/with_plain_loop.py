@@ -375,6 +375,9 @@ def collectives_of_torch_distributed(side):
             dist.all_reduce(result := own.to(dtype, copy=True), getattr(dist.ReduceOp, name))
             results[f"{name} {dtype}"] = result
     dist.all_reduce(large := torch.full((100_000,), float(RANK)), async_op=True).wait()
+    dist.all_reduce(transposed := (torch.arange(100_000.0) * RANK).view(1000, 100).t())
+    dist.reduce(only_at_root := torch.full((100_000,), RANK + 1.0), 0)
+    results["large"] = [transposed[:, ::100], only_at_root[:2] if RANK == 0 else None]
     dist.broadcast(broadcast := own.bfloat16(), SIZE - 1)
     dist.reduce(reduced := own.clone(), 1)
     dist.all_gather(gathered := [torch.empty_like(own) for _ in range(SIZE)], own)

@@ -70,7 +70,9 @@ class ProcessGroupOverMPI(_Base):
         self._coordinator.meet("dist.monitored_barrier()")
 
     def allreduce(self, inputs: _Tensors, opts: Any = None) -> Any:
-        return _fill(inputs, [self._reduce("dist.all_reduce()", each, opts) for each in inputs])
+        return _fill(
+            inputs, [self._reduce("dist.all_reduce()", each, opts, may_overwrite=True) for each in inputs]
+        )
 
     allreduce_coalesced = allreduce
 
@@ -156,9 +158,12 @@ class ProcessGroupOverMPI(_Base):
             raise _not_supported("groups of only some ranks")
         return ProcessGroupOverMPI(self._coordinator)
 
-    def _reduce(self, name: str, tensor: torch.Tensor, opts: Any) -> torch.Tensor:
+    def _reduce(
+        self, name: str, tensor: torch.Tensor, opts: Any, *, may_overwrite: bool = False
+    ) -> torch.Tensor:
         operation = "sum" if opts is None else opts.reduceOp.op.name.lower()
-        return tensors.reduce(self._coordinator, name, tensor, "mean" if operation == "avg" else operation)
+        operation = "mean" if operation == "avg" else operation
+        return tensors.reduce(self._coordinator, name, tensor, operation, may_overwrite=may_overwrite)
 
     def _gather(self, name: str, tensor: torch.Tensor) -> list[torch.Tensor]:
         return tensors.gather(self._coordinator, name, tensor)

@@ -26,12 +26,15 @@ _COMBINE: dict[str, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
 }
 
 
-def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation: str) -> torch.Tensor:
-    """Returns a new tensor with the result of `operation` over all ranks, which is bitwise identical on each.
+def reduce(
+    coordinator: Coordinator, name: str, tensor: torch.Tensor, operation: str, *, may_overwrite: bool = False
+) -> torch.Tensor:
+    """Returns a tensor with the result of `operation` over all ranks, which is bitwise identical on each.
 
     Args:
         name: The name of the call, for error messages.
         operation: "sum", "mean", "product", "max", "min", "band", "bor" or "bxor".
+        may_overwrite: Whether the result may be in the memory of `tensor`, which saves a large one its copies.
     """
     if operation not in _COMBINE:
         raise UsageError(f"{name} cannot reduce by {operation}: use one of {', '.join(_COMBINE)}")
@@ -41,9 +44,13 @@ def reduce(coordinator: Coordinator, name: str, tensor: torch.Tensor, operation:
     name = f"{name} of {_describe(tensor)}" + ("" if operation == "mean" else f" by {operation}")
     if operation in ("sum", "mean") and tensor.is_floating_point() and tensor.nbytes >= _LARGE_BYTES:
         coordinator.meet(name)
+        is_in_place = may_overwrite and tensor.is_contiguous() and not tensor.is_inference()
         with without_autograd():
-            mean = communicator.average(tensor.reshape(-1).clone(), "user.mean").view(tensor.shape)
-        return mean * communicator.size if operation == "sum" else mean
+            # Writing through `.data` hides the change from autograd.
+            result = tensor.data if is_in_place else tensor.clone(memory_format=torch.contiguous_format)
+            values = result.view(-1)
+            communicator.average(values, "user.mean", out=values)
+            return result.mul_(communicator.size) if operation == "sum" else result
     parts = [unpack_tensor(each) for each in coordinator.meet(name, pack_tensor(tensor))]
     result = fold(_COMBINE[operation], [part.to(dtype_of_sum(part.dtype)) for part in parts])
     if operation == "mean":
