@@ -3,11 +3,12 @@
 import asyncio
 import random
 from collections import deque
+from unittest.mock import Mock
 
 import pytest
 
 from pushreduce.communication.encrypted import reliable
-from pushreduce.communication.encrypted.messages import Receipt
+from pushreduce.communication.encrypted.messages import Letter, Receipt
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -21,7 +22,8 @@ def test_every_message_arrives_once_and_in_order(seed, monkeypatch):
 
     async def send_all():
         for each in messages:
-            await sender.send("", each)
+            await sender.wait_for_room()
+            sender.send("", each)
 
     async def carry():
         sending = asyncio.create_task(send_all())
@@ -41,3 +43,17 @@ def test_every_message_arrives_once_and_in_order(seed, monkeypatch):
 
     asyncio.run(carry())
     assert received == messages
+
+
+@pytest.mark.parametrize(("seconds_per_letter", "counts"), [(1.0, list(range(1, 17))), (0.001, [8, 16])])
+def test_a_slow_link_acknowledges_every_long_letter_and_a_fast_one_few(
+    monkeypatch, seconds_per_letter, counts
+):
+    clock = Mock(**{"monotonic.return_value": 0.0})
+    monkeypatch.setattr(reliable, "time", clock)
+    receipts = []
+    receiver = reliable.Channel(None, receipts.append)
+    for number in range(16):
+        clock.monotonic.return_value += seconds_per_letter
+        assert receiver.accepts(Letter("", number, bytes(1 << 18)))
+    assert receipts == counts

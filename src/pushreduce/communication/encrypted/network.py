@@ -155,14 +155,16 @@ class EncryptedNetwork(HostNetwork):
         def note_end(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
             if not task.cancelled() and (error := task.exception()):
-                traceback.print_exception(error)
-                self.refusal = (
-                    f"the connection to the other hosts has failed ({error!r}): start this host again"
-                )
+                self.give_up(error)
 
         self._tasks.add(task := self._loop.create_task(work))
         task.add_done_callback(note_end)
         return task
+
+    def give_up(self, error: BaseException) -> None:
+        """Reports an unexpected error on the event loop, after which this host cannot go on."""
+        traceback.print_exception(error)
+        self.refusal = f"the connection to the other hosts has failed ({error!r}): start this host again"
 
     async def _beat(self) -> None:
         neighbours, began_at = self._neighbours, time.monotonic()

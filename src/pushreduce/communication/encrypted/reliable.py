@@ -7,6 +7,7 @@ them again only when the route has changed. It all runs on the event loop.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable
 
@@ -15,6 +16,9 @@ from pushreduce.communication.encrypted.messages import Letter, Receipt
 WINDOW_BYTES = 32 << 20
 """The number of unacknowledged bytes at which a sender waits. It must exceed what a link carries in a round trip."""
 _BYTES_PER_RECEIPT = 1 << 16
+_SECONDS_PER_RECEIPT = 0.02
+_RECEIPTS_PER_WINDOW = 16
+"""A receipt costs as much CPU time as a long letter, so a fast link gets only as many as keep its window open."""
 _OVERHEAD_BYTES = 128
 
 
@@ -34,12 +38,19 @@ class Channel:
         self._num_sent = 0
         self._num_received = 0
         self._unacknowledged_bytes = 0
+        self._acknowledged_at = time.monotonic()
 
-    async def send(self, address: str, data: bytes) -> None:
-        """Waits while too much is unacknowledged."""
-        while self._kept_bytes >= WINDOW_BYTES:
+    @property
+    def is_full(self) -> bool:
+        """Whether so much is unacknowledged that the sender must wait before its next message."""
+        return self._kept_bytes >= WINDOW_BYTES
+
+    async def wait_for_room(self) -> None:
+        while self.is_full:
             self._has_room.clear()
             await self._has_room.wait()
+
+    def send(self, address: str, data: bytes) -> None:
         letter = Letter(address, self._num_sent, data)
         self._num_sent += 1
         self._kept.append(letter)
@@ -55,8 +66,12 @@ class Channel:
             return False
         self._num_received += 1
         self._unacknowledged_bytes += _size_of(letter)
-        if self._unacknowledged_bytes >= _BYTES_PER_RECEIPT:
+        is_recent = time.monotonic() < self._acknowledged_at + _SECONDS_PER_RECEIPT
+        if self._unacknowledged_bytes >= (
+            WINDOW_BYTES // _RECEIPTS_PER_WINDOW if is_recent else _BYTES_PER_RECEIPT
+        ):
             self._unacknowledged_bytes = 0
+            self._acknowledged_at = time.monotonic()
             self._acknowledge(self._num_received)
         return True
 

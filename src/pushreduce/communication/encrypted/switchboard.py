@@ -4,21 +4,36 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import socket
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 import msgspec
 
 from pushreduce.communication.encrypted import streams
 from pushreduce.communication.encrypted.messages import Lane
 from pushreduce.communication.encrypted.network import EncryptedNetwork
-from pushreduce.communication.interface.agent_messages import HEADER, OPENING, FromRank, Line, ToRank
+from pushreduce.communication.encrypted.reliable import Channel
+from pushreduce.communication.interface.agent_messages import (
+    HEADER,
+    OPENING,
+    SEND_BUFFER_BYTES,
+    FromRank,
+    Line,
+    ToRank,
+)
 from pushreduce.communication.interface.peer_messages import encode
 
 _LANES: dict[int, Lane] = {Line.SHORT: "rounds", Line.LONG: "model"}
-_BUFFER_BYTES = 4 << 20
+_JOINED_BYTES = 1 << 16
+"""Up to this size, copying a message behind its header is cheaper than a second system call."""
+_REUSED_BYTES = 30 << 20
+
+_Reader = Generator[bytearray, None, None]
+"""A generator that yields empty buffers, and is resumed once a connection has filled the last one."""
 
 
 class RankAddress(NamedTuple):
@@ -32,6 +47,36 @@ class RankAddress(NamedTuple):
         return f"{self.attempt_id} {self.local_rank} {line}"
 
 
+class _RankConnection(asyncio.BufferedProtocol):
+    """Reads a rank's connection straight into the buffers of a reader. asyncio's streams would copy it all."""
+
+    def __init__(
+        self, serve: Callable[[asyncio.Transport], _Reader], give_up: Callable[[Exception], None]
+    ) -> None:
+        self._serve = serve
+        self._give_up = give_up
+
+    def connection_made(self, transport: Any) -> None:
+        with suppress(OSError):  # Some systems refuse options once the other end has left.
+            transport.get_extra_info("socket").setsockopt(
+                socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES
+            )
+        self._reader = self._serve(transport)
+        self._empty = memoryview(next(self._reader))
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._empty
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._empty = self._empty[nbytes:]
+        while not self._empty:
+            self._empty = memoryview(next(self._reader))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if exc is not None and not isinstance(exc, OSError):  # The agent sees a process exit by itself.
+            self._give_up(exc)
+
+
 class Switchboard:
     """Serves the ranks of one start of the script, on a socket at `path`. Call its methods outside the event loop."""
 
@@ -43,12 +88,16 @@ class Switchboard:
         self.inbox: deque[tuple[int, FromRank]] = deque()
         """The ranks' messages to the agent, with their local ranks."""
         self._network = network
-        self._writers: dict[str, asyncio.StreamWriter] = {}
-        self._early: defaultdict[str, list[bytes]] = defaultdict(list)
+        self._writers: dict[str, asyncio.Transport] = {}
+        self._transports: list[asyncio.Transport] = []
+        self._early: defaultdict[str, list[bytes | bytearray]] = defaultdict(list)
         """The messages to ranks that have yet to connect. Under `--ddp`, they start after the rendezvous."""
-        self._tasks: list[asyncio.Task[None]] = []
-        self._server = streams.run(asyncio.start_unix_server(self._accept, path, limit=_BUFFER_BYTES))
+        accept = partial(_RankConnection, self._serve, network.give_up)
+        self._server = streams.run(streams.event_loop().create_unix_server(accept, path))
         network.deliver = self._deliver
+        # glibc keeps freed memory for reuse only after it has seen a block of this size go. Until then, it hands the
+        # messages' memory back to the system, and pays a page fault for every 4 KiB of the next ones.
+        bytes(_REUSED_BYTES)
 
     def tell(self, local_rank: int, message: ToRank) -> None:
         address = self._own_address(local_rank, Line.CONTROL)
@@ -57,10 +106,8 @@ class Switchboard:
     def close(self) -> None:
         async def end() -> None:
             self._server.close()
-            for task in self._tasks:
-                task.cancel()
-            for writer in self._writers.values():
-                writer.transport.abort()
+            for transport in self._transports:
+                transport.abort()
             self._network.blank_channels()
 
         streams.run(end())
@@ -68,31 +115,45 @@ class Switchboard:
     def _own_address(self, local_rank: int, line: int) -> str:
         return RankAddress(self._network.name, self.attempt_id, local_rank).address(int(line))
 
-    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._tasks.append(self._network.spawn(self._serve(reader, writer)))
+    def _serve(self, transport: asyncio.Transport) -> _Reader:
+        """Passes on the messages of one connection."""
+        self._transports.append(transport)
+        yield (opening := bytearray(OPENING.size))
+        local_rank, line = OPENING.unpack(opening)
+        address = self._own_address(local_rank, line)
+        self._writers.setdefault(address, transport)
+        transport.write(HEADER.pack(0, 0))  # The rank waits for this sign that it is connected.
+        for message in self._early.pop(address, ()):
+            self._deliver(address, message)
+        while True:
+            yield (header := bytearray(HEADER.size))
+            to, length = HEADER.unpack(header)
+            yield (data := bytearray(length))
+            if line == Line.CONTROL:
+                self.inbox.append((local_rank, msgspec.msgpack.decode(data, type=FromRank)))
+                self._network.news.set()
+            elif (worker := self.workers[to]).host == self._network.name:
+                self._deliver(worker.address(line), data)
+            else:
+                channel = self._network.channel_to(worker.host, _LANES[line])
+                channel.send(worker.address(line), data)
+                if channel.is_full:
+                    transport.pause_reading()
+                    self._network.spawn(_resume_with_room(transport, channel))
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(asyncio.IncompleteReadError, ConnectionError):  # The agent sees the process exit.
-            local_rank, line = OPENING.unpack(await reader.readexactly(OPENING.size))
-            address = self._own_address(local_rank, line)
-            self._writers.setdefault(address, writer)
-            writer.write(HEADER.pack(0, 0))  # The rank waits for this sign that it is connected.
-            for data in self._early.pop(address, ()):
-                self._deliver(address, data)
-            while True:
-                to, length = HEADER.unpack(await reader.readexactly(HEADER.size))
-                data = await reader.readexactly(length)
-                if line == Line.CONTROL:
-                    self.inbox.append((local_rank, msgspec.msgpack.decode(data, type=FromRank)))
-                    self._network.news.set()
-                elif (worker := self.workers[to]).host == self._network.name:
-                    self._deliver(worker.address(line), data)
-                else:
-                    await self._network.channel_to(worker.host, _LANES[line]).send(worker.address(line), data)
-
-    def _deliver(self, address: str, data: bytes) -> None:
+    def _deliver(self, address: str, data: bytes | bytearray) -> None:
         writer = self._writers.get(address)
         if writer is None and address.startswith(self.attempt_id):
             self._early[address].append(data)
         elif writer is not None and not writer.is_closing():
-            writer.write(HEADER.pack(0, len(data)) + data)
+            header = HEADER.pack(0, len(data))
+            if len(data) <= _JOINED_BYTES:
+                writer.write(header + data)
+            else:
+                writer.write(header)
+                writer.write(memoryview(data))
+
+
+async def _resume_with_room(transport: asyncio.Transport, channel: Channel) -> None:
+    await channel.wait_for_room()
+    transport.resume_reading()

@@ -15,6 +15,8 @@ OPENING = struct.Struct("<HB")
 """The rank's index on its host, and the line."""
 HEADER = struct.Struct("<II")
 """The rank that is to get the message, if any, and its length."""
+SEND_BUFFER_BYTES = 1 << 20
+"""The buffer that both ends ask the system for. With less than a message, they would take turns within each."""
 
 Resumption = Literal["none", "checkpoints", "on demand"]
 """Whether a script can continue after a restart, and if so, whether it can save its state when it is asked to."""

@@ -19,6 +19,7 @@ import msgspec
 from pushreduce.communication.interface.agent_messages import (
     HEADER,
     OPENING,
+    SEND_BUFFER_BYTES,
     FromRank,
     Interruption,
     Line,
@@ -44,26 +45,41 @@ class Connection:
     def __init__(self, assignment: RankEnvironment, line: Line) -> None:
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(None)  # The script may have set a default.
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         self._socket.connect(assignment.socket)
         self._lock = threading.RLock()
         self._socket.sendall(OPENING.pack(assignment.local_rank, line))
         self.receive()
 
     def send(self, to: int, *parts: bytes | memoryview) -> None:
+        """Sends the parts as one message, without joining them first."""
+        parts = (HEADER.pack(to, sum(map(len, parts))), *parts)
         with self._lock:
-            self._socket.sendall(b"".join([HEADER.pack(to, sum(map(len, parts))), *parts]))
+            num_sent = self._socket.sendmsg(parts)
+            for part in parts:  # A signal may have cut the call short.
+                if num_sent < len(part):
+                    self._socket.sendall(part[num_sent:])
+                num_sent = max(num_sent - len(part), 0)
 
-    def receive(self) -> bytes:
-        _, length = HEADER.unpack(self._read(HEADER.size))
-        return self._read(length)
-
-    def _read(self, length: int) -> bytes:
-        data = b""
-        while len(data) < length:
-            if not (more := self._socket.recv(length - len(data), socket.MSG_WAITALL)):
-                raise ConnectionError("pushreduce run has ended")
-            data += more
+    def receive(self) -> bytearray:
+        """Returns the next message."""
+        _, length = self.receive_start(0)
+        data = bytearray(length)
+        self.receive_into(memoryview(data))
         return data
+
+    def receive_start(self, num_bytes: int) -> tuple[memoryview, int]:
+        """Returns the first bytes of the next message, and the length of the rest, which `receive_into` must take."""
+        start = memoryview(bytearray(HEADER.size + num_bytes))
+        self.receive_into(start)
+        _, length = HEADER.unpack_from(start)
+        return start[HEADER.size :], length - num_bytes
+
+    def receive_into(self, buffer: memoryview) -> None:
+        while buffer:
+            if not (count := self._socket.recv_into(buffer, 0, socket.MSG_WAITALL)):
+                raise ConnectionError("pushreduce run has ended")
+            buffer = buffer[count:]
 
 
 class UploadBan:

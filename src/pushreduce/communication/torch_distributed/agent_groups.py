@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import math
 import queue
 import struct
 import threading
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -25,6 +27,9 @@ _PIECE = struct.Struct("<12sQQ")
 """A piece begins with its stream, the number of its message in that stream, and that message's length."""
 _PIECE_BYTES = 1 << 18
 """A relay passes on only whole pieces, so long ones would leave its second link idle."""
+_LONGEST_PIECE_BYTES = 1 << 20
+_PIECES_PER_SECOND = 256
+"""Pieces grow where there would be more of them than this, because each costs the agents CPU time."""
 _SHORT_TENSOR_BYTES = 1 << 13
 _SHORT_OBJECT_BYTES = 1 << 16
 """All ranks wait for objects such as a trainer's logged values, so these must not queue behind the gradients."""
@@ -38,11 +43,33 @@ class _Work(NamedTuple):
         self.complete()
 
 
-class _Arrival:
+class _Latch:
+    """A `threading.Event` that is set once. It needs no condition, whose many objects would start the collector."""
+
+    __slots__ = ("_lock",)
+
     def __init__(self) -> None:
-        self.pieces: list[memoryview] = []
+        self._lock = threading.Lock()
+        self._lock.acquire()
+
+    def set(self) -> None:
+        self._lock.release()
+
+    def wait(self) -> None:
+        with self._lock:
+            pass
+
+
+class _Arrival:
+    """A message that has begun to arrive or has been asked for."""
+
+    def __init__(self) -> None:
+        self.target: memoryview | None = None
+        """The receiver's memory, once it has asked for the message."""
+        self.early_pieces: list[tuple[int, memoryview]] = []
+        """The pieces that could not go straight to the target, each with its offset."""
         self.num_bytes = 0
-        self.is_complete = threading.Event()
+        self.is_complete = _Latch()
 
 
 class AgentGroups:
@@ -55,7 +82,8 @@ class AgentGroups:
         self._lock = threading.RLock()
         self._numbers: defaultdict[bytes, Iterator[int]] = defaultdict(itertools.count)
         self._arrivals: defaultdict[tuple[bytes, int], _Arrival] = defaultdict(_Arrival)
-        self._long: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._long: queue.SimpleQueue[tuple[Callable[[int], None], int]] = queue.SimpleQueue()
+        """For each long message, what writes it in pieces of a given size, and the bytes that leave this host."""
         threading.Thread(target=self._send_long_messages, name="to the agent", daemon=True).start()
         for each in connections.values():
             threading.Thread(target=self._collect, args=(each,), name="from the agent", daemon=True).start()
@@ -78,56 +106,74 @@ class AgentGroups:
         data = _memory_of(tensor)
         header = _PIECE.pack(*self._next_in(topic, self.rendezvous.rank, to), len(data))
         line = Line.SHORT if len(data) <= short_bytes else Line.LONG
-        is_sent = threading.Event()
+        is_sent = _Latch()
+        is_remote = self.rendezvous.hosts[to] != self.rendezvous.hosts[self.rendezvous.rank]
 
-        def write() -> None:
+        def write(piece_bytes: int) -> None:
             with suppress(ConnectionError):
-                for start in range(0, len(data) or 1, _PIECE_BYTES):
-                    self._connections[line].send(to, header, data[start : start + _PIECE_BYTES])
+                for start in range(0, len(data) or 1, piece_bytes):
+                    self._connections[line].send(to, header, data[start : start + piece_bytes])
                 is_sent.set()
 
-        if self.rendezvous.hosts[to] != self.rendezvous.hosts[self.rendezvous.rank]:
+        if is_remote:
             self.bytes_to_other_hosts += len(data)
         if line is Line.SHORT:
-            write()
+            write(_PIECE_BYTES)
         else:
-            self._long.put(write)
+            self._long.put((write, len(data) if is_remote else 0))
         return _Work(is_sent.wait)
 
     def receive(self, topic: str, source: int, tensor: torch.Tensor) -> _Work:
         """Starts to receive the next message on `topic` from rank `source` into `tensor`.
 
-        The message may be shorter than the tensor, which is written only in `wait`.
+        The message may be shorter than the tensor. As with gloo, that may be written at any time until `wait` returns.
         """
         key = self._next_in(topic, source, self.rendezvous.rank)
+        target = _memory_of(tensor)
+        with self._lock:
+            arrival = self._arrivals[key]
+        arrival.target = target
 
         def complete() -> None:
-            with self._lock:
-                arrival = self._arrivals[key]
             arrival.is_complete.wait()
             del self._arrivals[key]
-            rest = _memory_of(tensor)
-            for piece in arrival.pieces:
-                rest[: len(piece)] = piece
-                rest = rest[len(piece) :]
+            for offset, piece in arrival.early_pieces:
+                target[offset : offset + len(piece)] = piece
 
         return _Work(complete)
 
     def _send_long_messages(self) -> None:
+        """Writes the long messages, in pieces that follow the rate at which the agent has lately taken them."""
+        bytes_per_second = 0.0  # A moving average over about a second.
+        counted_at = time.monotonic()
         while True:
-            self._long.get()()
+            write, num_bytes = self._long.get()
+            now = time.monotonic()
+            bytes_per_second *= math.exp(counted_at - now)
+            counted_at = now
+            write(min(max(int(bytes_per_second / _PIECES_PER_SECOND), _PIECE_BYTES), _LONGEST_PIECE_BYTES))
+            bytes_per_second += num_bytes
+            del write  # It would keep the tensor alive until the next message.
 
     def _collect(self, connection: Connection) -> None:
         with suppress(ConnectionError):
             while True:
-                self._add_piece(connection.receive())
+                self._receive_piece(connection)
 
-    def _add_piece(self, data: bytes) -> None:
-        stream, number, length = _PIECE.unpack_from(data)
+    def _receive_piece(self, connection: Connection) -> None:
+        header, num_bytes = connection.receive_start(_PIECE.size)
+        stream, number, length = _PIECE.unpack(header)
         with self._lock:
             arrival = self._arrivals[stream, number]
-        arrival.pieces.append(memoryview(data)[_PIECE.size :])
-        arrival.num_bytes += len(data) - _PIECE.size
+        offset = arrival.num_bytes
+        # A piece that does not fit is set aside too, so that the error is raised in the receiver's thread.
+        if arrival.target is not None and offset + num_bytes <= len(arrival.target):
+            piece = arrival.target[offset : offset + num_bytes]
+        else:
+            piece = memoryview(bytearray(num_bytes))
+            arrival.early_pieces.append((offset, piece))
+        connection.receive_into(piece)
+        arrival.num_bytes += num_bytes
         if arrival.num_bytes == length:
             arrival.is_complete.set()
 
