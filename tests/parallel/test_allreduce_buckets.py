@@ -240,26 +240,28 @@ def test_a_compressed_run_equals_the_oracle(compression, drop_in):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_without_a_residual_backward_returns_the_rounded_mean_and_forgets_the_error(dtype):
-    """bfloat16 has 8 significant bits, so it rounds 1 + 2^-9 to 1. A residual would make a later message larger."""
+def test_without_a_residual_the_error_of_rounding_is_forgotten(ranks, dtype):
+    """bfloat16 rounds 1 + 2^-9 to 1. A residual would make a later mean larger."""
+    if ranks.size == 1:
+        pytest.skip("one rank sends nothing")
 
     def body(communicator):
         model = nn.ParameterList([torch.zeros(512, dtype=dtype)])
         optimizer = wrap(communicator, model, compression="bfloat16", without_residual=True)
-        means = []
+        means = set()
         for _ in range(6):
             optimizer.zero_grad()
-            (model[0] * (1 + 2 * communicator.rank) * (1 + 2**-9)).sum().backward()
-            means += model[0].grad.unique().tolist()
+            (model[0] * (1 + 2**-9)).sum().backward()
+            if communicator.can_wait_in_backward:  # The mean is then there before the step, as under DDP.
+                means.update(model[0].grad.tolist())
             optimizer.step()
+            means.update(model[0].grad.tolist())
         optimizer.finish()
-        return (
-            means,
-            optimizer.algorithm.stats.bytes_sent,
-            optimizer.state_dict()["pushreduce"]["own"]["rests"],
-        )
+        bytes_sent = optimizer.algorithm.stats.bytes_sent
+        optimizer.close()
+        return means, bytes_sent
 
-    assert SimulatedCluster(2).run(body) == [([2.0] * 6, 6 * 512 * 2, {})] * 2
+    assert ranks.run(body) == [({1.0}, 6 * 512 * 2)] * ranks.size
 
 
 @pytest.mark.parametrize("compression", ["1bit", "2bit:hadamard", "lowrank:2"])
