@@ -68,6 +68,7 @@ class Bucket:
         self._sent_checksums: torch.Tensor | None = None
         self.earlier_state: dict[str, Any] = {}
         """The compressor's state before the tentative message that is in flight."""
+        self._residual_copies: dict[int, torch.Tensor] = {}
         self.handle: Handle | None = None
         self.num_ready = 0
         self.num_changed_rounds = 0
@@ -87,17 +88,25 @@ class Bucket:
             is_tentative: whether the loop may yet change the gradients. The message can then be taken back.
         """
         gradients = [None if each.grad is None else dense_gradient(each) for each in self.parameters]
+        if not is_tentative:
+            self._residual_copies = {}
         with torch.inference_mode(False), torch.no_grad():
             self._sent_checksums = _checksums_of(gradients) if is_tentative else None
             if is_tentative and self.compressor is not None:
                 state = self.compressor.state_dict()
-                self.earlier_state = state | {
-                    "rests": {i: each.clone() for i, each in state["rests"].items()}
-                }
+                self.earlier_state = state | {"rests": self._copies_of(state["rests"])}
             self.handle, num_bytes = self._start(gradients)
         self._sent = [(each, torch_private.version_of(each)) for each in gradients]
         self._sent_sample = _sample_of(gradients[0])
         return num_bytes
+
+    def _copies_of(self, residuals: Tensors) -> dict[int, torch.Tensor]:
+        """Returns copies of the residuals. A CPU reuses their memory, whose page faults cost more than the copying."""
+        copies = self._residual_copies or {i: torch.empty_like(residual) for i, residual in residuals.items()}
+        torch_private.foreach_copy_(list(copies.values()), list(residuals.values()))
+        if self._device.type == "cpu":
+            self._residual_copies = copies
+        return copies
 
     def changed(self) -> nn.Parameter | None:
         """Returns a parameter whose gradient is no longer the one that is in flight, or None."""
