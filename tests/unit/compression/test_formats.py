@@ -29,6 +29,11 @@ def received(name, values):
     added = torch.ones_like(values)
     form.decode(payload, added, alpha=-0.5)
     torch.testing.assert_close(added, 1 - out / 2, equal_nan=True)
+    errors, same_payload = values.clone(), torch.empty_like(payload)
+    form.encode_and_leave_errors(errors, same_payload, None)
+    form.leave_errors(payload, before, None)
+    assert torch.equal(same_payload, payload)
+    torch.testing.assert_close(errors.nan_to_num(0, 0, 0), before.nan_to_num(0, 0, 0), rtol=0, atol=0)
     return out
 
 

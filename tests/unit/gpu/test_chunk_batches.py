@@ -141,6 +141,21 @@ def test_a_gpu_sends_the_messages_of_a_cpu(wire_format):
         assert torch.equal(on_gpu.mean, on_cpu.mean)
 
 
+@pytest.mark.parametrize("name", ["8bit", "8bit:hadamard", "4bit:hadamard", "3bit:hadamard", "1bit:hadamard"])
+def test_levels_in_float16_give_the_bits_of_a_cpu(name):
+    values = normal(2, 1100, dtype=torch.float32)
+    values[:, 300] = 0.0
+    values[:, 512:768] = 1e-6
+    values[:, 512] = (
+        1.0  # All rotated values are then the largest level, so the rotation back has its largest sum.
+    )
+    on_gpus, on_cpus = (average(values, format_named(name), device) for device in (CUDA, "cpu"))
+    for on_gpu, on_cpu in zip(on_gpus, on_cpus, strict=True):
+        assert on_gpu.sent == on_cpu.sent
+        assert torch.equal(on_gpu.mean, on_cpu.mean)
+        assert torch.equal(on_gpu.residual, on_cpu.residual)
+
+
 @pytest.mark.usefixtures("small_batches")
 def test_a_gpu_encodes_values_in_pinned_memory():
     values, wire_format = normal(3, 5000), format_named("4bit:hadamard")

@@ -52,6 +52,7 @@ def count_work(num_matrices, samples_by_step, dtype):
 
 
 def work_of_step(num_matrices, dtype):
+    count_work(num_matrices, [8], dtype)  # Only the first run copies the format's constants to the GPU.
     (before, _), (after, copies) = (count_work(num_matrices, [8] * each, dtype) for each in (3, 4))
     return Counter({name: total / 2 for name, total in (after - before).items()}), copies
 
@@ -65,7 +66,7 @@ def test_a_step_launches_no_kernel_per_matrix_and_costs_little(dtype):
     seconds = seconds * SCALE + work["kernels"] * KERNEL_SECONDS
     print(f"{dtype}: {dict(work)}, {1e3 * seconds:.1f} ms for LoRA, {copies:.1f} copies of the weights")
     assert work["kernels"] == work_of_step(4, dtype)[0]["kernels"]
-    assert seconds <= 0.035 * LORA_STEP_SECONDS
+    assert seconds <= 0.025 * LORA_STEP_SECONDS
     assert copies <= spec("pipesgd").memory_model_sizes(SETTINGS) + 0.5
 
 

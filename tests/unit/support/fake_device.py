@@ -146,7 +146,11 @@ class _FakeGpus(TorchDispatchMode):
         if any(each.__name__ == "DTensor" for each in types):
             return NotImplemented  # It calls the operator again, on its shards.
         keywords = keywords or {}
-        result = operator(*arguments, **keywords)
+        if operator is torch.ops.aten.mm.out and arguments[0].dtype == torch.float16:
+            # A GPU sums in float32 too. A CPU may take 40 times as long for float16.
+            result = keywords["out"].copy_(arguments[0].float() @ arguments[1].float())
+        else:
+            result = operator(*arguments, **keywords)
         # In inference mode, `to` arrives here as a view operator, even if it has made a copy.
         if operator.is_view and (operator.overloadpacket is not torch.ops.aten.to or result is arguments[0]):
             return result

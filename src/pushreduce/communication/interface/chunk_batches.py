@@ -166,9 +166,8 @@ class _Payloads:
         self._encoded = self._pinned_payloads()
         for part, on_host in zip(values.split(self._call_lengths), self._encoded, strict=True):
             payload = torch.empty(len(on_host), dtype=torch.uint8, device=self._device)
-            self._format.encode(part, payload)
+            self._format.encode_and_leave_errors(part, payload, self._error_blocks)
             on_host.copy_(payload, non_blocking=True)
-            self._format.leave_errors(payload, part, self._error_blocks)
 
     def write(self, messages: Sequence[torch.Tensor]) -> None:
         """Fills the messages' payloads. The copy must be complete."""
@@ -224,7 +223,7 @@ class _Parts(_Payloads):
     def gathered(self, error_factor: int = 1) -> Iterator[torch.Tensor]:
         """Provides the parts as one vector on the device, and then stores those whose errors are needed."""
         if is_held := self._staging.holds(self._parts[0]):
-            values = torch.cat(self._parts)
+            values = torch.cat(self._parts) if len(self._parts) > 1 else self._parts[0]
         else:
             values = torch.empty(sum(self.lengths), dtype=self._parts[0].dtype, device=self._device)
             for copy, part in zip(values.split(self.lengths), self._parts, strict=True):
@@ -233,6 +232,8 @@ class _Parts(_Payloads):
         if not any(self._has_errors):
             return
         copies = (values.mul_(error_factor) if error_factor > 1 else values).split(self.lengths)
+        if values is self._parts[0]:
+            return
         if is_held:
             torch_private.foreach_copy_(self._parts, copies)
             return

@@ -272,9 +272,9 @@ class Chunk:
 
     def _write(self, rank: int, message: torch.Tensor) -> None:
         values = self.values_of(rank)
-        payload = self._payload(message, values)
-        self._format.encode(values, payload)
-        self._format.leave_errors(payload, values, self.error_blocks_of(rank))
+        self._format.encode_and_leave_errors(
+            values, self._payload(message, values), self.error_blocks_of(rank)
+        )
 
     def _complete(self, message: torch.Tensor, owner: int, label: str) -> None:
         message[self._format.num_bytes(len(self.values_of(owner))) :].zero_()

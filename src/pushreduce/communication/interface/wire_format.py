@@ -47,6 +47,13 @@ class WireFormat(ABC):
         result.error_blocks = blocks
         return result
 
+    def encode_and_leave_errors(
+        self, values: torch.Tensor, payload: torch.Tensor, blocks: np.ndarray | None
+    ) -> None:
+        """Runs `encode` and `leave_errors`. A format may override it to share work between the two."""
+        self.encode(values, payload)
+        self.leave_errors(payload, values, blocks)
+
     def leave_errors(self, payload: torch.Tensor, values: torch.Tensor, blocks: np.ndarray | None) -> None:
         """Subtracts `payload` from the `values` that it encodes, at least in the given blocks of those or in all."""
         if blocks is None or len(blocks):

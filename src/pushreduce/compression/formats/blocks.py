@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import numpy as np
 import torch
@@ -38,11 +40,8 @@ class BlockFormat(WireFormat):
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, *, alpha: float | None = None) -> None:
         for tile in tiles(out):
-            target = out[tile]
-            blocks = self._as_blocks(target)
-            self._decode_blocks(*self._fields(payload, tile), blocks, alpha)
-            if blocks.numel() > len(target):
-                target.copy_(blocks.view(-1)[: len(target)])
+            with self._writing_blocks(out[tile]) as blocks:
+                self._decode_blocks(*self._fields(payload, tile), blocks, alpha)
 
     def leave_errors(self, payload: torch.Tensor, values: torch.Tensor, blocks: np.ndarray | None) -> None:
         if blocks is None or not len(blocks) or (blocks[-1] + 1) * self.block_elements > len(values):
@@ -65,6 +64,14 @@ class BlockFormat(WireFormat):
             padded[len(values) :].zero_()
             values = padded
         return values.view(-1, self.block_elements)
+
+    @contextmanager
+    def _writing_blocks(self, values: torch.Tensor) -> Iterator[torch.Tensor]:
+        """Provides the result of `_as_blocks`, and makes sure that the changes to it reach `values`."""
+        blocks = self._as_blocks(values)
+        yield blocks
+        if blocks.numel() > len(values):
+            values.copy_(blocks.view(-1)[: len(values)])
 
     def _fields(self, payload: torch.Tensor, elements: slice) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns the codes and the scales of a range of the values."""

@@ -13,6 +13,7 @@ import math
 import random
 from functools import cache
 
+import numpy as np
 import torch
 
 from pushreduce.communication.interface.wire_format import scratch, tiles
@@ -31,6 +32,8 @@ _NEGLIGIBLE = 2.0**-40
 """Up to this fraction of its block's largest magnitude, a float64 value counts as zero. Otherwise a replay could take
 other levels than the run did, where only one of them has a rounding error in place of a zero.
 """
+_SHRINKAGE = 2.0**-15
+"""A block's products with its levels are multiplied by this, so that their sum cannot overflow."""
 _SIDE = 16
 ROTATION_SIZE = _SIDE * _SIDE
 
@@ -58,27 +61,40 @@ class Quantised(BlockFormat):
 
     def encode(self, values: torch.Tensor, payload: torch.Tensor) -> None:
         for tile in tiles(values):
-            self._encode_blocks(
-                self._as_blocks(values[tile]), *self._fields(payload, tile), len(values[tile])
-            )
+            self._quantise(self._as_blocks(values[tile]), *self._fields(payload, tile), len(values[tile]))
 
-    def _encode_blocks(
-        self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor, num_values: int | None = None
+    def encode_and_leave_errors(
+        self, values: torch.Tensor, payload: torch.Tensor, blocks: np.ndarray | None
     ) -> None:
-        """Quantises each row of `values` as one block, and writes the result to `codes` and `scales`.
+        if blocks is not None:
+            super().encode_and_leave_errors(values, payload, blocks)
+            return
+        for tile in tiles(values):
+            codes, scales = self._fields(payload, tile)
+            with self._writing_blocks(values[tile]) as errors:
+                levels = self._quantise(errors, codes, scales, len(values[tile]))
+                self._decode_levels(levels, scales, self._blocks_with_zero(scales), errors, -1.0)
+
+    def _encode_blocks(self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor) -> None:
+        self._quantise(values, codes, scales, values.numel())
+
+    def _quantise(
+        self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor, num_values: int
+    ) -> torch.Tensor:
+        """Encodes each row of `values` as one block into `codes` and `scales`, and returns the levels.
 
         The elements after the first `num_values` are padding, which need not stay zero.
         """
-        levels = scratch("levels", values.view(-1)).view_as(values)
-        has_zero = self._find_zeros(values, levels, num_values or values.numel())
+        memory = scratch("unrounded", values.view(-1)).view_as(values)
+        has_zero = self._find_zeros(values, memory, num_values)
         if self._is_rotated:
             rotated = rotate(values)
             values = rotated if has_zero is None else torch.where(has_zero, values, rotated, out=rotated)
         tiny, is_falling = torch.finfo(values.dtype).tiny, None
         if self._bits >= 4:
-            steps = _extreme_magnitudes(values, levels, math.inf).div_(self._largest_code / 2)
+            steps = _extreme_magnitudes(values, memory, math.inf).div_(self._largest_code / 2)
         else:
-            magnitudes = torch.abs(values, out=levels)
+            magnitudes = torch.abs(values, out=memory)
             steps = magnitudes.mean(1, keepdim=True).mul_(_STEP_PER_MEAN_MAGNITUDE[self._bits])
             if has_zero is not None:
                 # The sum of squares over the sum of magnitudes gives the same step for normally distributed values,
@@ -90,22 +106,37 @@ class Quantised(BlockFormat):
                     among_zeros.mul_(_STEP_PER_MEAN_MAGNITUDE[3] / _STEP_PER_MEAN_MAGNITUDE[2])
                 steps = torch.where(has_zero, among_zeros, steps)
         middle = self._code_of_zero(has_zero, is_falling)
-        torch.div(values, steps.clamp_(min=tiny), out=levels)
-        # NaN has no integer. It reaches the receiver through the scale.
-        levels.add_(middle).round_().clamp_(0, self._largest_code).nan_to_num_()
-        if self._bits in (2, 3) and isinstance(middle, torch.Tensor):
-            levels.clamp_(max=2 * middle)
-        self._pack(levels.view(-1), codes.view(-1))
-        self._centre(levels, middle, levels)
-        squares = torch.linalg.vector_norm(levels, dim=1, keepdim=True).square_().clamp_(min=1.0)
-        gain = (
-            ROTATION_SIZE if self._is_rotated else 1
-        )  # A rotation and its inverse together multiply by this.
-        squares.mul_(gain if has_zero is None else torch.where(has_zero, -1, gain))
-        # Dividing before the sum keeps it from overflowing.
-        scales.copy_(levels.div_(squares).mul_(values).sum(1, keepdim=True))
+        nearest = self._nearest_codes(values, steps.clamp_(min=tiny), middle, memory)
+        # NaN has no integer, and gets any code. It reaches the receiver through the scale.
+        in_bytes = _as_bytes(nearest)
+        levels = self._centre(nearest if values.is_cpu else in_bytes, middle, values)
+        self._pack(in_bytes.view(-1), codes.view(-1))
+        norms = torch.linalg.vector_norm(levels, dim=1, keepdim=True, dtype=values.dtype)
+        # A rotation and its inverse together multiply by their size.
+        gain = _SHRINKAGE * (ROTATION_SIZE if self._is_rotated else 1)
+        gains = gain if has_zero is None else torch.where(has_zero, -_SHRINKAGE, gain)
+        zero = _scalar(0.0, values.dtype, values.device)
+        products = torch.addcmul(zero, levels, values, value=_SHRINKAGE, out=memory)
+        torch.div(products.sum(1, keepdim=True), norms.square_().clamp_(min=1.0).mul_(gains), out=scales)
         if has_zero is not None and is_falling is not None:
             scales.view(torch.int32).bitwise_and_(~has_zero.int()).bitwise_or_(is_falling)
+        return levels
+
+    def _nearest_codes(
+        self, values: torch.Tensor, steps: torch.Tensor, middle: torch.Tensor | float, out: torch.Tensor
+    ) -> torch.Tensor:
+        """Writes the code of each value to `out`, as a floating-point number, and returns `out`."""
+        if values.is_cpu:  # There, `addcdiv` is slower than two passes.
+            torch.div(values, steps, out=out).add_(middle)
+        else:
+            offset = middle if isinstance(middle, torch.Tensor) else _scalar(middle, out.dtype, out.device)
+            torch.addcdiv(offset, values, steps, out=out)
+        out.round_()
+        if self._bits < 4:  # With more bits, the levels reach the largest magnitude.
+            out.clamp_(0, self._largest_code)
+        if self._bits in (2, 3) and isinstance(middle, torch.Tensor):
+            out.clamp_(max=2 * middle)
+        return out
 
     def _find_zeros(self, values: torch.Tensor, memory: torch.Tensor, num_values: int) -> torch.Tensor | None:
         """Returns which blocks need other levels to keep a zero [blocks, 1], or None if none does."""
@@ -131,18 +162,24 @@ class Quantised(BlockFormat):
     def _decode_blocks(
         self, codes: torch.Tensor, scales: torch.Tensor, out: torch.Tensor, alpha: float | None
     ) -> None:
-        levels, unpacked = (
-            scratch("levels", out.view(-1)).view_as(out),
-            self._unpack(codes.view(-1)).view_as(out),
-        )
-        has_zero = None if self._always_keeps_zeros else _unless_none_is_set(scales < 0)
+        unpacked = self._unpack(codes.view(-1)).view_as(out)
+        has_zero = self._blocks_with_zero(scales)
         is_falling = scales.view(torch.int32) & 1 if self._bits == 1 else None
-        # A GPU converts the codes while it subtracts. A CPU would allocate a converted copy.
-        self._centre(
-            levels.copy_(unpacked) if out.is_cpu else unpacked,
-            self._code_of_zero(has_zero, is_falling),
-            levels,
-        )
+        levels = self._centre(unpacked, self._code_of_zero(has_zero, is_falling), out)
+        self._decode_levels(levels, scales, has_zero, out, alpha)
+
+    def _blocks_with_zero(self, scales: torch.Tensor) -> torch.Tensor | None:
+        """Returns the result of `_find_zeros`, as a receiver reads it from the scales."""
+        return None if self._always_keeps_zeros else _unless_none_is_set(scales < 0)
+
+    def _decode_levels(
+        self,
+        levels: torch.Tensor,
+        scales: torch.Tensor,
+        has_zero: torch.Tensor | None,
+        out: torch.Tensor,
+        alpha: float | None,
+    ) -> None:
         if self._is_rotated:  # The sums of whole numbers are exact, so their order does not matter.
             rotated = rotate_back(levels)
             levels = rotated if has_zero is None else torch.where(has_zero, levels, rotated, out=rotated)
@@ -153,20 +190,28 @@ class Quantised(BlockFormat):
         else:
             out.addcmul_(levels, scales, value=alpha)
 
-    def _centre(self, codes: torch.Tensor, code_of_zero: torch.Tensor | float, levels: torch.Tensor) -> None:
-        """Turns the codes, which start at 0, into levels that are whole numbers."""
-        torch.sub(codes, code_of_zero, out=levels)
-        if self._bits < 4:
-            levels.mul_(2)
+    def _centre(
+        self, codes: torch.Tensor, code_of_zero: torch.Tensor | float, values: torch.Tensor
+    ) -> torch.Tensor:
+        """Turns the codes of `values`, which start at 0, into levels that are whole numbers.
 
-    def _pack(self, codes: torch.Tensor, packed: torch.Tensor) -> None:
-        """Writes `codes`, which are floating-point numbers, to `packed` with `bits` bits each."""
-        # A CPU converts to int16 and then to uint8 five times as fast as directly.
-        narrow = scratch("narrow", codes, dtype=torch.int16).copy_(codes)
+        A GPU holds them in float16, which halves the bytes of each pass. That type has all whole numbers up to 2,048,
+        which also covers the sums in a rotation of up to 4 bits.
+        """
+        fits_float16 = values.dtype == torch.float32 and (self._bits <= 4 or not self._is_rotated)
+        dtype = torch.float16 if values.is_cuda and fits_float16 else values.dtype
+        levels = scratch("levels", values.view(-1), dtype=dtype).view_as(values)
+        # A GPU converts the codes while it subtracts. A CPU would allocate a converted copy.
+        if values.is_cpu and codes.dtype != dtype:
+            codes = levels.copy_(codes)
+        torch.sub(codes, code_of_zero, out=levels)
+        return levels.mul_(2) if self._bits < 4 else levels
+
+    def _pack(self, in_bytes: torch.Tensor, packed: torch.Tensor) -> None:
+        """Writes the codes to `packed` with `bits` bits each. It overwrites `in_bytes`, where each has one byte."""
         if self._bits == 8:
-            packed.copy_(narrow)
+            packed.copy_(in_bytes)
             return
-        in_bytes = scratch("words", codes, dtype=torch.uint8).copy_(narrow)
         if self._bits == 3:
             _pack_three_bits(in_bytes, packed)
             return
@@ -190,6 +235,14 @@ class Quantised(BlockFormat):
 
     def _shifts(self) -> list[int]:
         return [(8 - self._bits) << step for step in range((8 // self._bits).bit_length() - 1)]
+
+
+def _as_bytes(codes: torch.Tensor) -> torch.Tensor:
+    """Converts floating-point codes to uint8."""
+    flat = codes.view(-1)
+    if codes.is_cpu:  # A CPU converts to int16 and then to uint8 five times as fast as directly.
+        flat = scratch("narrow", flat, dtype=torch.int16).copy_(flat)
+    return scratch("words", flat, dtype=torch.uint8).copy_(flat).view_as(codes)
 
 
 def _pack_three_bits(codes: torch.Tensor, packed: torch.Tensor) -> None:
@@ -234,27 +287,32 @@ def rotate(blocks: torch.Tensor) -> torch.Tensor:
     call in the same thread may overwrite.
     """
     result = scratch("rotated", blocks.view(-1)).view_as(blocks)
-    _, signs = _constants(blocks.dtype, blocks.device)
-    return _transform(torch.mul(blocks, signs, out=result), result)
+    return _transform(blocks, result, has_signs=True)
 
 
 def rotate_back(blocks: torch.Tensor) -> torch.Tensor:
     """Returns D H y for each row y of `blocks`."""
     result = scratch("rotated", blocks.view(-1)).view_as(blocks)
-    _, signs = _constants(blocks.dtype, blocks.device)
-    return _transform(blocks, result).mul_(signs)
+    if blocks.dtype == torch.float16:  # A GPU multiplies this type so fast that only the passes count.
+        return torch.mm(blocks, _whole_rotation(blocks.device), out=result)
+    _, signs, _ = _constants(blocks.dtype, blocks.device)
+    return _transform(blocks, result, has_signs=False).mul_(signs)
 
 
-def _transform(blocks: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
-    """Computes H x. With x as a square matrix X, that is h X h with a small h, which takes an eighth of the work."""
+def _transform(blocks: torch.Tensor, out: torch.Tensor, *, has_signs: bool) -> torch.Tensor:
+    """Computes H x or H D x. With x as a square matrix X, H x is h X h with a small h, an eighth of the work."""
     if blocks.dtype == torch.float32 and blocks.is_cpu and _may_multiply_in_bfloat16():
         # With this setting of the user's, only some CPUs round to bfloat16, so hosts would decode different means.
         wide = blocks.double()
-        return out.copy_(_transform(wide, wide))
-    small, _ = _constants(blocks.dtype, blocks.device)
-    half = scratch("half rotated", blocks.view(-1)).view(-1, _SIDE)
-    torch.mm(blocks.view(-1, _SIDE), small, out=half)
-    torch.bmm(small.expand(len(blocks), -1, -1), half.view(-1, _SIDE, _SIDE), out=out.view(-1, _SIDE, _SIDE))
+        return out.copy_(_transform(wide, wide, has_signs=has_signs))
+    small, _, signed = _constants(blocks.dtype, blocks.device)
+    half = scratch("half rotated", blocks.view(-1))
+    if has_signs:  # Each row of X gets an h that includes the row's signs, which saves a pass.
+        rows = blocks.view(-1, _SIDE, _SIDE).transpose(0, 1)
+        squares = torch.bmm(rows, signed, out=half.view(_SIDE, -1, _SIDE)).transpose(0, 1)
+    else:
+        squares = torch.mm(blocks.view(-1, _SIDE), small, out=half.view(-1, _SIDE)).view(-1, _SIDE, _SIDE)
+    torch.bmm(small.expand(len(blocks), -1, -1), squares, out=out.view(-1, _SIDE, _SIDE))
     return out
 
 
@@ -265,8 +323,32 @@ def _may_multiply_in_bfloat16() -> bool:
 
 
 @cache
-def _constants(dtype: torch.dtype, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
-    small = [[(-1) ** (row & column).bit_count() for column in range(_SIDE)] for row in range(_SIDE)]
+def _constants(dtype: torch.dtype, device: torch.device) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Returns h [_SIDE, _SIDE], the signs [ROTATION_SIZE], and h times each row's signs [_SIDE, _SIDE, _SIDE]."""
+    small = _hadamard(_SIDE)
+    signed = _signs().reshape(_SIDE, _SIDE, 1) * small
+    return (
+        torch.tensor(small, dtype=dtype, device=device),
+        torch.tensor(_signs(), dtype=dtype, device=device),
+        torch.tensor(signed, dtype=dtype, device=device),
+    )
+
+
+@cache
+def _whole_rotation(device: torch.device) -> torch.Tensor:
+    """Returns H D in float16."""
+    return torch.tensor(_hadamard(ROTATION_SIZE) * _signs(), dtype=torch.float16, device=device)
+
+
+@cache
+def _scalar(value: float, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    return torch.tensor(value, dtype=dtype, device=device)
+
+
+def _hadamard(size: int) -> np.ndarray:
+    return np.array([[(-1) ** (row & column).bit_count() for column in range(size)] for row in range(size)])
+
+
+def _signs() -> np.ndarray:
     generator = random.Random(0)
-    signs = [2 * generator.getrandbits(1) - 1 for _ in range(ROTATION_SIZE)]
-    return torch.tensor(small, dtype=dtype, device=device), torch.tensor(signs, dtype=dtype, device=device)
+    return np.array([2 * generator.getrandbits(1) - 1 for _ in range(ROTATION_SIZE)])
