@@ -26,14 +26,17 @@ class TrialSteps:
     passes_per_step: float = 1
 
     def watched_by(self, memory: MemoryWatch) -> TrialSteps:
-        """Returns the same steps, which report each pass to `memory` as a step."""
+        """Returns the same steps, which report their passes to `memory`."""
 
-        def run_watched(run_pass: Callable[[], None]) -> None:
-            memory.end_step(held=0.0)
+        def run_watched(index: int, run_pass: Callable[[], None]) -> None:
+            if index > 0:  # The first pass includes a warm-up.
+                memory.begin_passes()
             run_pass()
             memory.end_passes(held=0.0)
 
-        return replace(self, passes=(partial(run_watched, run_pass) for run_pass in self.passes))
+        return replace(
+            self, passes=(partial(run_watched, index, run_pass) for index, run_pass in enumerate(self.passes))
+        )
 
     def seconds_by_rank(
         self,

@@ -1,6 +1,7 @@
 """`auto` on a GPU of 24 GB that a job alone fills to 80, 90 or 98 %. The sizes are scaled down for the fake GPU."""
 
 import gc
+from functools import partial
 from pkgutil import resolve_name
 from typing import NamedTuple
 
@@ -16,6 +17,8 @@ from pushreduce.algorithms.auto.candidates import ALL_REDUCE, FORECAST, ROUNDED,
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base import differing
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.automatic_choice import AutomaticChoice
+from pushreduce.engine.trial_steps import TrialSteps
 
 NUM_MATRICES = 16
 NUM_WEIGHTS = 1 << 16
@@ -75,6 +78,10 @@ class Outcome(NamedTuple):
     """The share of the GPU's memory that was in use at the peak."""
 
 
+def two_hosts(float32_seconds):
+    return SimulatedCluster(2, average_seconds=lambda size, _: 1e-3 + float32_seconds * size / COPY_BYTES)
+
+
 def new_model():
     shape = (16, NUM_WEIGHTS // NUM_MATRICES // 16)
     return nn.ParameterList([torch.ones(shape) for _ in range(NUM_MATRICES)]).to(CUDA)
@@ -123,8 +130,7 @@ def train(kind, num_weights, filled, sizes=EVEN, float32_seconds=SLOW_LINK):
         optimizer.finish()
         return Outcome(choices, gpu.peak_bytes / capacity)
 
-    cluster = SimulatedCluster(2, average_seconds=lambda size, _: 1e-3 + float32_seconds * size / COPY_BYTES)
-    first, second = run_on_fake_gpus(cluster, body, copy_seconds=0.0)
+    first, second = run_on_fake_gpus(two_hosts(float32_seconds), body, copy_seconds=0.0)
     assert first.choices == second.choices
     return Outcome(first.choices, max(first.peak_share, second.peak_share))
 
@@ -155,7 +161,8 @@ def test_a_gpu_with_room_for_a_forecast_gets_one(kind, num_weights, filled, size
 def test_a_gpu_without_room_gets_16_bits_that_add_nothing_to_its_peak(kind, num_weights, sizes):
     outcome = train(kind, num_weights, 0.98, sizes, MEDIUM_LINK)
     assert outcome.choices[-1] == pair_of(ROUNDED)
-    assert outcome.peak_share == pytest.approx(0.98, abs=0.002)
+    # A small model has a residual in its first passes, before their peak is known.
+    assert outcome.peak_share == pytest.approx(0.98, abs=0.005)
 
 
 @pytest.mark.parametrize("kind", [slow("ddp"), "divided"])
@@ -171,6 +178,24 @@ def test_peaks_that_vary_widely_leave_no_room_although_those_seen_are_low(kind):
     outcome = train(kind, GPT2, 0.98, WILD)
     assert outcome.choices[-1] == pair_of(OFFLOADED)
     assert outcome.peak_share < 0.99
+
+
+@pytest.mark.parametrize(("sizes", "expected"), [(EVEN, WITH_FORECAST), (WILD, OFFLOADED)])
+def test_the_trial_of_train_shows_whether_the_peaks_vary(sizes, expected):
+    def body(communicator, gpu):
+        gpu.capacity = 24e9 * NUM_WEIGHTS / RESNET
+        model = new_model()
+        plain = torch.optim.AdamW(model.parameters(), fused=True)
+        automatic = AutomaticChoice(communicator, model, plain, divides_batches=True)
+        automatic.describe(batch_size=2, timed_rows=1, least_rows=1)
+
+        def run(size):
+            gpu.compute(STEP_SECONDS)
+            run_pass(model, size * 0.9 * gpu.capacity)
+
+        return pair_of(automatic.by_trial(TrialSteps(partial(run, size) for size in sizes)).candidate)
+
+    assert run_on_fake_gpus(two_hosts(SLOW_LINK), body, copy_seconds=0.0) == [pair_of(expected)] * 2
 
 
 @pytest.mark.slow_except("1200000000.0-*")

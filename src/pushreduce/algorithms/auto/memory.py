@@ -113,7 +113,12 @@ class MemoryWatch:
             return
         self._read_peak(held)
         self._peaks.append(self._peak_bytes)
-        self._volume_at_start = self._total_volume()
+        self.begin_passes()
+
+    def begin_passes(self) -> None:
+        """Starts counting what the passes of a step allocate. `end_step` does so too."""
+        if self._gpu is not None:
+            self._volume_at_start = self._total_volume()
 
     def room(self, held: float, *, has_trained: bool, are_uneven: bool | None) -> Copies:
         """Returns the memory that is free for an algorithm in the place of the running one, after all reserves.
@@ -166,12 +171,13 @@ class MemoryWatch:
         """Returns the bytes by which the peak of a later step may exceed the highest so far."""
         assumed_bytes = _ASSUMED_RISE * activation_bytes
         peaks = self._peaks[1:]  # The first step lacks the optimizer's state, and includes a warm-up.
-        if len(peaks) < 2:
+        num_gaps = max(len(peaks), len(self._volumes)) - 1
+        if num_gaps < 1:
             return assumed_bytes
-        spread_bytes = peaks[-1] - peaks[0]
+        spread_bytes = peaks[-1] - peaks[0] if peaks else 0.0
         if any(self._volumes):
             spread_bytes = max(spread_bytes, activation_bytes * (1 - min(self._volumes) / max(self._volumes)))
-        rise_bytes = min(_RISE_PER_SPREAD * spread_bytes / (len(peaks) - 1), activation_bytes)
+        rise_bytes = min(_RISE_PER_SPREAD * spread_bytes / num_gaps, activation_bytes)
         if are_uneven is None:
             return rise_bytes
         # A rank's part of an even batch changes while the speeds are being learnt, but does not go on growing.
