@@ -20,6 +20,7 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.auto.candidates import (
+    ALL_REDUCE,
     FORECAST,
     SCALED,
     WHITENED,
@@ -381,7 +382,10 @@ class AutomaticChoice:
     def _choose_finally(self, seconds_by_rank: list[float], held: float) -> Choice:
         self._chosen_for_seconds, self._chooser.is_timed = seconds_by_rank, True
         self._measure_memory(held)
-        return self._choose()
+        choice = self._choose()
+        if choice.candidate is not ALL_REDUCE:
+            self._communicator.explain_slow_link()
+        return choice
 
     def _choose(self, time_factor: float = 1.0) -> Choice:
         seconds = [time_factor * each for each in self._chosen_for_seconds]

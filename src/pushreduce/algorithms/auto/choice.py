@@ -23,6 +23,7 @@ from torch import nn
 from pushreduce import torch_private
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
+    FORMATS,
     SCALED,
     Candidate,
     all_streaming,
@@ -34,6 +35,7 @@ from pushreduce.algorithms.auto.facts import Facts, Job, Pace
 from pushreduce.algorithms.auto.measurement import (
     Link,
     measure_arithmetic,
+    measure_copy,
     measure_link,
     measure_links_of_hosts,
     measure_within_hosts,
@@ -109,6 +111,7 @@ class Chooser:
             slow one.
         outer: The outer step, in case it chooses local steps.
         is_sharded: Whether the ranks of each host shard the model. The hosts are then the workers in any case.
+        memory: The watch that has followed the job's steps so far, if it has taken any.
     """
 
     def __init__(
@@ -120,6 +123,7 @@ class Chooser:
         pace: Pace = "equal",
         outer: str = SCALED,
         is_sharded: bool = False,
+        memory: MemoryWatch | None = None,
     ) -> None:
         self._communicator = communicator
         self._model = model
@@ -155,7 +159,7 @@ class Chooser:
         self.room = UNLIMITED
         """The memory that every GPU had free at the last measurement. It is unlimited if no rank uses a GPU."""
         self._may_oscillate = False
-        self.measure_new_model()
+        self.measure_new_model(memory)
 
     def _split_by_host(self) -> HostSplit | None:
         """Groups the ranks by host, or returns None if each rank is to be a worker. It is collective."""
@@ -209,10 +213,10 @@ class Chooser:
         """Returns the size of the largest message that every rank has the memory to time. It is collective."""
         return int(min(self._communicator.allgather(self.memory.timed_elements())))
 
-    def measure_new_model(self) -> None:
+    def measure_new_model(self, memory: MemoryWatch | None = None) -> None:
         """Measures everything afresh, for the parameters that are trainable now. It is collective."""
         self._parameters = [each for each in self._model.parameters() if each.requires_grad]
-        self.memory = MemoryWatch(self._parameters, self._optimizer)
+        self.memory = memory or MemoryWatch(self._parameters, self._optimizer)
         """The watch on this rank's GPU, to which the caller reports the steps."""
         self._link = None
         self._lasting_obstacle = ""
@@ -222,7 +226,7 @@ class Chooser:
             self._lasting_obstacle = 'the script has not called init(worker="host")'
         elif self._split is not None and self._parameters:
             self._lasting_obstacle, self._host_seconds_per_element = self._measure_within(self._split)
-        self.measure(has_trained=False)
+        self.measure(has_trained=memory is not None)
 
     def measure(self, *, has_trained: bool, held: float = 0.0) -> None:
         """Finds out which algorithms the memory and the optimizer allow. It is collective.
@@ -278,6 +282,12 @@ class Chooser:
             )
         else:
             link = measure_link(communicator, num_elements, self._device, [timed.compression], state_device)
+        # On a fast link, the time of 4 bits says little about that of 16, which are cheap to encode.
+        if link.is_limited_by_encoding(timed.compression):
+            in_16_bits = measure_link(
+                communicator, num_elements, self._device, [FORMATS[16]], with_uncompressed=False
+            )
+            link = Link(link.latency_seconds, in_16_bits.seconds_per_element | link.seconds_per_element)
         link = link.with_estimates({each.compression for each in candidates}, timed.compression)
         if keeps_faster and self._link is not None:
             link = min(self._link, link, key=lambda each: each.average_seconds(num_elements))
@@ -285,6 +295,7 @@ class Chooser:
         self._arithmetic_seconds_per_element = measure_arithmetic(
             communicator, num_elements, timed, self._device, state_device
         )
+        self._copy_seconds_per_element = measure_copy(communicator, num_elements, self._device)
         self.measuring_seconds = max(communicator.allgather(communicator.clock.now() - start))
         self.start_up_seconds += self.measuring_seconds
 
@@ -342,6 +353,7 @@ class Chooser:
             is_timed=self.is_timed,
             is_review=self.is_review,
             arithmetic_seconds=self._arithmetic_seconds_per_element * num_elements,
+            copy_seconds=self._copy_seconds_per_element * num_elements,
             num_passes=num_passes,
             start_up_seconds=self.start_up_seconds,
             pace=self._pace,

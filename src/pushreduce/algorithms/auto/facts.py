@@ -99,6 +99,8 @@ class Facts:
     """Whether a part of the job has been trained with an earlier choice."""
     arithmetic_seconds: float = 0.0
     """The time to compress the whole model and take an outer step."""
+    copy_seconds: float = 0.0
+    """The time to copy the weights once on their device."""
     num_passes: int = 1
     """The backward passes in a step after which all-reduce SGD would average the gradients."""
     start_up_seconds: float = 0.0
@@ -138,6 +140,11 @@ class Facts:
     def is_one_host(self) -> bool:
         """Whether all ranks are on the same host."""
         return self.ranks_on_host[0] == len(self.ranks_on_host)
+
+    @property
+    def has_gpus(self) -> bool:
+        """Whether some rank computes on a GPU."""
+        return self.room != UNLIMITED
 
     @property
     def can_compare_hosts(self) -> bool:

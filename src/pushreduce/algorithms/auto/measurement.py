@@ -78,6 +78,11 @@ class Link:
         }
         return Link(self.latency_seconds, estimates | known)
 
+    def is_limited_by_encoding(self, compression: str) -> bool:
+        """Returns whether a message in this measured format takes more than twice as long as its bytes alone would."""
+        transfer = self.seconds_per_element["none"] * _relative_size(compression)
+        return self.seconds_per_element[compression] > 2 * transfer
+
     def restart_seconds(self, num_bytes: float) -> float:
         """Returns the time that TCP's slow start adds to a message after a pause.
 
@@ -277,6 +282,20 @@ def measure_arithmetic(
 
     own_seconds = min(time_round() for _ in range(_NUM_TRIALS))
     return float(max(communicator.allgather(own_seconds)))
+
+
+def measure_copy(communicator: Communicator, num_elements: int, device: torch.device) -> float:
+    """Returns the slowest rank's time per element to copy float32 values on its device. It is collective."""
+    source = torch.zeros(min(num_elements, _MAX_ELEMENTS), dtype=torch.float32, device=device)
+    target = torch.zeros_like(source)
+
+    def time_copy() -> float:
+        start = communicator.clock.now()
+        target.copy_(source)
+        target[-1].item()  # This waits for a GPU.
+        return (communicator.clock.now() - start) / len(source)
+
+    return float(max(communicator.allgather(min(time_copy() for _ in range(1 + _NUM_TRIALS)))))
 
 
 def obstacle_within_hosts(

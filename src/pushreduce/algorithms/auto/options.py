@@ -8,6 +8,7 @@ A `Job` trains on the batches of one machine. Its options are these, beginning w
    average one fragment of the weights at a time, and all fragments once in a period of several steps.
 
 A later option must be clearly faster. The fastest host computes everything if no option shortens the job.
+The GPUs of a single host always wait for float32 gradients.
 A script under `run --ddp` has the same options, but its ranks' parts are fixed, and its reference is DDP.
 Otherwise, if each rank has batches of its own, the options are all-reduce SGD and local steps.
 
@@ -71,6 +72,8 @@ _BITS_OF_FORECAST = (16, 8, 4, 3)
 
 With 2 bits, Adam's steps shrink by up to a quarter, and the model is no nearer to one machine's than after local steps.
 """
+_COPIES_IN_FORECAST = 12
+"""The time that a forecast in 16 bits adds to a step, in copies of the weights."""
 _HEADROOM = 1.05
 """The factor on an average's measured time when a forecast's bits are chosen, because a saturated link is slower."""
 _HEADROOM_OF_UNEVEN_STEPS = 1.2
@@ -120,6 +123,9 @@ def best_option(facts: Facts) -> Option:
     if facts.job is None:  # Each rank has batches of its own.
         may_all_reduce = not facts.is_sharded and facts.pace != "own" and not lacks_room_to_wait(facts)
         return _with_own_batches(facts, may_all_reduce=may_all_reduce)
+    if facts.is_one_host and facts.has_gpus and not lacks_room_to_wait(facts):
+        # They sum through NCCL or shared memory, and compressed messages would take a slower way.
+        return _waiting(facts, facts.job, allowed_bits=(32,))
     best = best_together(facts, facts.job)
     # The more an option changes the model, the more it must gain over the fastest host alone. All-reduce SGD
     # may even be slightly slower.
@@ -137,7 +143,7 @@ def best_together(facts: Facts, job: Job) -> Option:
     """Returns the best option in which all hosts compute."""
     if lacks_room_to_wait(facts):
         return _local_steps(facts, job)
-    best = _waiting(facts, job)
+    best = _waiting(facts, job, bits_of_waiting(facts))
     if job.ddp_waiting_seconds is not None:
         ddp = Option(OptionKind.WAITING, ALL_REDUCE, facts.batch.divided + job.ddp_waiting_seconds)
         # In 32 and 16 bits, DDP does the same work with torch's own engines.
@@ -182,8 +188,8 @@ def bits_of_waiting(facts: Facts) -> tuple[int, ...]:
     return (32, 16) if facts.room.holds(FOR_ROUNDING) else (32,)
 
 
-def _waiting(facts: Facts, job: Job) -> Option:
-    """Returns the option of all-reduce SGD, with as many bits as the link allows."""
+def _waiting(facts: Facts, job: Job, allowed_bits: Sequence[int]) -> Option:
+    """Returns the option of all-reduce SGD, with as many of the `allowed_bits` as the link has time for."""
     link = facts.link
     divided = facts.batch.divided
     # Gradients can travel only during a step's last backward pass. `sending_rows` is the most rows in that
@@ -191,7 +197,7 @@ def _waiting(facts: Facts, job: Job) -> Option:
     share_of_last_pass = min(job.sending_rows / facts.batch.largest_part, 1.0)
     overlap_seconds = OVERLAPPED_SHARE * divided * share_of_last_pass
     seconds = {}
-    for bits in bits_of_waiting(facts):
+    for bits in allowed_bits:
         transfer = _transfer_seconds(facts, bits)
         # The gradients leave in about `MIN_BUCKETS` messages or more. The last of these buckets is ready only
         # at the end of the backward pass, so its transfer cannot be hidden.
@@ -211,13 +217,15 @@ def _waiting(facts: Facts, job: Job) -> Option:
 
 def _forecast(facts: Facts, job: Job) -> Option:
     """Returns the option of a forecast, whose step takes as long as the slower of computing and averaging."""
-    # The provisional step and its copies take about as long as the arithmetic of an outer step.
-    computing = facts.batch.divided + facts.arithmetic_seconds
 
     def seconds_with(bits: int, factor: float = 1.0) -> float:
         """Returns the time of a step if an average takes `factor` times as long as predicted."""
         average = factor * gradient_seconds(facts, bits)
-        return max(computing, average) + average / job.num_steps  # No step hides the last average.
+        # With fewer bits, the provisional step and the encoding take about as long as an outer step's arithmetic.
+        added = max(_COPIES_IN_FORECAST * facts.copy_seconds, facts.arithmetic_seconds if bits < 16 else 0.0)
+        return (
+            max(facts.batch.divided + added, average) + average / job.num_steps
+        )  # No step hides the last average.
 
     headroom = _HEADROOM_OF_UNEVEN_STEPS if job.has_uneven_steps else _HEADROOM
     # The headroom affects only the choice of bits, and not the time that the option predicts.
@@ -239,6 +247,8 @@ def _most_bits(seconds: dict[int, float], divided: float) -> int:
 
 def gradient_seconds(facts: Facts, bits: int) -> float:
     """Returns the time to average the gradients among all ranks."""
+    if bits == 16 and FORMATS[16] in facts.link.seconds_per_element:
+        return facts.link.average_seconds(facts.num_elements, FORMATS[16])
     # Encoding takes about as long for any number of bits, and the rest of the time follows the bytes.
     # The time of encoding is taken from 4 bits, which is the compressed format that has been measured.
     seconds_in_4_bits = facts.num_elements * facts.link.seconds_per_element[FORMATS[4]]

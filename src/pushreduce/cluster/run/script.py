@@ -337,6 +337,7 @@ def _common_variables(
         gpu=gpu,
         job_id=options.job_id,
         trusts_network=options.trusts_network,
+        agent_pid=os.getpid(),
     )
     variables = {
         name: value

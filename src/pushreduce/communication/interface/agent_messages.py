@@ -54,6 +54,7 @@ class RankEnvironment(Struct, frozen=True):
     """A name that a launcher keeps until the job has finished, however often it starts the agents."""
     trusts_network: bool = False
     """Whether the ranks of different hosts connect to each other directly, without encryption."""
+    agent_pid: int = 0
 
 
 class Ready(Struct, frozen=True, tag=True):

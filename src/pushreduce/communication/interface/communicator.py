@@ -310,6 +310,9 @@ class Communicator(ABC):
         """
 
     @abstractmethod
+    def explain_slow_link(self) -> None:
+        """Tells the user if the backend itself slows the link. Call it when a job suffers from the link's speed."""
+
     def at_end(self, left_undone: Callable[[], str]) -> None:
         """Registers a callback that describes the work that this rank has left unfinished when it exits.
 

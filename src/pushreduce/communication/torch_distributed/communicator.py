@@ -92,6 +92,10 @@ class TorchDistributed(RealCommunicator):
         elif buffer.numel() > 0 and self.size > 1:
             self._post(Operation(name, "broadcast", buffer, buffer), buffer).wait()
 
+    def explain_slow_link(self) -> None:
+        if self.size > 1 and self._scheduler.encryption is not None:
+            self._scheduler.encryption.say_if_bottleneck()
+
     def allgather(self, value: Any) -> list[Any]:
         return self._ranks.allgather(value)
 

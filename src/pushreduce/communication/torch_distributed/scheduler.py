@@ -15,6 +15,7 @@ import queue
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any
 
 from pushreduce.communication.interface.averages import SEGMENT_BYTES
@@ -22,6 +23,7 @@ from pushreduce.communication.interface.errors import CoordinationError
 from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed import links
+from pushreduce.communication.torch_distributed.encryption_cost import EncryptionCost
 from pushreduce.communication.torch_distributed.host_sums import open_host_sums
 from pushreduce.communication.torch_distributed.operations import Operation, Runner
 from pushreduce.communication.torch_distributed.ranks import Ranks
@@ -50,6 +52,8 @@ class Scheduler:
         self._idle_since = dict.fromkeys(self._batches, -math.inf)
         self._order = _Order(self._ranks) if ranks.rank == 0 else None
         self._ranks.listen(self._handle_message)
+        is_encrypted = ranks.torch_groups is None and len(set(machines)) > 1
+        self.encryption = EncryptionCost() if is_encrypted and ranks.rank == 0 else None
         host_sums = open_host_sums(ranks, machines, len(self._batches))
         self.sums_within_hosts = None not in host_sums
         self._runners = {
@@ -113,7 +117,8 @@ class Scheduler:
     def _run(self, is_slow: bool) -> None:
         while (batch := self._batches[is_slow].get()) is not None:
             self._idle_since[is_slow] = math.inf
-            self._runners[is_slow].run(batch)
+            with nullcontext() if self.encryption is None else self.encryption.timing(batch[0]):
+                self._runners[is_slow].run(batch)
             self._idle_since[is_slow] = time.perf_counter()
             _mark_done(batch)
             del batch  # It would keep the tensors alive until the next one arrives.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import torch
@@ -15,12 +15,12 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.utils.weak import WeakIdKeyDictionary
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, SCALED, Candidate
 from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.algorithms.auto.explanation import reason_for_ddp
 from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS, Job
+from pushreduce.algorithms.auto.memory import MemoryWatch
 from pushreduce.algorithms.auto.options import GAIN_OVER_DDP, TOLERANCE
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.engine import process
@@ -34,6 +34,13 @@ _MIN_SAVED_SECONDS = 0.003
 """The least time that rounding must save in a step. A smaller difference between two timings may be noise."""
 
 
+class _Watch(NamedTuple):
+    """What follows the first steps of one optimizer."""
+
+    clock: DDPClock
+    memory: MemoryWatch
+
+
 class ChoiceAgainstDDP:
     """Decides for each optimizer whether DDP goes on averaging its gradients.
 
@@ -44,8 +51,7 @@ class ChoiceAgainstDDP:
     def __init__(self, all_wrappers: wrappers.Wrappers, settings: dict[str, Any]) -> None:
         self._all_wrappers = all_wrappers
         self._outer = settings.get("outer", SCALED)
-        self._clocks = WeakIdKeyDictionary()
-        """The `DDPClock` of each optimizer that is being timed."""
+        self._watches: dict[Optimizer, _Watch] = {}
         self._kept: WeakSet[DistributedDataParallel] = WeakSet()
 
     def keeps(self, ddp_wrappers: Sequence[DistributedDataParallel]) -> bool:
@@ -55,18 +61,27 @@ class ChoiceAgainstDDP:
     def at_step(
         self, optimizer: Optimizer, ddp_wrappers: Sequence[DistributedDataParallel]
     ) -> Candidate | None:
-        """Returns the algorithm that is to take over at this step, or None if DDP has averaged it. It is collective."""
+        """Returns the algorithm that is to take over at this step, or None if DDP goes on. It is collective."""
         parameters = self._all_wrappers.trained_in(ddp_wrappers)
-        if optimizer not in self._clocks:
-            self._clocks[optimizer] = DDPClock(ddp_wrappers, parameters)
-            return None
-        times = self._clocks[optimizer].at_step()
+        if optimizer not in self._watches:
+            self._watches[optimizer] = _Watch(
+                DDPClock(ddp_wrappers, parameters), MemoryWatch(parameters, optimizer)
+            )
+        clock, memory = self._watches[optimizer]
+        memory.end_passes(held=0.0)
+        memory.end_step(held=0.0)
+        times = clock.at_step()
         if times is None:
             return None
-        self._stop_clocks_of(ddp_wrappers)
-        with account_of(process.own_communicator()).during("measurement"), unfrozen(parameters):
-            best_wait = min(times.waiting, _waiting_with_hook(ddp_wrappers[0], parameters, times))
-            choice = self._best_algorithm(optimizer, ddp_wrappers, times._replace(waiting=best_wait))
+        self._stop_watching(ddp_wrappers)
+        ranks = process.own_communicator()
+        best_wait = times.waiting
+        choice = None
+        if ranks.local_size < ranks.size:  # A single host has no link that would justify another model.
+            with account_of(ranks).during("measurement"), unfrozen(parameters):
+                best_wait = _waiting_with_hook(ddp_wrappers[0], parameters, times)
+                model = wrappers.model_in(ddp_wrappers)
+                choice = self._best_algorithm(model, optimizer, memory, times._replace(waiting=best_wait))
         if choice is not None and choice.candidate is not ALL_REDUCE:
             _say(choice.reason, choice.warning)
             return choice.candidate
@@ -79,14 +94,14 @@ class ChoiceAgainstDDP:
         _say(reason, "" if choice is None else choice.warning)
         return None
 
-    def _stop_clocks_of(self, ddp_wrappers: Sequence[DistributedDataParallel]) -> None:
+    def _stop_watching(self, ddp_wrappers: Sequence[DistributedDataParallel]) -> None:
         """Stops timing these wrappers. The choice for them also holds for their other optimizers."""
-        for optimizer, clock in list(self._clocks.items()):
-            if not set(clock.wrappers).isdisjoint(ddp_wrappers):
-                self._clocks.pop(optimizer).close()
+        for optimizer, watch in list(self._watches.items()):
+            if not set(watch.clock.wrappers).isdisjoint(ddp_wrappers):
+                self._watches.pop(optimizer).clock.close()
 
     def _best_algorithm(
-        self, optimizer: Optimizer, ddp_wrappers: Sequence[DistributedDataParallel], times: DDPTimes
+        self, model: nn.Module, optimizer: Optimizer, memory: MemoryWatch, times: DDPTimes
     ) -> Choice | None:
         """Measures the link and applies the rule of `auto`, unless no rank waits enough for that to matter."""
         fastest = min(times.computing_by_rank)
@@ -96,8 +111,7 @@ class ChoiceAgainstDDP:
         coordinator = coordinator_of(ranks)
         compares_ranks = any(coordinator.meet("the choice of auto", coordinator.has_gathered_features))
         with coordinator.lock:
-            chooser = Chooser(ranks, wrappers.model_in(ddp_wrappers), optimizer, outer=self._outer)
-            chooser.measure(has_trained=True)
+            chooser = Chooser(ranks, model, optimizer, outer=self._outer, memory=memory)
         chooser.job = Job.of_ddp(ranks.size)._replace(
             compares_ranks=compares_ranks, ddp_waiting_seconds=times.waiting
         )

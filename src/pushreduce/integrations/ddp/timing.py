@@ -48,19 +48,17 @@ class DDPTimes(NamedTuple):
 
 
 class DDPClock:
-    """Times the steps of one optimizer while DDP averages its gradients. Create it at the optimizer's first step.
+    """Times the steps of one optimizer while DDP averages its gradients. Call `at_step` from the first step on.
 
     Args:
         parameters: The parameters that the wrappers average.
     """
 
-    def __init__(
-        self, wrappers: Sequence[DistributedDataParallel], parameters: Sequence[nn.Parameter]
-    ) -> None:
+    def __init__(self, wrappers: Sequence[DistributedDataParallel], parameters: list[nn.Parameter]) -> None:
         self.wrappers = wrappers
         self._device = parameters[0].device
         self._last_pass = -1
-        self._num_steps = 1
+        self._num_steps = 0
         self._stepped_at = time.perf_counter()
         self._waited_seconds = 0.0
         self._num_passes = 0
