@@ -8,6 +8,7 @@ from pushreduce.algorithms.auto.candidates import FORMATS
 from pushreduce.algorithms.auto.explanation import reason_for, warning_about
 from pushreduce.algorithms.auto.facts import Facts, Job
 from pushreduce.algorithms.auto.measurement import Link
+from pushreduce.algorithms.auto.memory import Copies
 from pushreduce.algorithms.auto.options import OptionKind, best_option
 
 
@@ -159,3 +160,31 @@ def test_the_promise_includes_uneven_parts_and_trials():
     # 100 steps take 110 s instead of 100, the last average 1 s, and the trials 14 s. One machine needs 200 s.
     given = facts(4.2, job=Job(16, 100, imbalance=1.1, trial_batches=7))
     assert "the job should train 1.60 times as fast" in reason_for(best_option(given), given)
+
+
+@pytest.mark.parametrize(
+    ("link_bits", "ddp_waits", "options"),
+    [
+        (2.2, 0.0, "--algorithm allreduce"),  # NCCL may be far faster than the link that algorithms use.
+        (20, 0.1, "--algorithm allreduce"),
+        (20, 0.4, "--algorithm allreduce --compression 4bit:hadamard"),
+        (5, 4.0, "--algorithm pipesgd --forecast --compression 8bit"),
+    ],
+)
+def test_an_algorithm_must_clearly_beat_the_measured_time_of_ddp(link_bits, ddp_waits, options):
+    job = Job.of_ddp(2)._replace(ddp_waiting_seconds=ddp_waits)
+    assert best_option(facts(link_bits, job=job)).candidate.options == options
+
+
+def test_a_forecast_in_16_bits_is_judged_by_its_own_costs_and_not_by_those_of_4_bits():
+    link = Link(0.0, {name: 1.5e-3 for name in FORMATS.values()} | {"none": 1.8e-3, "bfloat16": 0.9e-3})
+    given = Facts(link, 1000, [2.0, 2.0], [1, 1], Job(16), arithmetic_seconds=1.0, copy_seconds=0.01)
+    option = best_option(given)
+    assert option.candidate.options == "--algorithm pipesgd --forecast --compression bfloat16"
+    assert option.seconds == pytest.approx(1.12)
+
+
+@pytest.mark.parametrize("link_bits", [50, 4, 0.01])
+def test_the_gpus_of_one_host_give_one_machines_model(link_bits):
+    given = replace(facts(link_bits), ranks_on_host=[2, 2], room=Copies(10, 10))
+    assert best_option(given).candidate.options == "--algorithm allreduce"

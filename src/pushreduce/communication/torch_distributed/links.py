@@ -36,6 +36,8 @@ _SECONDS_FOR_REPORT = 3.0
 _news = threading.Event()
 while_waiting: Callable[[], object] | None = None
 """A hook that is called between the polls of every wait. It may end the rank."""
+waited_seconds = 0.0
+"""The time that this process has spent in `wait_until`."""
 
 
 def notify() -> None:
@@ -47,9 +49,12 @@ def wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf)
     """Implements `Communicator.wait_until`. A thread that misses a notification only waits for its next poll."""
 
     def pause_for(seconds: float) -> None:
+        global waited_seconds
         if while_waiting is not None:
             while_waiting()
+        began_at = time.monotonic()
         _news.wait(seconds)
+        waited_seconds += time.monotonic() - began_at
         _news.clear()
 
     return waiting.wait_until(predicate, timeout_seconds, pause_for)
