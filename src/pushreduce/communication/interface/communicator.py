@@ -309,10 +309,10 @@ class Communicator(ABC):
             ValueError: on all ranks, if the job was not started with `connect(worker="host")`.
         """
 
-    @abstractmethod
-    def explain_slow_link(self) -> None:
+    def explain_slow_link(self) -> None:  # noqa: B027  # Most backends have nothing to say.
         """Tells the user if the backend itself slows the link. Call it when a job suffers from the link's speed."""
 
+    @abstractmethod
     def at_end(self, left_undone: Callable[[], str]) -> None:
         """Registers a callback that describes the work that this rank has left unfinished when it exits.
 
