@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
@@ -136,7 +136,8 @@ class Switchboard:
                 self._deliver(worker.address(line), data)
             else:
                 channel = self._network.channel_to(worker.host, _LANES[line])
-                channel.send(worker.address(line), data)
+                # A bytearray is encoded like bytes, so it need not be copied.
+                channel.send(worker.address(line), cast(bytes, data))
                 if channel.is_full:
                     transport.pause_reading()
                     self._network.spawn(_resume_with_room(transport, channel))

@@ -24,7 +24,7 @@ import torch.distributed as dist
 
 from pushreduce import patches, torch_private
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime import backend, launch
+from pushreduce.communication.runtime import agent, backend, launch
 from pushreduce.communication.runtime.devices import assigned_gpu
 from pushreduce.communication.runtime.devices.nccl import HOST_GROUP
 from pushreduce.engine.collectives import objects, tensors
@@ -70,9 +70,12 @@ class ProcessGroupOverMPI(_Base):
         self._coordinator.meet("dist.monitored_barrier()")
 
     def allreduce(self, inputs: _Tensors, opts: Any = None) -> Any:
-        return _fill(
-            inputs, [self._reduce("dist.all_reduce()", each, opts, may_overwrite=True) for each in inputs]
-        )
+        # A rank that saves its state when it is interrupted must not find a partial sum in it.
+        may_overwrite = not launch.has_agent() or agent.client().save is None
+        results = [
+            self._reduce("dist.all_reduce()", tensor, opts, may_overwrite=may_overwrite) for tensor in inputs
+        ]
+        return _fill(inputs, results)
 
     allreduce_coalesced = allreduce
 
