@@ -167,7 +167,7 @@ def test_the_promise_includes_uneven_parts_and_trials():
     [
         (2.2, 0.0, "--algorithm allreduce"),  # NCCL may be far faster than the link that algorithms use.
         (20, 0.1, "--algorithm allreduce"),
-        (20, 0.4, "--algorithm allreduce --compression 4bit:hadamard"),
+        (20, 0.4, "--algorithm allreduce --compression 8bit"),
         (5, 4.0, "--algorithm pipesgd --forecast --compression 8bit"),
     ],
 )
