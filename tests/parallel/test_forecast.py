@@ -55,7 +55,9 @@ def adam_in_8_bits(parameters, rate):
     "kind",
     [torch.optim.AdamW, torch.optim.NAdam, torch.optim.Adafactor, torch.optim.Muon, slow(adam_in_8_bits)],
 )
-def test_ranks_with_the_same_gradients_take_the_steps_of_one_process(kind, dtype):
+def test_ranks_with_the_same_gradients_take_the_steps_of_one_process(kind, dtype, monkeypatch):
+    monkeypatch.setattr("pushreduce.algorithms.components.optimizer_state._LARGE_BYTES", 100)
+
     def body(ranks):
         model = new_model(dtype)
         plain = kind(model.parameters(), 1 / 16)
@@ -78,6 +80,7 @@ def test_ranks_with_the_same_gradients_take_the_steps_of_one_process(kind, dtype
 
 def test_a_provisional_step_in_portions_equals_a_whole_one(monkeypatch):
     monkeypatch.setattr("pushreduce.algorithms.pipesgd.forecast._MIN_PORTION_ELEMENTS", 1)
+    monkeypatch.setattr("pushreduce.algorithms.components.optimizer_state._LARGE_BYTES", 1)
 
     def body(ranks):
         dtypes = [torch.float32, torch.bfloat16] * 3

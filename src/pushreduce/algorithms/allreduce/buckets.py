@@ -103,7 +103,8 @@ class Bucket:
     def _copies_of(self, residuals: Tensors) -> dict[int, torch.Tensor]:
         """Returns copies of the residuals. A CPU reuses their memory, whose page faults cost more than the copying."""
         copies = self._residual_copies or {i: torch.empty_like(residual) for i, residual in residuals.items()}
-        torch_private.foreach_copy_(list(copies.values()), list(residuals.values()))
+        for index, residual in residuals.items():
+            copies[index].copy_(residual)
         if self._device.type == "cpu":
             self._residual_copies = copies
         return copies
