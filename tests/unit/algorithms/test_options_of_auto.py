@@ -181,7 +181,7 @@ def test_a_forecast_in_16_bits_is_judged_by_its_own_costs_and_not_by_those_of_4_
     given = Facts(link, 1000, [2.0, 2.0], [1, 1], Job(16), arithmetic_seconds=1.0, copy_seconds=0.01)
     option = best_option(given)
     assert option.candidate.options == "--algorithm pipesgd --forecast --compression bfloat16"
-    assert option.seconds == pytest.approx(1.12)
+    assert option.seconds == pytest.approx(1.17)
 
 
 @pytest.mark.parametrize("link_bits", [50, 4, 0.01])

@@ -72,7 +72,7 @@ _BITS_OF_FORECAST = (16, 8, 4, 3)
 
 With 2 bits, Adam's steps shrink by up to a quarter, and the model is no nearer to one machine's than after local steps.
 """
-_COPIES_IN_FORECAST = 12
+_COPIES_IN_FORECAST = 17
 """The time that a forecast in 16 bits adds to a step, in copies of the weights."""
 _HEADROOM = 1.05
 """The factor on an average's measured time when a forecast's bits are chosen, because a saturated link is slower."""
