@@ -149,4 +149,5 @@ def waiting_in_16_bits(
 
     saved = seconds_of(partial(send, sample)) - seconds_of(partial(hook, send))
     rounding = seconds_of(partial(hook, lambda _: None))
-    return max(times.waiting - saved, _EXPOSED_SHARE * times.waiting + rounding)
+    # Unlike the sample, a real bucket is in no cache and needs fresh memory, so its rounding counts twice.
+    return max(times.waiting - saved, _EXPOSED_SHARE * times.waiting + rounding) + rounding
