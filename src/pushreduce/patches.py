@@ -19,6 +19,8 @@ COLLECTIVES = (
 
 The calls for objects are built from these. Some of the names exist only in some versions of torch.
 """
+FUNCTIONAL_MODULE = "_functional_collectives"
+"""The module of `torch.distributed` with the collectives that return their results."""
 FUNCTIONAL_GATHERS = ("all_gather_single", "all_gather_tensor", "all_gather_tensor_autograd")
 """The names that the functional form of an all-gather has in different versions of torch."""
 
@@ -43,11 +45,13 @@ TARGETS = (
     "torch.distributed:init_process_group",
     "torch.distributed:destroy_process_group",
     "torch.distributed:new_group",
+    "torch.distributed:send",
+    "torch.distributed:isend",
     "torch.distributed.distributed_c10d:_new_process_group_helper",
     "torch.distributed.distributed_c10d:_object_to_tensor",
     "torch.distributed.distributed_c10d:_tensor_to_object",
     *(f"torch.distributed:{name}" for name in COLLECTIVES),
-    *(f"torch.distributed._functional_collectives:{name}" for name in FUNCTIONAL_GATHERS),
+    *(f"torch.distributed.{FUNCTIONAL_MODULE}:{name}" for name in FUNCTIONAL_GATHERS),
     "accelerate.accelerator:Accelerator.prepare",
     "accelerate.accelerator:Accelerator.prepare_optimizer",
     "accelerate.accelerator:Accelerator.prepare_data_loader",

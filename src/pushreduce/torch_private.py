@@ -2,7 +2,8 @@
 
 Four subclasses also override or call private methods of their base classes: `PassiveDDP`, `ProcessGroupOverMPI`,
 `SyncBatchNorm`, and `DistributedOptimizer` with `_step_supports_amp_scaling`.
-`engine/resuming/distributed_checkpoint.py` patches four private functions.
+`engine/resuming/distributed_checkpoint.py` patches four private functions, and `patches.py` lists those of
+torch.distributed.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ WITH_HOOK = """
 import runpy, sys
 from pushreduce.integrations.ddp import automatic
 
-automatic._waiting_with_hook = lambda wrapper, parameters, times: times.waiting / 2
+automatic._waiting_with_hook = lambda wrapper, parameters, memory, times: times.waiting / 2
 automatic.ChoiceAgainstDDP._best_algorithm = lambda *_: None
 runpy.run_path(sys.argv.pop(1), run_name="__main__")
 """
@@ -134,6 +134,7 @@ def test_ddps_hook_can_be_added_after_the_first_steps_whatever_the_habits(hosts,
         slow(FORECAST, "contrastive", 0, "which may learn nothing, because the script gathers features"),
         slow(FORECAST, "contrastive_in_compiled_code", 0, "because the script gathers features"),
         slow(FORECAST, "contrastive_without_gradient", 0, "If the loss compares the ranks' features"),
+        slow(FORECAST, "contrastive_by_sending", 0, "because the script gathers features"),
         slow((), "sharded", 0, "no communication is hidden"),
         slow((), "uneven_without_join", 2, "error: another rank has ended, but rank 1 still waits for it"),
         slow((), "killed", 2, "with signal 9"),
@@ -157,3 +158,16 @@ def test_the_survivor_of_a_lost_host_goes_on_with_gloo(hosts, monkeypatch, optio
     (output,) = finish([first])
     assert "Traceback" not in output
     assert torch.load(hosts.disk(0) / "rank0.pt")["variables"]["WORLD_SIZE"] == "2"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("habit", "text"), [("catching_errors", "you get"), ("waiting_in_new_group", "making a group")]
+)
+def test_a_lost_host_ends_a_script_that_hides_the_error_or_never_gets_one(hosts, monkeypatch, habit, text):  # noqa: F811
+    monkeypatch.setenv("STEP_SECONDS", "0.1")
+    first, second = hosts.start_both(*TRUSTED, *EXACT, SCRIPT, habit)
+    await_text(first, text)
+    second.kill()
+    (output,) = finish([first], exit_code=2)
+    assert "is lost, and the script cannot resume" in output

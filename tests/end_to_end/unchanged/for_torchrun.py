@@ -356,6 +356,38 @@ def contrastive_in_compiled_code():
         optimizer.step()
 
 
+def contrastive_by_sending():
+    """Passes its features to the next rank, as SigLIP does."""
+    model = DistributedDataParallel(new_model())
+    optimizer = adamw(model)
+    for inputs, _ in batches(5):
+        features = model(inputs)
+        received = torch.empty_like(features)
+        calls = [
+            dist.P2POp(dist.isend, features, (RANK + 1) % SIZE),
+            dist.P2POp(dist.irecv, received, (RANK - 1) % SIZE),
+        ]
+        for work in dist.batch_isend_irecv(calls):
+            work.wait()
+        optimizer.zero_grad()
+        (features @ received.T).logsumexp(1).mean().backward()
+        optimizer.step()
+
+
+def catching_errors():
+    try:
+        return usual()
+    except RuntimeError:
+        return {"is_half_trained": True}
+
+
+def waiting_in_new_group():
+    print("making a group", flush=True)
+    if RANK > 0:
+        signal.pause()
+    dist.new_group()
+
+
 def uneven_without_join():
     model = DistributedDataParallel(new_model())
     optimizer = adamw(model)

@@ -177,7 +177,7 @@ def test_an_algorithm_must_clearly_beat_the_measured_time_of_ddp(link_bits, ddp_
 
 
 def test_a_forecast_in_16_bits_is_judged_by_its_own_costs_and_not_by_those_of_4_bits():
-    link = Link(0.0, {name: 1.5e-3 for name in FORMATS.values()} | {"none": 1.8e-3, "bfloat16": 0.9e-3})
+    link = Link(0.0, dict.fromkeys(FORMATS.values(), 0.0015) | {"none": 1.8e-3, "bfloat16": 0.9e-3})
     given = Facts(link, 1000, [2.0, 2.0], [1, 1], Job(16), arithmetic_seconds=1.0, copy_seconds=0.01)
     option = best_option(given)
     assert option.candidate.options == "--algorithm pipesgd --forecast --compression bfloat16"

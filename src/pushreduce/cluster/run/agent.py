@@ -522,8 +522,7 @@ class Agent:
         """
         stop = _Stop()
         for others in self._ticks(script):
-            # A script that waits at its exit for a failed member ends with code 0, but the job has failed.
-            if script.has_finished and stop.error is None:
+            if script.has_finished and not self._casts_doubt_on_exit(stop):
                 return
             self._publish(is_leaving=bool(self._signals))
             self._update_stop(stop, script, others)
@@ -540,6 +539,15 @@ class Agent:
         self._count_lost_members()
         if script.has_crashed and not self._signals:
             self._count_crash()
+
+    def _casts_doubt_on_exit(self, stop: _Stop) -> bool:
+        """Returns whether the job may be incomplete although the script has exited with code 0.
+
+        It may have waited at its exit for a member that has failed. With torch's own process group, it may also have
+        caught the error of a broken connection, and saved a model that is half trained.
+        """
+        sees_broken_connections = self._options.is_ddp and self._options.trusts_network
+        return stop.error is not None or (sees_broken_connections and stop.is_due)
 
     def _update_stop(self, stop: _Stop, script: Script, others: Statuses) -> None:
         """Records in `stop` why the group has to stop, as far as this tick shows.

@@ -10,6 +10,7 @@ import os
 import sys
 from collections.abc import Sequence
 
+import torch
 import torch.distributed as dist
 
 from pushreduce.communication.interface.agent_messages import RendezvousInfo
@@ -42,7 +43,7 @@ def connect(through_agents: Ranks, rendezvous: RendezvousInfo) -> Ranks:
     """Returns the same ranks with direct connections. It is collective.
 
     Raises:
-        StartupError: If some host cannot reach another.
+        StartupError: If some host cannot reach another, or has another release of torch.
     """
     hosts = rendezvous.hosts
     if len(set(hosts)) == 1:
@@ -51,6 +52,7 @@ def connect(through_agents: Ranks, rendezvous: RendezvousInfo) -> Ranks:
         os.environ[_NCCL_INTERFACE] = _LOOPBACK_INTERFACE
         addresses = [bootstrap.LOOPBACK] * len(hosts)
     else:
+        _refuse_mixed_versions(through_agents, hosts)
         addresses = _choose_addresses(through_agents, rendezvous.neighbour_ip)
     if len(hosts) == 1:
         return through_agents
@@ -61,6 +63,17 @@ def connect(through_agents: Ranks, rendezvous: RendezvousInfo) -> Ranks:
         client().stop_if_peer_is_lost()
         raise bootstrap.cannot_connect(rendezvous.rank, error) from error
     return Ranks(topics, "world", range(len(hosts)))
+
+
+def _refuse_mixed_versions(ranks: Ranks, hosts: Sequence[str]) -> None:
+    """Raises StartupError if the hosts' releases of torch differ, whose groups and DDP might wait for each other."""
+    releases = ranks.allgather(".".join(torch.__version__.split(".")[:2]))
+    for host, release in zip(hosts, releases, strict=True):
+        if release != releases[0]:
+            raise StartupError(
+                f"torch is {releases[0]} on {hosts[0]} but {release} on {host}: install the same on all hosts, or "
+                "remove --trusted-network"
+            )
 
 
 def _choose_addresses(ranks: Ranks, neighbour_ip: str) -> list[str]:

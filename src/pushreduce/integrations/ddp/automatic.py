@@ -32,6 +32,7 @@ from pushreduce.integrations.ddp.timing import DDPClock, DDPTimes, waiting_in_16
 
 _MIN_SAVED_SECONDS = 0.003
 """The least time that rounding must save in a step. A smaller difference between two timings may be noise."""
+_COPIES_OF_HOOK = 0.5
 
 
 class _Watch(NamedTuple):
@@ -79,7 +80,7 @@ class ChoiceAgainstDDP:
         choice = None
         if ranks.local_size < ranks.size:  # A single host has no link that would justify another model.
             with account_of(ranks).during("measurement"), unfrozen(parameters):
-                best_wait = _waiting_with_hook(ddp_wrappers[0], parameters, times)
+                best_wait = _waiting_with_hook(ddp_wrappers[0], parameters, memory, times)
                 model = wrappers.model_in(ddp_wrappers)
                 choice = self._best_algorithm(model, optimizer, memory, times._replace(waiting=best_wait))
         if choice is not None and choice.candidate is not ALL_REDUCE:
@@ -120,13 +121,15 @@ class ChoiceAgainstDDP:
 
 
 def _waiting_with_hook(
-    wrapper: DistributedDataParallel, parameters: Sequence[nn.Parameter], times: DDPTimes
+    wrapper: DistributedDataParallel, parameters: Sequence[nn.Parameter], memory: MemoryWatch, times: DDPTimes
 ) -> float:
     """Returns the wait in a step with DDP's 16-bit hook if that clearly gains, and else DDP's. It is collective."""
     longest_accepted = times.waiting - max(times.step - times.step / TOLERANCE, _MIN_SAVED_SECONDS)
     if longest_accepted <= 0:
         return times.waiting
-    can_round = all(
+    # The rounded buckets are all in flight only at the end of the backward pass, when the activations are gone.
+    has_room = memory.room(held=0.0, has_trained=True, are_uneven=None).in_update >= _COPIES_OF_HOOK
+    can_round = has_room and all(
         weight.dtype == torch.float32 and (weight.grad is None or not weight.grad.is_sparse)
         for weight in parameters
     )

@@ -50,7 +50,7 @@ class RankPosition(NamedTuple):
             "ROLE_RANK": self.rank,
             "ROLE_WORLD_SIZE": self.size,
             "ROLE_NAME": "default",
-            # Libraries insist on an address, but the process group opens none.
+            # Libraries insist on an address, but the process group does not use it.
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": 29500,
             # Without this, Lightning would start further processes itself.

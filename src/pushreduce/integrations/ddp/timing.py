@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import median_low
@@ -61,27 +62,29 @@ class DDPClock:
         self._num_steps = 0
         self._stepped_at = time.perf_counter()
         self._waited_seconds = 0.0
-        self._num_passes = 0
+        self._num_gradients: Counter[torch.Tensor] = Counter()
+        """How often DDP has averaged each parameter's gradient in this step."""
         self._steps: list[DDPTimes] = []
         with unfrozen(parameters):
             self._hooks = [
                 weight.register_post_accumulate_grad_hook(self._at_gradient) for weight in parameters
             ]
 
-    def _at_gradient(self, _: torch.Tensor) -> None:
+    def _at_gradient(self, weight: torch.Tensor) -> None:
         """Asks for a callback at the end of each backward pass. It precedes the one in which DDP waits."""
+        if not self.wrappers[0].require_forward_param_sync:  # The forward pass was under `no_sync()`.
+            return
+        self._num_gradients[weight] += 1
         if torch_private.current_backward_pass() != self._last_pass:
             self._last_pass = torch_private.current_backward_pass()
             torch_private.at_end_of_backward_pass(self._before_wait)
 
     def _before_wait(self) -> None:
-        if self.wrappers[0].require_forward_param_sync:  # It is false after a forward pass under `no_sync()`.
-            # A callback that is added now runs after all others.
-            torch_private.at_end_of_backward_pass(partial(self._after_wait, self._now()))
+        # A callback that is added now runs after all others.
+        torch_private.at_end_of_backward_pass(partial(self._after_wait, self._now()))
 
     def _after_wait(self, began_at: float) -> None:
         self._waited_seconds += self._now() - began_at
-        self._num_passes += 1
 
     def _now(self) -> float:
         synchronise_stream(self._device)
@@ -94,7 +97,7 @@ class DDPClock:
             own = (
                 self._now() - self._stepped_at - self._waited_seconds,
                 self._waited_seconds,
-                self._num_passes,
+                max(self._num_gradients.values(), default=0),
             )
             by_rank = coordinator_of(process.own_communicator()).meet("an optimizer's step", own)
             computing, waits, passes = zip(*by_rank, strict=True)
@@ -102,7 +105,7 @@ class DDPClock:
             self._steps.append(DDPTimes(list(computing), min(waits), max(passes)))
         self._stepped_at = time.perf_counter()
         self._waited_seconds = 0.0
-        self._num_passes = 0
+        self._num_gradients.clear()
         waits_so_far = [step.waiting for step in self._steps]
         if len(self._steps) < _NUM_TIMED_STEPS and sum(waits_so_far) < _ENOUGH_WAITING_SECONDS:
             return None

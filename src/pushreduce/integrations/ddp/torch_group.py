@@ -31,16 +31,18 @@ from pushreduce.engine import process
 from pushreduce.engine.collectives import process_group, tensors
 from pushreduce.engine.collectives.coordinator import Coordinator, coordinator_of
 
-_FUNCTIONAL = "torch.distributed._functional_collectives"
+_FUNCTIONAL = f"torch.distributed.{patches.FUNCTIONAL_MODULE}"
 _GATHERED_ARGUMENTS = {
     "all_gather": 1,
     "all_gather_into_tensor": 1,
     "all_gather_single": 1,
     "gather": 0,
+    "send": 0,
+    "isend": 0,
 }
-"""The position of the rank's own tensor among the arguments of each function that gathers."""
-_SECONDS_TO_LEAVE_NCCL = 30.0
-"""The time that an interrupted script with NCCL gets to finish. It is as long as torchrun waits for a script."""
+"""The position of the rank's own tensor among the arguments of each function that may pass features to other ranks."""
+_SECONDS_TO_FINISH = 30.0
+"""The time that an interrupted script gets to finish a checkpoint. It is as long as torchrun waits for a script."""
 
 _numbers = itertools.count()
 """Numbers the script's default groups, which must not find each other's keys in the store."""
@@ -49,7 +51,9 @@ _numbers = itertools.count()
 def is_possible(backend: str | None) -> bool:
     """Returns whether all ranks can have torch's own group with the script's `backend`. It is collective."""
     ranks = process.own_communicator()
-    if not isinstance(ranks, TorchDistributed) or (ranks.size > 1 and ranks.torch_groups is None):
+    if sys.platform != "linux" or not isinstance(ranks, TorchDistributed):
+        return False
+    if ranks.size > 1 and ranks.torch_groups is None:
         return False
     offers = ranks.allgather(_offer(backend, ranks.local_size))
     return bool(offers[0]) and len(set(offers)) == 1
@@ -85,12 +89,12 @@ def start(init_process_group: Callable[..., None], given: Mapping[str, Any]) -> 
     store.set_timeout(given.get("timeout") or dist.constants.default_pg_timeout)
     creation = "torch.distributed.distributed_c10d:_new_process_group_helper"
     patches.install(creation, partial(_create_group, groups), in_all_modules=False, layer="ddp")
+    if has_agent():
+        threading.Thread(target=_stop_after_interruption, name="interruption", daemon=True).start()
     init_process_group(
         **{**given, "init_method": None, "store": store, "rank": ranks.rank, "world_size": ranks.size}
     )
     _watch_calls(coordinator_of(ranks))
-    if has_agent() and nccl.sizes_of_scripts_groups():
-        threading.Thread(target=_stop_after_interruption, name="interruption", daemon=True).start()
 
 
 def _interface_with(address: str) -> str:
@@ -102,17 +106,19 @@ def _interface_with(address: str) -> str:
 
 
 def _create_group(groups: Groups, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-    """Creates one of the script's groups, whose connections then outlast an outage and can be ended."""
+    """Creates one of the script's groups. The connections of a gloo group then outlast an outage, and can be ended."""
+    backend = inspect.signature(original).bind(*arguments, **keywords).arguments["backend"]
     with keepalive.for_new_sockets(peers={groups.address, *groups.peers}, outlasts_outages=True) as names:
         result = original(*arguments, **keywords)
-    script_sockets.names.update(names)
+    if "nccl" not in str(dist.BackendConfig(backend)):  # NCCL's watchdog would abort the process.
+        script_sockets.names.update(names)
     return result
 
 
 def _stop_after_interruption() -> None:
-    """Stops a script that the agent has interrupted, because nothing can safely end a wait inside NCCL."""
+    """Stops a script that the agent has interrupted, in case it waits inside NCCL or the store."""
     client().was_interrupted.wait()
-    time.sleep(_SECONDS_TO_LEAVE_NCCL)
+    time.sleep(_SECONDS_TO_FINISH)
     client().stop_if_interrupted()
 
 
