@@ -15,13 +15,13 @@ local steps no faster, also if a busy machine lengthens the steps."""
 ON_SLOW_LINK = f"""
 import asyncio
 from pushreduce.cli.main import main
-from pushreduce.communication.encrypted.reliable import Channel
+from pushreduce.communication.encrypted.streams import Stream
 
-async def send_slowly(self, address, data, send=Channel.send):
+async def write_slowly(self, data, write=Stream.write):
     await asyncio.sleep(len(data) / {BYTES_PER_SECOND})
-    await send(self, address, data)
+    await write(self, data)
 
-Channel.send = send_slowly
+Stream.write = write_slowly
 main()
 """
 

@@ -34,9 +34,9 @@ COUNTING_BYTES = """
 from pushreduce.cli.main import main
 from pushreduce.communication.encrypted.reliable import Channel
 
-async def send_and_count(self, address, data, send=Channel.send, log=open("sent.txt", "w")):
+def send_and_count(self, address, data, send=Channel.send, log=open("sent.txt", "w")):
     print(len(data), file=log, flush=True)
-    await send(self, address, data)
+    send(self, address, data)
 
 Channel.send = send_and_count
 main()

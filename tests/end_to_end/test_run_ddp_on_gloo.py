@@ -35,7 +35,7 @@ runpy.run_path(sys.argv.pop(1), run_name="__main__")
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
-    return under_torchrun(tmp_path_factory.mktemp("torchrun"), [*HABITS, "torchs_own_calls"])
+    return under_torchrun(tmp_path_factory.mktemp("torchrun"), [*HABITS, "copied", "torchs_own_calls"])
 
 
 def assert_has_gloo(results):
@@ -116,7 +116,7 @@ def test_a_forecast_beside_gloo_stays_near_ddp_whatever_the_habits(hosts, refere
 @pytest.mark.slow
 def test_ddps_hook_can_be_added_after_the_first_steps_whatever_the_habits(hosts, reference, tmp_path):  # noqa: F811
     (script := tmp_path / "with_hook.py").write_text(WITH_HOOK)
-    habits = [*HIDDEN, "gan", "clipping_by_value"]
+    habits = [*HIDDEN, "gan", "clipping_by_value", "copied"]
     output, _ = finish(hosts.start_both(*TRUSTED, str(script), SCRIPT, *habits))
     results = results_of(hosts)
     for name in habits:

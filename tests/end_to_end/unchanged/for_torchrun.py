@@ -3,6 +3,7 @@
 Each habit trains a model of its own. Every rank saves what it has seen in `rank<N>.pt`.
 """
 
+import copy
 import os
 import signal
 import sys
@@ -197,6 +198,14 @@ def static_graph():
     model = DistributedDataParallel(new_model(), static_graph=True, gradient_as_bucket_view=True)
     result = train(model, adamw(model))
     model.half()
+    return result
+
+
+def copied():
+    """Copies its wrapper after training, as for an average of the weights."""
+    model = DistributedDataParallel(new_model())
+    result = train(model, adamw(model))
+    assert weights_of(copy.deepcopy(model)).equal(result["end"])
     return result
 
 

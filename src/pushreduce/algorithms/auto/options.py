@@ -124,7 +124,7 @@ def best_option(facts: Facts) -> Option:
         may_all_reduce = not facts.is_sharded and facts.pace != "own" and not lacks_room_to_wait(facts)
         return _with_own_batches(facts, may_all_reduce=may_all_reduce)
     if facts.is_one_host and facts.has_gpus and not lacks_room_to_wait(facts):
-        # They sum through NCCL or shared memory, and compressed messages would take a slower way.
+        # They sum without a network, and compressed messages would take a slower way.
         return _waiting(facts, facts.job, allowed_bits=(32,))
     best = best_together(facts, facts.job)
     # The more an option changes the model, the more it must gain over the fastest host alone. All-reduce SGD

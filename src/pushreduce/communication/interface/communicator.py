@@ -309,7 +309,7 @@ class Communicator(ABC):
             ValueError: on all ranks, if the job was not started with `connect(worker="host")`.
         """
 
-    def explain_slow_link(self) -> None:  # Most backends have nothing to say.
+    def explain_slow_link(self) -> None:
         """Tells the user if the backend itself slows the link. Call it when a job suffers from the link's speed."""
 
     @abstractmethod

@@ -52,7 +52,7 @@ class Scheduler:
         self._idle_since = dict.fromkeys(self._batches, -math.inf)
         self._order = _Order(self._ranks) if ranks.rank == 0 else None
         self._ranks.listen(self._handle_message)
-        is_encrypted = ranks.torch_groups is None and len(set(machines)) > 1
+        is_encrypted = len(set(machines)) > 1 and ranks.torch_groups is None
         self.encryption = EncryptionCost() if is_encrypted and ranks.rank == 0 else None
         host_sums = open_host_sums(ranks, machines, len(self._batches))
         self.sums_within_hosts = None not in host_sums

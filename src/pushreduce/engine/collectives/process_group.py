@@ -251,7 +251,7 @@ def _not_supported(what: str) -> UsageError:
     if launch.is_under_ddp():
         return UsageError(
             f"the process group of --ddp does not support {what}: turn off the script's option that needs them, such "
-            "as model parallelism, or start it with torchrun alone"
+            "as model parallelism, or use torch's own group with --trusted-network or torchrun"
         )
     remedy = 'set MASTER_PORT and call torch.distributed.init_process_group("gloo") or ("nccl")'
     if backend.name() == "torch":

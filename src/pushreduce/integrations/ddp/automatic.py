@@ -16,6 +16,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from pushreduce import torch_private
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, SCALED, Candidate
 from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.algorithms.auto.explanation import reason_for_ddp
@@ -90,7 +91,7 @@ class ChoiceAgainstDDP:
         for wrapper in ddp_wrappers:
             self._kept.add(wrapper)
             if uses_hook:
-                wrapper.register_comm_hook(wrapper.process_group, _in_16_bits)
+                torch_private.add_communication_hook(wrapper, bf16_compress_hook)
         reason = reason_for_ddp(times.computing_by_rank, times.waiting, uses_hook=uses_hook)
         _say(reason, "" if choice is None else choice.warning)
         return None
@@ -137,11 +138,6 @@ def _waiting_with_hook(
         return times.waiting
     waiting = waiting_in_16_bits(wrapper, parameters, times)
     return waiting if waiting < longest_accepted else times.waiting
-
-
-def _in_16_bits(group, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings.
-    """Runs torch's hook. Under its own name, DDP would refuse it for gloo, which can sum bfloat16 too."""
-    return bf16_compress_hook(group, bucket)
 
 
 def _say(*texts: str) -> None:
