@@ -50,6 +50,13 @@ NOTES = "notes.txt"
 """A file of the user's that no script reads."""
 _STATES = Path(".pushreduce", "states")
 """The stored name of a command's folder of states, whose real name depends on the path of Python."""
+ON_FREE_PORTS = """
+from pushreduce.cli.main import main
+from pushreduce.cluster.ssh import routes
+routes.DEFAULT_PORT = 0
+main()
+"""
+"""The command. With the usual port, it would race with other tests of `--ssh` that run at the same time."""
 
 
 def folders_on_hosts(root: Path) -> list[Path]:
@@ -84,7 +91,7 @@ def running(case: str, root: Path) -> Iterator[Any]:
         (root / host).mkdir(exist_ok=True)
     options = ["--ssh", ",".join(HOSTS), "--python", sys.executable]
     options += ["--env", "HF_HUB_OFFLINE", "--env", "CUDA_VISIBLE_DEVICES"]
-    command = [sys.executable, "-m", "pushreduce", "run", *options, *WORDS[case]]
+    command = [sys.executable, "-c", ON_FREE_PORTS, "run", *options, *WORDS[case]]
     variables = VARIABLES | {"PATH": f"{root}{os.pathsep}{os.defpath}"}
     try:
         with start_command(command, log=root / "log", cwd=root / TERMINAL, env=variables) as job:

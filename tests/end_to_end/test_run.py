@@ -314,12 +314,16 @@ def test_a_host_that_returns_after_the_end_does_not_start_the_job_again(hosts, t
     script.write_text(UPLOAD)
     words = [*EXACT, str(script), FINETUNE]
     (hold := hosts.disk(0) / "hold4").touch()
+    (
+        later_hold := hosts.disk(1) / "hold9"
+    ).touch()  # On a fast machine, the job would end before the first host has.
     first, second = hosts.start_both(*words)
     await_text(first, "step 4 done")
     first.terminate()
     await_text(first, "pushreduce: stopping")
     hold.unlink()
     assert "The job goes on with" in finish([first], 143)[0]
+    later_hold.unlink()
     assert finish([second])[0].count("a request for the Hub") == 3
     assert "take the model from one of them" in finish([hosts.start(0, *words)], 2)[0]
     for output in finish(hosts.start_both(*words), 2):

@@ -141,9 +141,9 @@ def test_ddps_hook_can_be_added_after_the_first_steps_whatever_the_habits(hosts,
     ],
 )
 def test_a_habit_is_noticed_on_gloo_too(hosts, options, habit, exit_code, text):  # noqa: F811
-    for output in finish(hosts.start_both(*TRUSTED, *options, SCRIPT, habit), exit_code)[:1]:
-        assert text in output
-        assert "Traceback" not in output
+    output = "".join(finish(hosts.start_both(*TRUSTED, *options, SCRIPT, habit), exit_code))
+    assert text in output
+    assert "Traceback" not in output
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -17,10 +18,11 @@ from pushreduce.communication.torch_distributed.operations import Operation
 
 _MIN_BYTES = 4 << 20
 """The size from which an average shows the speed of the link, and not its latency."""
-_BUSY_SHARE = 0.8
-"""The agent's share of a core from which its CPU time is the limit."""
-_BUSY_SHARE_OF_FEW_CORES = 0.5
-"""The same on a host with at most two cores, of which the rank and the kernel take the rest."""
+_BUSY_SHARE = 0.7
+"""The share of a core from which CPU time is the limit of an average."""
+_FEW_CORES = 2
+"""With at most this many cores, the rank's threads that move the bytes compete with the agent, and so count too."""
+_MOVING_THREADS = ("to the agent", "from the agent", "averages")
 _MIN_SECONDS = 0.2
 """The least time of all averages by which the agent is judged. The system counts its CPU time in steps of 10 ms."""
 _MIN_JOB_SECONDS = 10.0
@@ -36,7 +38,7 @@ class EncryptionCost:
         self._first_at = 0.0
         self._waited_before_first = 0.0
         self._seconds = 0.0
-        self._agent_seconds = 0.0
+        self._busy_seconds = 0.0
 
     @contextmanager
     def timing(self, operation: Operation) -> Iterator[None]:
@@ -48,9 +50,9 @@ class EncryptionCost:
         if not self._seconds:
             self._first_at = began_at
             self._waited_before_first = links.waited_seconds
-        agent_seconds_before = self._cpu_seconds_of_agent()
+        cpu_seconds_before = self._cpu_seconds()
         yield
-        self._agent_seconds += self._cpu_seconds_of_agent() - agent_seconds_before
+        self._busy_seconds += self._cpu_seconds() - cpu_seconds_before
         self._seconds += time.monotonic() - began_at
         job_seconds = time.monotonic() - self._first_at
         waited_seconds = min(links.waited_seconds - self._waited_before_first, self._seconds)
@@ -58,16 +60,23 @@ class EncryptionCost:
             self.say_if_bottleneck()
 
     def say_if_bottleneck(self) -> None:
-        """Prints a line, once, if the agent has been busy for most of the time of those averages."""
-        busy_share = _BUSY_SHARE if num_cores() > 2 else _BUSY_SHARE_OF_FEW_CORES
-        if self._seconds > _MIN_SECONDS and self._agent_seconds > busy_share * self._seconds:
+        """Prints a line, once, if the CPU has been busy for most of the time of those averages."""
+        if self._seconds > _MIN_SECONDS and self._busy_seconds > _BUSY_SHARE * self._seconds:
             _say_once()
 
-    def _cpu_seconds_of_agent(self) -> float:
+    def _cpu_seconds(self) -> float:
+        """Returns the CPU time so far that would limit an average."""
+        seconds = _cpu_seconds_of_moving_threads() if num_cores() <= _FEW_CORES else 0.0
         with suppress(psutil.NoSuchProcess):  # The rank is about to be interrupted then.
             times = self._agent.cpu_times()
-            return float(times.user + times.system)
-        return 0.0
+            seconds += times.user + times.system
+        return seconds
+
+
+def _cpu_seconds_of_moving_threads() -> float:
+    moving = {thread.native_id for thread in threading.enumerate() if thread.name in _MOVING_THREADS}
+    threads = [thread for thread in psutil.Process().threads() if thread.id in moving]
+    return float(sum(thread.user_time + thread.system_time for thread in threads))
 
 
 @cache

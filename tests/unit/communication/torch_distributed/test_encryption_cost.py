@@ -23,6 +23,7 @@ def test_the_option_is_named_once_if_encryption_limits_the_job(
     monkeypatch.setattr(
         encryption_cost.psutil, "Process", lambda _: SimpleNamespace(cpu_times=lambda: clocks)
     )
+    monkeypatch.setattr(encryption_cost, "num_cores", lambda: 8)
     monkeypatch.setattr(encryption_cost, "say", lines.append)
     monkeypatch.setattr(links, "waited_seconds", 0.0)
     encryption_cost._say_once.cache_clear()
