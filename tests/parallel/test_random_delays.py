@@ -101,6 +101,8 @@ def test_ranks_finish_together_and_only_gradients_move_the_mean(ranks, trial: Tr
         else:
             moved = ranks.size * (consensus[0] - x0)
         rtol = 1e-3 if settings == GRADIENTS_ROUNDED else 1e-10
+        if getattr(settings, "without_residual", False):  # Each mean keeps its error of rounding to bfloat16.
+            rtol = 2**-8
         np.testing.assert_allclose(moved, -RATE * gradients, rtol=rtol)
 
 
