@@ -1,6 +1,6 @@
 """Trains a small GPT-2 from scratch on the bytes of some Markdown files, and logs its loss on held-out text.
 
-This is an ordinary script for one machine. It downloads nothing, and takes about a minute on one fast CPU core.
+This is an ordinary script for one machine. It downloads nothing, and takes about three minutes on one CPU core.
 """
 
 import argparse
@@ -16,7 +16,7 @@ NUM_HELD_OUT_ROWS = 192
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--texts", type=Path, default=MANUAL, help="a folder of .md files")
 parser.add_argument("--batch-size", type=int, default=96)
-parser.add_argument("--steps", type=int, default=140)
+parser.add_argument("--steps", type=int, default=400)
 options = parser.parse_args()
 
 torch.manual_seed(0)
@@ -37,7 +37,7 @@ arguments = TrainingArguments(
     learning_rate=2e-3,
     warmup_steps=20,
     eval_strategy="steps",
-    eval_steps=10,
+    eval_steps=20,
     disable_tqdm=True,
     use_cpu=not torch.cuda.is_available(),
 )

@@ -12,8 +12,8 @@ from typing import NamedTuple
 from experiments.harness.table_files import read_rows
 
 MEGABITS_PER_SECOND = 50
-STEPS_PER_EVALUATION = 10
-TARGET_STEP = 100
+STEPS_PER_EVALUATION = 20
+TARGET_STEP = 300
 """The systems are compared by their time to the loss that one machine has after this step."""
 CURVES = "curves.csv"
 RUNS = "runs.csv"

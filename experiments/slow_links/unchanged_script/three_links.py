@@ -1,4 +1,4 @@
-"""Times a DDP script with ResNet-50's tensors from 100 Mbit/s to 10 Gbit/s. It needs root, two cores and 10 minutes.
+"""Times a DDP script with ResNet-50's tensors from 100 Mbit/s to 10 Gbit/s. It needs root, two cores and 20 minutes.
 
     python -m experiments.slow_links.unchanged_script.three_links
 
@@ -29,12 +29,14 @@ _DDP = "DDP"
 _FLOAT16 = "DDP with float16"
 _POWER_SGD = f"DDP with PowerSGD of rank {peers.POWER_SGD_RANK}"
 _RUN = "`run --ddp`"
+_TRUSTED = "The same, with `--trusted-network`"
 _METHODS = {
     _ALONE: Method("{python}", 2, hosts="0"),
     _DDP: Method(UNDER_DDP, 1),
     _FLOAT16: Method(UNDER_DDP, 2, "fp16"),
     _POWER_SGD: Method(UNDER_DDP, 3, "powersgd"),
     _RUN: Method(UNDER_RUN, 9),
+    _TRUSTED: Method(f"{UNDER_RUN} --trusted-network", 9),
 }
 
 
@@ -45,9 +47,9 @@ class _Link(NamedTuple):
 
 
 _LINKS = {
-    "100 Mbit/s": _Link("100mbit", {_DDP: 1, _POWER_SGD: 6, _RUN: 24}),
-    "1 Gbit/s": _Link("1gbit", {_DDP: 3, _FLOAT16: 6, _POWER_SGD: 6, _RUN: 12}),
-    "10 Gbit/s": _Link("10gbit", {_ALONE: 6, _DDP: 6, _FLOAT16: 6, _POWER_SGD: 6, _RUN: 12}),
+    "100 Mbit/s": _Link("100mbit", {_DDP: 1, _POWER_SGD: 6, _RUN: 24, _TRUSTED: 24}),
+    "1 Gbit/s": _Link("1gbit", {_DDP: 3, _FLOAT16: 6, _POWER_SGD: 6, _RUN: 12, _TRUSTED: 12}),
+    "10 Gbit/s": _Link("10gbit", {_ALONE: 6, _DDP: 6, _FLOAT16: 6, _POWER_SGD: 6, _RUN: 12, _TRUSTED: 12}),
 }
 
 
@@ -77,8 +79,8 @@ def _measure(path: Path, link: str, run_number: int, shapes_file: Path) -> None:
 
 def _model_in_short(promise: str) -> str:
     if "different" in promise:
-        return "A different one, from local steps"
-    return "Nearly DDP's" if promise.startswith("nearly") else "DDP's"
+        return "another, from local steps"
+    return "nearly DDP's" if promise.startswith("nearly") else "DDP's"
 
 
 def report(folder: Path) -> None:
@@ -102,10 +104,10 @@ def report(folder: Path) -> None:
             details.append([link, name, len(runs), milliseconds, speed_ups, choices])
         medians = {name: median(map(speed_up, runs)) for name, runs in runs_of.items()}
         best_hook = max(medians.get(_FLOAT16, 0.0), medians[_POWER_SGD])
-        figures = [f"{figure:.1f}" for figure in (medians[_DDP], best_hook, medians[_RUN])]
-        models = " or ".join(sorted({_model_in_short(run["model"]) for run in runs_of[_RUN]}))
-        summary.append([link, *figures, models])
-    headings = ["Link", "DDP", "DDP's fastest hook", _RUN, "The model from `run`"]
+        figures = [f"{figure:.1f}" for figure in (medians[_DDP], best_hook, medians[_RUN], medians[_TRUSTED])]
+        models = {_model_in_short(run["model"]) for run in runs_of[_RUN] + runs_of[_TRUSTED]}
+        summary.append([link, *figures, ", or ".join(sorted(models))])
+    headings = ["Link", "DDP", "DDP's fastest hook", _RUN, "Unencrypted, like DDP", "The model from `run`"]
     write_table(folder / "three_links.md", markdown_table(headings, summary))
     headings = ["Link", "Method", "Runs", "Step, ms", "Speed-up", "Choice of `auto`"]
     write_table(folder / "three_links_details.md", markdown_table(headings, details))
