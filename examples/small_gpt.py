@@ -47,5 +47,7 @@ trainer = Trainer(
     train_dataset=rows[NUM_HELD_OUT_ROWS:],
     eval_dataset=rows[:NUM_HELD_OUT_ROWS],
 )
+num_epochs = options.steps * options.batch_size / (len(rows) - NUM_HELD_OUT_ROWS)
+print(f"Training for {options.steps} steps, or {num_epochs:.1f} epochs")
 trainer.train()
 trainer.save_model()

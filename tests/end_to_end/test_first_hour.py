@@ -61,9 +61,10 @@ def test_the_first_command_of_the_readme_lowers_the_held_out_loss(checkout, monk
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     assert "pushreduce" not in (ROOT / "examples" / "small_gpt.py").read_text()
     *_, command = the_only("first_command").splitlines()
-    output = run(f"{command} --steps 20 --batch-size 16", checkout)
+    output = run(f"{command} --steps 40 --batch-size 16", checkout)
     first, last = map(float, re.findall(r"'eval_loss': '?([\d.]+)", output))
     assert last < first
+    assert "the others" not in output
     assert (checkout / "runs/small_gpt/model.safetensors").is_file()
 
 

@@ -1,4 +1,4 @@
-"""Times examples/small_gpt.py on one emulated host and on two. It needs root, two cores and 45 minutes.
+"""Times examples/small_gpt.py on one emulated host and on two. It needs root, two cores and 35 minutes.
 
     python -m experiments.slow_links.small_gpt.run
 
@@ -70,11 +70,12 @@ def main() -> None:
     arguments = parser.parse_args()
     names = [results.CURVES, results.RUNS, "results.md", "ratio.md", "figure.png"]
     with own_results.beside(HERE, names, publish=arguments.publish) as folder:
-        for system in (ALONE, *HOOKS):
+        # Plain DDP mostly waits for the link, so it takes longest and hardly varies.
+        for system in (ALONE, *HOOKS, PLAIN_DDP):
             _measure(folder, system, 0)
         best_hook = results.best_hook(results.read(folder))
         for run_number in range(arguments.num_runs):
-            for system in timing.in_turn([UNDER_RUN, best_hook, ALONE, PLAIN_DDP], run_number):
+            for system in timing.in_turn([UNDER_RUN, best_hook, ALONE], run_number):
                 _measure(folder, system, run_number)
         report(folder)
 

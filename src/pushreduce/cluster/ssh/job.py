@@ -20,7 +20,7 @@ from pushreduce.cluster.run.terminal import printable
 from pushreduce.cluster.ssh import disclosure, installation, outcome, outside_paths, states, supervisor
 from pushreduce.cluster.ssh.connection import HostError, LoginError
 from pushreduce.cluster.ssh.copying import Upload, folders_of
-from pushreduce.cluster.ssh.display import Display
+from pushreduce.cluster.ssh.display import WAITING_FOR_OTHERS, Display
 from pushreduce.cluster.ssh.helper.files import stamp_of
 from pushreduce.cluster.ssh.host import Host, assign_folders, on_all
 from pushreduce.cluster.ssh.ledger import Ledger, Start, opened
@@ -198,7 +198,7 @@ class _Job:
             installation.install(host, self._display)
             uploads[host].send(self._display)
             states.send(host, self._job, self._display)
-            self._display.show_state(host.label, "waiting for the others")
+            self._display.show_state(host.label, WAITING_FOR_OTHERS)
 
         on_all(uploads, fill)
 
