@@ -77,10 +77,11 @@ def _measure(path: Path, link: str, run_number: int, shapes_file: Path) -> None:
     replace_rows(path, rows, ["link", "run"])
 
 
-def _model_in_short(promise: str) -> str:
-    if "different" in promise:
-        return "another, from local steps"
-    return "nearly DDP's" if promise.startswith("nearly") else "DDP's"
+def _least_exact_model(promises: list[str]) -> str:
+    """Returns a few words for the model that is furthest from DDP's, of those that `auto` has announced."""
+    if any("different" in promise for promise in promises):
+        return "A different one, from local steps"
+    return "Nearly DDP's" if any(promise.startswith("nearly") for promise in promises) else "DDP's"
 
 
 def report(folder: Path) -> None:
@@ -105,9 +106,9 @@ def report(folder: Path) -> None:
         medians = {name: median(map(speed_up, runs)) for name, runs in runs_of.items()}
         best_hook = max(medians.get(_FLOAT16, 0.0), medians[_POWER_SGD])
         figures = [f"{figure:.1f}" for figure in (medians[_DDP], best_hook, medians[_RUN], medians[_TRUSTED])]
-        models = {_model_in_short(run["model"]) for run in runs_of[_RUN] + runs_of[_TRUSTED]}
-        summary.append([link, *figures, ", or ".join(sorted(models))])
-    headings = ["Link", "DDP", "DDP's fastest hook", _RUN, "Unencrypted, like DDP", "The model from `run`"]
+        model = _least_exact_model([run["model"] for run in runs_of[_RUN] + runs_of[_TRUSTED]])
+        summary.append([link, *figures, model])
+    headings = ["Link", "DDP", "DDP's fastest hook", _RUN, "With `--trusted-network`", "The model from `run`"]
     write_table(folder / "three_links.md", markdown_table(headings, summary))
     headings = ["Link", "Method", "Runs", "Step, ms", "Speed-up", "Choice of `auto`"]
     write_table(folder / "three_links_details.md", markdown_table(headings, details))
