@@ -16,7 +16,7 @@ case ${1-} in
 esac
 venv=$root/.venv-mailbox-$1
 python=$(command -v python || command -v python3) || fail "there is no python on PATH; run source .venv/bin/activate first"
-mapfile -t packages < <(grep -E '^(mpi4py|numpy|psutil|pytest|pytest-timeout)==' "$root/requirements.txt")
+mapfile -t packages < <(grep -E '^(mpi4py|msgspec|numpy|psutil|pytest|pytest-timeout)==' "$root/requirements.txt")
 stamp="$root $("$python" --version) $mpi ${packages[*]}"
 if [ "$stamp" = "$(cat "$venv/setup_stamp" 2>/dev/null)" ]; then
   echo "$venv is up to date"

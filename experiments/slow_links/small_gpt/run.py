@@ -1,4 +1,4 @@
-"""Times examples/small_gpt.py on one emulated host and on two. It needs root, two cores and 35 minutes.
+"""Times examples/small_gpt.py on one emulated host and on two. It needs root, two cores and 40 minutes.
 
     python -m experiments.slow_links.small_gpt.run
 
