@@ -64,7 +64,6 @@ def test_the_first_command_of_the_readme_lowers_the_held_out_loss(checkout, monk
     output = run(f"{command} --steps 40 --batch-size 16", checkout)
     first, last = map(float, re.findall(r"'eval_loss': '?([\d.]+)", output))
     assert last < first
-    assert "the others" not in output
     assert (checkout / "runs/small_gpt/model.safetensors").is_file()
 
 

@@ -60,7 +60,7 @@ def _ratio_table(runs: dict[str, list[Run]]) -> str:
             name,
             f"{num_weights / 1e6:.3g}",
             f"{seconds:.2f}",
-            f"{round(megabits, -1):.0f}",
+            f"{float(f'{megabits:.2g}'):.0f}",
             f"{ratio * seconds:.2f}",
             f"{ratio:.2f}",
         ]

@@ -1,4 +1,4 @@
-"""Times examples/small_gpt.py on one emulated host and on two. It needs root, two cores and 40 minutes.
+"""Times examples/small_gpt.py on one emulated host and on two. It needs root, two cores and 45 minutes.
 
     python -m experiments.slow_links.small_gpt.run
 
@@ -66,7 +66,7 @@ def _measure(folder: Path, system: str, run_number: int) -> None:
 
 def main() -> None:
     parser = own_results.argument_parser(__doc__)
-    parser.add_argument("--num-runs", type=int, default=3)
+    parser.add_argument("--num-runs", type=int, default=4)
     arguments = parser.parse_args()
     names = [results.CURVES, results.RUNS, "results.md", "ratio.md", "figure.png"]
     with own_results.beside(HERE, names, publish=arguments.publish) as folder:

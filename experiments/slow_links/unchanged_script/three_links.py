@@ -126,7 +126,8 @@ def main() -> None:
         shapes_file = Path(scratch, "shapes.json")
         shapes_file.write_text(json.dumps(shapes_of(_MODEL)))
         path = folder / _ROWS
-        measured = {(row["link"], int(row["run"])) for row in read_rows(path)} if path.exists() else set()
+        rows = read_rows(path) if path.exists() else []
+        measured = {(row["link"], int(row["run"])) for row in rows if row["method"] == _TRUSTED}
         for run_number in range(arguments.num_runs):
             for link in _LINKS:
                 if (link, run_number) not in measured:

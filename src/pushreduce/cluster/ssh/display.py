@@ -19,6 +19,7 @@ from rich.text import Text
 from pushreduce.cluster.run.terminal import printable
 from pushreduce.settings.wrapping import wrapped
 
+STARTING = "starting the script"
 WAITING_FOR_OTHERS = "waiting for the others"
 _REFRESH_SECONDS = 0.2
 _SECONDS_BETWEEN_LOGGED_DETAILS = 30.0
@@ -107,7 +108,7 @@ class Display:
     def show_state(self, label: str, state: str, detail: str = "") -> None:
         """Replaces a host's line. A log gets each new state, and its details now and then."""
         if state == WAITING_FOR_OTHERS and len(self._lines) == 1:
-            return
+            state = STARTING
         now = time.monotonic()
         with self._writing():
             line = self._lines[label]

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Mapping, Sequence
 
 from pushreduce.cluster.ssh.connection import UnreachableError
-from pushreduce.cluster.ssh.display import WAITING_FOR_OTHERS, Display, last_form
+from pushreduce.cluster.ssh.display import STARTING, WAITING_FOR_OTHERS, Display, last_form
 from pushreduce.cluster.ssh.helper.agent_process import EVENTS, STDERR, STDOUT
 from pushreduce.cluster.ssh.host import Host
 from pushreduce.cluster.ssh.installation import missing_package
@@ -23,7 +23,7 @@ _WARNING = re.compile(r"pushreduce: (warning: .*)\n")
 _TRACEBACK = "Traceback (most recent call last):"
 _STATES = {
     "waiting": WAITING_FOR_OTHERS,
-    "loading": "starting the script",
+    "loading": STARTING,
     "ready": WAITING_FOR_OTHERS,
     "training": "running the script",  # It may load for a long time before its first step.
 }
