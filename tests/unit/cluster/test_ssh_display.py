@@ -12,8 +12,8 @@ from pushreduce.cluster.ssh.display import STARTING, WAITING_FOR_OTHERS, Display
         (["a", "b"], ["waiting for the others", "starting the script", "waiting for the others"]),
     ],
 )
-def test_only_one_of_several_hosts_waits_for_the_others(labels, expected, capsys):
+def test_only_one_of_several_hosts_waits_for_the_others(labels, expected, capfd):
     display = Display(labels)
     for state in (WAITING_FOR_OTHERS, STARTING, WAITING_FOR_OTHERS):
         display.show_state("a", state)
-    assert capsys.readouterr().err.splitlines() == [f"pushreduce: a: {state}" for state in expected]
+    assert capfd.readouterr().err.splitlines() == [f"pushreduce: a: {state}" for state in expected]
