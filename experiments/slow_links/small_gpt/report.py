@@ -44,6 +44,11 @@ def _results_table(runs: dict[str, list[Run]]) -> str:
     return markdown_table(["System", "Runs", *columns], lines)
 
 
+def _two_digits_of(value: float) -> float:
+    """Rounds a value to two significant digits."""
+    return float(f"{value:.2g}")
+
+
 def _ratio_table(runs: dict[str, list[Run]]) -> str:
     """Calculates the link on which GPT-2 on A100s has this job's ratio of communication to computation."""
     step_seconds = median(run.step_seconds() for run in runs[ALONE])
@@ -60,7 +65,7 @@ def _ratio_table(runs: dict[str, list[Run]]) -> str:
             name,
             f"{num_weights / 1e6:.3g}",
             f"{seconds:.2f}",
-            f"{float(f'{megabits:.2g}'):.0f}",
+            f"{_two_digits_of(megabits):.0f}",
             f"{ratio * seconds:.2f}",
             f"{ratio:.2f}",
         ]

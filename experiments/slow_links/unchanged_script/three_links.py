@@ -127,6 +127,7 @@ def main() -> None:
         shapes_file.write_text(json.dumps(shapes_of(_MODEL)))
         path = folder / _ROWS
         rows = read_rows(path) if path.exists() else []
+        # An older file lacks the rows with `--trusted-network`, so its runs are measured again.
         measured = {(row["link"], int(row["run"])) for row in rows if row["method"] == _TRUSTED}
         for run_number in range(arguments.num_runs):
             for link in _LINKS:
