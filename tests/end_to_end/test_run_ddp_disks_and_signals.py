@@ -61,6 +61,7 @@ def test_ranks_can_agree_to_save_after_a_signal_to_one_host(hosts, options):  # 
     outputs = [*finish([first], 2), *finish([second], 143)]
     assert "has stopped its script" in outputs[0]
     assert "Traceback" not in "".join(outputs)
+    assert "terminate called" not in "".join(outputs)
     assert all((hosts.disk(host) / "last.pt").exists() for host in range(2))
 
 

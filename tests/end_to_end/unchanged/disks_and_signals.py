@@ -3,6 +3,7 @@
 import atexit
 import itertools
 import os
+import select
 import signal
 import sys
 import time
@@ -46,7 +47,21 @@ def train(steps):
                 return
 
 
+class SlowToExit:
+    """Holds up Python's finalisation until another process has ended and closed its connections."""
+
+    def __init__(self, pid):
+        self.descriptor = os.pidfd_open(pid)
+
+    def __del__(self, wait=select.select):
+        wait([self.descriptor], [], [], 60)
+
+
 if habit == "agrees_to_stop":
+    pids = [None, None]
+    dist.all_gather_object(pids, os.getpid())
+    if is_first and sys.platform == "linux":
+        sys.slow_to_exit = SlowToExit(pids[1])  # Python always finalises this module.
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     train(itertools.count())
     dist.destroy_process_group()

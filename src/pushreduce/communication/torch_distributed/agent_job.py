@@ -33,7 +33,7 @@ def connect(problem: str, worker: str, settings: Mapping[str, str]) -> Communica
 
 @cache
 def _start() -> Communicator:
-    from pushreduce.communication.torch_distributed import links, trusted_network
+    from pushreduce.communication.torch_distributed import exit_gate, links, trusted_network
     from pushreduce.communication.torch_distributed.agent_groups import AgentGroups
     from pushreduce.communication.torch_distributed.communicator import TorchDistributed
     from pushreduce.communication.torch_distributed.ranks import Ranks, Topics
@@ -45,6 +45,7 @@ def _start() -> Communicator:
         raise StartupError("pushreduce run has ended before its script: start it again") from error
     client.at_interruption = _give_up_on_others
     links.while_waiting = client.stop_if_interrupted
+    atexit.register(exit_gate.close)  # The handlers run in reverse order, so this one follows the shutdown.
     shutdown.register_exit_handler()
     atexit.register(client.tell, Ending())
     rendezvous = client.next_rendezvous()

@@ -6,8 +6,10 @@ They are torch's raw backend objects, which are typed as Any because torch's typ
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -20,6 +22,21 @@ FOREVER = timedelta(days=3650)
 """The timeout of every transfer. A lost rank is detected by other means, and a slow link may take any time."""
 
 _SECONDS_TO_CONNECT = 60
+_UNUSED_TAG = 2**31 - 1
+
+gloo_groups: WeakSet[Any] = WeakSet()
+"""The groups that `Groups.gloo` has created and that are still in use."""
+
+
+def abort_gloo(group: Any) -> None:
+    """Closes a gloo group's connections, which makes all waits for its transfers fail.
+
+    The group's own `abort` does nothing, but gloo closes the connections when a transfer times out.
+    """
+    buffer = torch.empty(1, device="cpu")
+    for peer in set(range(group.size())) - {group.rank()}:
+        with suppress(RuntimeError):  # It is the timeout, or this peer's connection is closed already.
+            group.recv([buffer], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
 class Groups:
@@ -50,6 +67,7 @@ class Groups:
             options = torch_private.gloo_options(self.address, timedelta(seconds=_SECONDS_TO_CONNECT))
             group = dist.ProcessGroupGloo(store, members.index(self._rank), len(members), options)
         torch_private.set_timeout(group, FOREVER)
+        gloo_groups.add(group)
         return group
 
     def nccl(self, name: str, members: Sequence[int], device: torch.device) -> Any:

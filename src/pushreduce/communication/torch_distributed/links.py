@@ -23,6 +23,7 @@ from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import has_agent, one_line
+from pushreduce.communication.torch_distributed import exit_gate
 from pushreduce.communication.torch_distributed.groups import FOREVER
 
 LINKS_GROUP = "links"
@@ -66,7 +67,8 @@ def wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf)
 def ending_job_on_failure(peer: str) -> Iterator[None]:
     """Surrounds calls to gloo or NCCL, which raise RuntimeError if a connection breaks."""
     try:
-        yield
+        with exit_gate.passing():
+            yield
     except RuntimeError as error:
         if has_agent():
             client().stop_if_peer_is_lost()
