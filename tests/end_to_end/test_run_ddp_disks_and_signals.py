@@ -54,8 +54,11 @@ def test_weights_to_resume_from_are_compared_before_the_first_step(hosts):  # no
 
 
 @GROUPS
-def test_ranks_can_agree_to_save_after_a_signal_to_one_host(hosts, options):  # noqa: F811
-    first, second = hosts.start_both("--ddp", *options, SCRIPT, "agrees_to_stop")
+def test_ranks_can_agree_to_save_after_a_signal_to_one_host(hosts, options, tmp_path):  # noqa: F811
+    """The second host's rank ends while Python finalises the first's, which no thread inside gloo would survive."""
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    first, second = hosts.start_both("--ddp", *options, SCRIPT, "agrees_to_stop", str(pipe))
     await_text(second, "step 10 done")
     os.kill(second.pid, signal.SIGTERM)
     outputs = [*finish([first], 2), *finish([second], 143)]

@@ -3,7 +3,6 @@
 import atexit
 import itertools
 import os
-import select
 import signal
 import sys
 import time
@@ -48,24 +47,21 @@ def train(steps):
 
 
 class SlowToExit:
-    """Holds up Python's finalisation until another process has ended and closed its connections."""
+    """Holds up Python's finalisation until another process has opened a named pipe and has ended."""
 
-    def __init__(self, pid):
-        self.descriptor = os.pidfd_open(pid)
-
-    def __del__(self, wait=select.select):
-        wait([self.descriptor], [], [], 60)
+    def __del__(self, pipe=sys.argv[-1], open_pipe=os.open, read=os.read, mode=os.O_RDONLY):
+        read(open_pipe(pipe, mode), 1)
 
 
 if habit == "agrees_to_stop":
-    pids = [None, None]
-    dist.all_gather_object(pids, os.getpid())
-    if is_first and sys.platform == "linux":
-        sys.slow_to_exit = SlowToExit(pids[1])  # Python always finalises this module.
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     train(itertools.count())
     dist.destroy_process_group()
     torch.save(net.state_dict(), "last.pt")
+    if is_first:
+        sys.slow_to_exit = SlowToExit()  # Python always finalises this module.
+    else:
+        os.open(sys.argv[-1], os.O_WRONLY)
     sys.exit()
 if habit == "saves_at_ctrl_c":
     try:

@@ -1,7 +1,7 @@
-"""Gets the background threads out of gloo when a rank exits without the others, as it does after a signal.
+"""Gets the background threads out of gloo when a rank of `pushreduce run` exits without an orderly shutdown.
 
-A call to gloo that returns during Python's finalisation aborts the process. Any wait for another rank does return when
-that rank exits. An orderly shutdown ends the threads, but needs all ranks.
+That happens after a signal, for example. A call to gloo that returns during Python's finalisation aborts the process,
+and a wait for another rank returns as soon as that rank exits.
 """
 
 from __future__ import annotations
@@ -24,28 +24,33 @@ _is_closed = threading.Event()
 @contextmanager
 def passing() -> Iterator[None]:
     """Surrounds a call to gloo. Once the gate is closed, a background thread stops for good before or after it."""
-    thread = threading.current_thread()
-    _callers.add(thread)
-    _stop_if_closed(thread)
+    _callers.add(threading.current_thread())
+    _stop_if_closed()
     try:
         yield
     finally:
-        _callers.discard(thread)
-        _stop_if_closed(thread)
+        leave()
+        _stop_if_closed()
 
 
-def _stop_if_closed(thread: threading.Thread) -> None:
-    if _is_closed.is_set() and thread.daemon:
-        _callers.discard(thread)
+def leave() -> None:
+    """Notes that this thread is not inside gloo, so that `close` does not wait for it."""
+    _callers.discard(threading.current_thread())
+
+
+def _stop_if_closed() -> None:
+    if _is_closed.is_set() and threading.current_thread().daemon:
+        leave()
         threading.Event().wait()
 
 
 def close() -> None:
-    """Makes the background threads' calls to gloo fail, and waits until they have. It is an exit handler."""
-    # A forked child has none of the threads, and must leave its parent's connections open.
-    if not groups.gloo_groups or not any(thread.is_alive() for thread in _callers.copy()):
+    """Keeps the background threads out of gloo, and makes their calls in progress fail. It is an exit handler."""
+    if not groups.gloo_groups:
         return
     _is_closed.set()
+    if not _callers:
+        return
     for group in list(groups.gloo_groups):
         groups.abort_gloo(group)
     deadline = time.monotonic() + _SECONDS_TO_LEAVE

@@ -5,6 +5,7 @@ They are torch's raw backend objects, which are typed as Any because torch's typ
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -26,6 +27,7 @@ _UNUSED_TAG = 2**31 - 1
 
 gloo_groups: WeakSet[Any] = WeakSet()
 """The groups that `Groups.gloo` has created and that are still in use."""
+os.register_at_fork(after_in_child=gloo_groups.clear)  # A child must leave its parent's connections open.
 
 
 def abort_gloo(group: Any) -> None:
