@@ -123,8 +123,8 @@ def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
     [
         ("README.md", "script {:.2f} times as fast", SMALL_GPT, "pushreduce run", "Speed-up"),
         ("README.md", "medians of {:.0f} runs", SMALL_GPT, "pushreduce run", "Runs"),
-        ("README.md", "DDP reached {:.2f},", SMALL_GPT, "DDP |", "Speed-up"),
-        ("README.md", "float16 hook {:.2f}", SMALL_GPT, "DDP with float16 |", "Speed-up"),
+        ("README.md", "DDP's speed-up was {:.2f},", SMALL_GPT, "DDP |", "Speed-up"),
+        ("README.md", "float16 hook's {:.2f}", SMALL_GPT, "DDP with float16 |", "Speed-up"),
         ("README.md", "**{:.2f} times as fast", TRL_SFT, "Two hosts, pushreduce run", "Speed-up"),
         ("README.md", "PowerSGD reached {:.2f}.", TRL_SFT, "Two hosts, DDP with PowerSGD", "Speed-up"),
         ("README.md", "steps of {:.0f} s]", TRL_SFT, "One machine |", "A later step"),

@@ -266,13 +266,14 @@ class Script:
         """
         if self.reported_failure is not None:
             return self.reported_failure
-        for rank in self._ranks:
+        for local_rank, rank in enumerate(self._ranks):
             if rank.exit_code and not rank.has_crashed:
                 # A script for torchrun fails before it connects, because it finds no RANK.
                 lacks_ddp = not (rank.ready or self._options.is_ddp) and self._seems_to_need_torchrun()
                 hint = ". If it needs torchrun, add --ddp" if lacks_ddp else ""
+                place = f" on local rank {local_rank}" if len(self._ranks) > 1 else ""
                 return Failed(
-                    f"error: the script has ended with code {rank.exit_code}: see its output{hint}",
+                    f"error: the script has ended with code {rank.exit_code}{place}: see its output{hint}",
                     rank.exit_code,
                     is_printed=False,
                 )
