@@ -37,7 +37,7 @@ def seconds_of(work: Callable[[], object]) -> float:
     return now() - start
 
 
-def in_turn(systems: Sequence[T], round_number: int) -> Sequence[T]:
+def in_turn[T](systems: Sequence[T], round_number: int) -> Sequence[T]:
     """Returns the order of the systems in a round, which is reversed in every second one."""
     return systems[::-1] if round_number % 2 else systems
 

@@ -104,7 +104,7 @@ class SleepingSteps:
             model.zero_grad()
             with compute.spending(number):
                 torch.stack(
-                    list(map(_GivenGradient.apply, model.parameters(), self._gradients))
+                    list(map(_GivenGradient.apply, model.parameters(), self._gradients, strict=False))
                 ).sum().backward()
             step()
 

@@ -3,9 +3,9 @@
 import json
 import re
 import sys
+import tomllib
 
 import pytest
-import tomllib
 from launch import ROOT, launched, python, run_command
 from slow_cases import slow
 from test_run import FINETUNE, finish, hosts  # noqa: F401

@@ -108,7 +108,10 @@ def main() -> None:
                     torch.save(_together(fleet), path)
                 figures[title].append(_figures_of(torch.load(path), alone))
         lines = [
-            [title, *map(timing.median_and_range, zip(*by_run, strict=True), _DECIMALS.values())]
+            [
+                title,
+                *map(timing.median_and_range, zip(*by_run, strict=True), _DECIMALS.values(), strict=False),
+            ]
             for title, by_run in figures.items()
         ]
         write_table(folder / "ordinary_job.md", markdown_table(["Hosts", *_DECIMALS], lines))

@@ -92,7 +92,7 @@ def note_old_program() -> None:
         patch()
 
 
-def _entries(table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[str, Any, str, T]]:
+def _entries[T](table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[str, Any, str, T]]:
     """Yields the key, the class or module, the attribute's name and the table's value for each entry of `module`."""
     for target, value in table.items():
         path, _, qualified_name = target.partition(":")
@@ -101,7 +101,7 @@ def _entries(table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[str, 
             yield target, reduce(getattr, classes, module), name, value
 
 
-def _wrap(owner: Any, name: str, wrapper: Callable[[Function, T], Function], entry: T) -> None:
+def _wrap[T](owner: Any, name: str, wrapper: Callable[[Function, T], Function], entry: T) -> None:
     member = vars(owner)[name]
     if isinstance(member, classmethod | staticmethod):
         setattr(owner, name, type(member)(wrapper(member.__func__, entry)))

@@ -69,7 +69,7 @@ def _with_usable_user(host: Host, path: Path) -> Host:
 def _has_own_address(host: Host) -> bool:
     try:
         address = socket.gethostbyname(host.name)
-    except (OSError, UnicodeError):  # It may be an alias of ssh. If it is not, `why_unreachable` reports it.
+    except OSError, UnicodeError:  # It may be an alias of ssh. If it is not, `why_unreachable` reports it.
         return False
     return any(
         candidate.address == address

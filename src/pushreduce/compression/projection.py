@@ -107,7 +107,9 @@ class Projection:
     def next_bases(self, mean: torch.Tensor) -> list[torch.Tensor]:
         """Returns the bases that follow from the mean message (5)."""
         _, factors = self._parts(mean)
-        return orthonormalise_stacks(list(map(without_empty_columns, factors, self.first_bases)))
+        return orthonormalise_stacks(
+            list(map(without_empty_columns, factors, self.first_bases, strict=False))
+        )
 
     def _parts(self, message: torch.Tensor) -> tuple[dict[int, torch.Tensor], list[torch.Tensor]]:
         """Returns views of the uncompressed values by index, and of the A and B of each stack, alternating."""

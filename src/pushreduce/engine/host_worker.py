@@ -30,7 +30,7 @@ from pushreduce.communication.interface.communicator import Communicator, HostGr
 from pushreduce.engine.host_weights import HostWeights, ReplicatedWeights
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
+    from typing import Unpack
 
 
 class Assigner(Protocol):

@@ -121,7 +121,7 @@ def _names_a_compression(word: str) -> bool:
     return True
 
 
-def refusing_named_parameters(constructor: Callable[P, None]) -> Callable[P, None]:
+def refusing_named_parameters[**P](constructor: Callable[P, None]) -> Callable[P, None]:
     """Explains Horovod's keyword `named_parameters`, before Python can complain that the model is missing."""
 
     @wraps(constructor)

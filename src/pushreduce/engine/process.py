@@ -185,7 +185,7 @@ def _host_mesh(device_type: str) -> DeviceMesh:
 
 
 @uncompiled
-def mean(value: N, *, communicator: Communicator | None = None) -> N:
+def mean[N: (float, torch.Tensor)](value: N, *, communicator: Communicator | None = None) -> N:
     """Averages a number or a tensor over all ranks, for example a loss or a metric.
 
     All ranks must call it equally often and in the same order. It may be called at any point of a step and does not

@@ -16,7 +16,7 @@ _REASON = (
 )
 
 
-def uncompiled(function: Callable[P, T]) -> Callable[P, T]:
+def uncompiled[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Makes a function, and all that it calls, run as usual inside a compiled function."""
     if "reason" not in signature(torch.compiler.disable).parameters:  # It came with torch 2.8.
         return torch.compiler.disable(function)

@@ -27,7 +27,7 @@ from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.utilisation import UtilisationMeter
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
+    from typing import Unpack
 
     from pushreduce.engine.membership.algorithm import ChangingRounds
     from pushreduce.engine.membership.host import LiveHost

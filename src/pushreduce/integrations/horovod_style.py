@@ -106,7 +106,7 @@ def broadcast(tensor: torch.Tensor, root_rank: int = 0, name: str | None = None)
 
 
 @uncompiled
-def allgather_object(obj: T, name: str | None = None) -> list[T]:
+def allgather_object[T](obj: T, name: str | None = None) -> list[T]:
     """Gathers one Python object from every rank.
 
     Args:
@@ -121,7 +121,7 @@ def allgather_object(obj: T, name: str | None = None) -> list[T]:
 
 
 @uncompiled
-def broadcast_object(obj: T, root_rank: int = 0, name: str | None = None) -> T:
+def broadcast_object[T](obj: T, root_rank: int = 0, name: str | None = None) -> T:
     """Sends one rank's Python object to all ranks.
 
     Args:

@@ -281,7 +281,7 @@ def from_word(annotation: Any, word: str) -> Any:
         raise argparse.ArgumentTypeError(f"{word!r} is not {expected}{number_advice(word)}") from error
 
 
-def with_values(settings: T, values: Mapping[str, Any]) -> T:
+def with_values[T](settings: T, values: Mapping[str, Any]) -> T:
     """Returns a copy of a dataclass in which the named fields, in any section, have the given values."""
     changes = {}
     for item in fields(settings):  # type: ignore[arg-type]  # It is a dataclass.
@@ -329,7 +329,7 @@ def _docstrings(module: str) -> dict[tuple[str, str], str]:
     """Returns the docstrings of a module's fields, by class name and field name."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
-    except (KeyError, OSError, TypeError):  # A built-in or interactive module has no source code.
+    except KeyError, OSError, TypeError:  # A built-in or interactive module has no source code.
         return {}
     return {
         (cls.name, ast.unparse(node.target)): " ".join(str(below.value.value).split())

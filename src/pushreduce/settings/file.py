@@ -51,7 +51,7 @@ def to_yaml(settings: Any, *, versioned: bool = False) -> str:
     return yaml_text.dump(content)
 
 
-def load_dataclass(dataclass: type[T], path: Path, *, kind: str, migrate: Migration | None = None) -> T:
+def load_dataclass[T](dataclass: type[T], path: Path, *, kind: str, migrate: Migration | None = None) -> T:
     """Returns the dataclass that the file at `path` holds. Error messages call the file a `kind`.
 
     Raises:
@@ -75,7 +75,9 @@ def values_from_yaml(dataclass: type, text: str, *, source: str, migrate: Migrat
         return _content(dataclass, text, migrate)
 
 
-def dataclass_from_yaml(dataclass: type[T], text: str, *, source: str, migrate: Migration | None = None) -> T:
+def dataclass_from_yaml[T](
+    dataclass: type[T], text: str, *, source: str, migrate: Migration | None = None
+) -> T:
     """Returns a dataclass, which may be nested, with the values in `text` and defaults for the other fields.
 
     Raises:
@@ -134,7 +136,7 @@ def _naming(source: str) -> Iterator[None]:
         ) from error
 
 
-def dataclass_from_values(dataclass: type[T], values: dict[str, Any]) -> T:
+def dataclass_from_values[T](dataclass: type[T], values: dict[str, Any]) -> T:
     """Builds a dataclass from Python values, whose types must be right. A tuple may stand for a list.
 
     Raises:
@@ -167,7 +169,7 @@ def _as_meant(section: type, content: Any, place: str = "") -> Any:
     return meant
 
 
-def _build(section: type[T], content: Any, root: type, place: str) -> T:
+def _build[T](section: type[T], content: Any, root: type, place: str) -> T:
     """Builds `section` from `content`, which is found at `place` in the file of the dataclass `root`."""
     if not isinstance(content, dict):
         where = f"section {place.rstrip('.')}" if place else "the file"

@@ -21,7 +21,7 @@ def wrapped(text: str, prefixes: tuple[str, ...] = _OWN_PREFIXES) -> str:
     """
     try:
         width = os.get_terminal_size(sys.stderr.fileno()).columns
-    except (OSError, ValueError, AttributeError):  # A script may have replaced the stream with any object.
+    except OSError, ValueError, AttributeError:  # A script may have replaced the stream with any object.
         return text
     if not width or _TRACEBACK in text:  # A terminal whose size has not been set has no columns.
         return text

@@ -95,13 +95,13 @@ def choose_again(reviewer: Reviewer, first: Choice, drained: Algorithm, shares: 
     slowdowns = ranks.allgather(seconds / in_trial if seconds and in_trial else 1.0)
 
     def choose(timed: list[float]) -> Choice:
-        factors = map(truediv, timed, trial.seconds_by_rank)
-        whole = list(map(mul, factors, job.whole_seconds))
+        factors = map(truediv, timed, trial.seconds_by_rank, strict=False)
+        whole = list(map(mul, factors, job.whole_seconds, strict=False))
         # Whole batches would need another order of the data.
         chooser.job = job._replace(whole_seconds=whole, may_take_own_pace=False)
         return chooser.choose(max(timed), seconds_by_rank=timed)
 
-    latest = list(map(mul, slowdowns, trial.seconds_by_rank))
+    latest = list(map(mul, slowdowns, trial.seconds_by_rank, strict=False))
     return reviewer.review(chooser, drained, latest, shares.recent_shares, choose)
 
 

@@ -243,7 +243,7 @@ def _lock(path: Path, timeout_seconds: float) -> bool:
     while True:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             if time.monotonic() >= deadline:
                 file.close()
                 return False

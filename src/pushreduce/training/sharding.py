@@ -140,7 +140,7 @@ class ShardedRankModel(RankModel):
         with super().own_passes():
             try:
                 yield
-            except (ValueError, OSError):
+            except ValueError, OSError:
                 # The ranks can agree on these errors only once all have made their passes.
                 self._fill_in()
                 raise

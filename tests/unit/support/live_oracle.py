@@ -16,7 +16,7 @@ from pushreduce.algorithms.localsgd.oracle import _share_of_floor, _whitened
 class Version:
     y: np.ndarray
     u: np.ndarray
-    parent: "Version | None" = None
+    parent: Version | None = None
     offers: list = field(default_factory=list)
     membership: str = ""
     changes: dict = field(default_factory=dict)

@@ -343,7 +343,7 @@ def test_a_loader_that_draws_far_ahead_does_not_multiply_the_retries():
         for _ in range(900):
             ahead.append(shares.draw(16))
             counts = ahead.pop(0)
-            communicator.clock.sleep(max(map(mul, counts, seconds_per_row)))
+            communicator.clock.sleep(max(map(mul, counts, seconds_per_row, strict=False)))
             own.append(counts[communicator.rank])
             shares.add_times(own[-1], own[-1] * seconds_per_row[communicator.rank], 0.0)
             shares.end_step()

@@ -9,7 +9,7 @@ from pushreduce.settings.command_line import Parser, add_settings, with_values
 T = TypeVar("T")
 
 
-def parse_options(options: type[T], argv: list[str], default: T, *, prog: str, description: str) -> T:
+def parse_options[T](options: type[T], argv: list[str], default: T, *, prog: str, description: str) -> T:
     """Returns the dataclass `default` with the values that `argv` gives. A mistake raises SettingsError."""
     parser = Parser(prog, description=description)
     add_settings(parser, default)

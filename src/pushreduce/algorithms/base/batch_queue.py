@@ -22,7 +22,9 @@ _NUM_RECENT_STEPS = 5
 Taker = TypeVar("Taker", int, str)
 
 
-def interleave(numbers: Iterable[int], turns: Mapping[Taker, range]) -> dict[Taker, list[int]]:
+def interleave[Taker: (int, str)](
+    numbers: Iterable[int], turns: Mapping[Taker, range]
+) -> dict[Taker, list[int]]:
     """Gives each taker one of the first numbers for each of its turns, spread evenly among those of the others.
 
     The takers then use their batches at about the same time, if their turns are in proportion to their speeds. Turns

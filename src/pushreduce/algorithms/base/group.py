@@ -125,7 +125,7 @@ class AlgorithmGroup:
         self._finished.append(member)
 
 
-def _answering(communicator: Communicator, waits: Waits[T], others: Sequence[Member]) -> Waits[T]:
+def _answering[T](communicator: Communicator, waits: Waits[T], others: Sequence[Member]) -> Waits[T]:
     """Runs `waits`, and lets the `others` serve other ranks while it waits."""
     clock = communicator.clock
     try:

@@ -53,7 +53,7 @@ def until(condition: Callable[[], bool], timeout_seconds: float = math.inf) -> W
     yield Wait(condition, timeout_seconds)
 
 
-def run(communicator: Communicator, waits: Waits[T]) -> T:
+def run[T](communicator: Communicator, waits: Waits[T]) -> T:
     """Runs a waiting generator to completion and returns its result."""
     try:
         wait = next(waits)

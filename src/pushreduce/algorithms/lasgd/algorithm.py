@@ -30,11 +30,10 @@ The base class provides the message buffers and the all-reduce, and drains them 
 from __future__ import annotations
 
 from itertools import compress
-from typing import Any
+from typing import Any, Unpack
 
 import torch
 from torch import nn
-from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits

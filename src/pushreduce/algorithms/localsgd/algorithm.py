@@ -30,11 +30,10 @@ The variant that `auto` chooses has a package of its own, `algorithms/streaming`
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, Unpack
 
 import torch
 from torch import nn
-from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits

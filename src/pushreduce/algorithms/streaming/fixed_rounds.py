@@ -10,11 +10,10 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from statistics import fmean
-from typing import Any
+from typing import Any, Unpack
 
 import torch
 from torch import nn
-from typing_extensions import Unpack
 
 from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.batch_queue import Claimant

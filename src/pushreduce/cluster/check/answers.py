@@ -70,7 +70,7 @@ def _ask(host: Host) -> Answer:
             # A shell's start-up files may print something first.
             line = next((line for line in process.stdout if line.startswith('{"machine"')), "")
             return Answer(host, "", json.loads(line), _seconds_ahead(process.stdin, process.stdout))
-        except (OSError, ValueError):  # The process has exited or was killed.
+        except OSError, ValueError:  # The process has exited or was killed.
             process.kill()
             errors.seek(0)
             said = (errors.read().strip().splitlines() or [f"nothing for {_SECONDS:g} s"])[-1]

@@ -192,7 +192,7 @@ def holder_pid(cluster: Cluster, host: str) -> int:
     try:
         pid = int((cluster.directory / "holders" / host).read_text())
         same = os.path.samefile(f"/proc/{pid}/ns/net", _NETWORK_NAMESPACES / cluster.namespace(host))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         same = False
     if not same:
         raise UserError(
@@ -221,7 +221,7 @@ def is_whole(name: str) -> bool:
         for host in cluster.hosts:
             holder_pid(cluster, host)
         check_delay_lines(cluster)
-    except (UserError, SystemRefusalError):
+    except UserError, SystemRefusalError:
         return False
     return True
 

@@ -87,7 +87,7 @@ def _explanation(own: HostStatus, own_host: str, other: HostStatus, other_host: 
     return ""
 
 
-def _unless_disk_hangs(look_up: Callable[[], T], default: T) -> T:
+def _unless_disk_hangs[T](look_up: Callable[[], T], default: T) -> T:
     """Returns the result of `look_up`, or the default if it hangs, as on a folder that a lost host has shared."""
     results = [default]
     thread = threading.Thread(target=lambda: results.append(look_up()), daemon=True)

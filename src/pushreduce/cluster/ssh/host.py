@@ -110,7 +110,7 @@ def assign_folders(hosts: Sequence[Host], known: Container[str]) -> None:
             host.enter(folder)
 
 
-def on_all(hosts: Iterable[Host], work: Callable[[Host], T]) -> list[T]:
+def on_all[T](hosts: Iterable[Host], work: Callable[[Host], T]) -> list[T]:
     """Does some work for all hosts at once, and returns the results in their order.
 
     It raises the first error at once. The other threads end when the caller closes the connections.

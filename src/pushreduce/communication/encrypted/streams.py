@@ -67,7 +67,7 @@ def event_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine from another thread."""
     return asyncio.run_coroutine_threadsafe(work, event_loop()).result()
 

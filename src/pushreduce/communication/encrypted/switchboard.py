@@ -32,7 +32,7 @@ _JOINED_BYTES = 1 << 16
 """Up to this size, copying a message behind its header is cheaper than a second system call."""
 _REUSED_BYTES = 30 << 20
 
-_Reader = Generator[bytearray, None, None]
+_Reader = Generator[bytearray]
 """A generator that yields empty buffers, and is resumed once a connection has filled the last one."""
 
 

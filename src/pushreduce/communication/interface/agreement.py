@@ -23,7 +23,7 @@ class AgreedError(UsageError):
     """An error that the user can fix. It is raised on all ranks, with the same one-line message."""
 
 
-def agree(communicator: Communicator, action: Callable[[], T]) -> list[T]:
+def agree[T](communicator: Communicator, action: Callable[[], T]) -> list[T]:
     """Calls `action()` on every rank and returns all results in rank order. This is a collective call.
 
     The results must be small and picklable.
@@ -53,13 +53,13 @@ def agree(communicator: Communicator, action: Callable[[], T]) -> list[T]:
     return results
 
 
-def agree_with_root(communicator: Communicator, action: Callable[[], T]) -> T:
+def agree_with_root[T](communicator: Communicator, action: Callable[[], T]) -> T:
     """Calls `action()` on rank 0 only and returns its result on all ranks. It is collective and raises like `agree`."""
     results = agree(communicator, action if communicator.rank == 0 else lambda: None)
     return cast(T, results[0])
 
 
-def build_on_all(communicator: Communicator, build: Callable[[], T]) -> T:
+def build_on_all[T](communicator: Communicator, build: Callable[[], T]) -> T:
     """Returns this rank's result of `build()`, which need not be picklable. It is collective, like `agree`."""
     built: list[T] = []
     agree(communicator, lambda: built.append(build()))

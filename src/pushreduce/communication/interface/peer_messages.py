@@ -27,7 +27,7 @@ def encode(value: Any) -> bytes:
     return msgspec.msgpack.encode(value)
 
 
-def decode(data: bytes | bytearray, kind: type[T]) -> T:
+def decode[T](data: bytes | bytearray, kind: type[T]) -> T:
     """Returns the value of this type that `encode` has turned into `data`, or raises BadMessageError."""
     try:
         return msgspec.msgpack.decode(data, type=kind)

@@ -152,7 +152,7 @@ class AgentClient:
                     target=self._listen, args=(self._control,), name="agent", daemon=True
                 ).start()
             self._control.send(0, msgspec.msgpack.encode(message))
-        except (ConnectionError, FileNotFoundError):
+        except ConnectionError, FileNotFoundError:
             self._is_orphan.set()
 
     def _listen(self, control: Connection) -> None:

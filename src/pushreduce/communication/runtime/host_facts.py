@@ -31,7 +31,7 @@ def versions() -> dict[str, str]:
     found = versions_without_mpi() | {name: release(name) for name in ("horovod", "mpi4py")}
     try:
         found["MPI"] = mpi_library()
-    except (ImportError, RuntimeError):
+    except ImportError, RuntimeError:
         found["MPI"] = MISSING
     found["pushreduce"] = MISSING if _package("pushreduce") is None else "there"
     return found
@@ -103,7 +103,7 @@ def gpus() -> list[str]:
     command = ["nvidia-smi", "--query-gpu=name", "--format=csv,noheader"]
     try:
         listed = subprocess.run(command, capture_output=True, text=True, timeout=_GPU_SECONDS)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return []
     return listed.stdout.splitlines() if listed.returncode == 0 else []
 

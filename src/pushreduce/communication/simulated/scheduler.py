@@ -191,10 +191,7 @@ class Scheduler:
         try:
             self._greenlets[rank].switch()
         except BaseException as error:
-            if sys.version_info >= (3, 11):
-                error.add_note(
-                    f"Raised by rank {rank} of {self.num_ranks} at {self.now:.6g} s of virtual time."
-                )
+            error.add_note(f"Raised by rank {rank} of {self.num_ranks} at {self.now:.6g} s of virtual time.")
             raise
         finally:
             self.running = None

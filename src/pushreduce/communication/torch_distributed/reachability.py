@@ -17,7 +17,7 @@ _SECONDS_TO_TRY = 10.0
 _SECONDS_FOR_GLOO = 8.0
 
 
-def connect_or_explain(
+def connect_or_explain[T](
     store: dist.Store, rank: int, hosts: Sequence[str], addresses: Sequence[str], connect: Callable[[], T]
 ) -> T:
     """Returns the result of `connect`. It is collective, and the sequences have an entry for each rank.

@@ -251,7 +251,7 @@ class DividedMicroBatches(DividedScript):
         if not stays_whole:
             counts = self.divide(sum(num_rows))
             return counts, self._assignment(num_rows, counts, row_sizes).rows_of(self.ranks.rank)
-        sizes = list(map(mul, num_rows, row_sizes))
+        sizes = list(map(mul, num_rows, row_sizes, strict=False))
         assignment = self._assignment([1] * len(num_rows), self.divide(len(num_rows)), sizes)
         indices_by_rank = [assignment.rows_of(rank) for rank in range(self.ranks.size)]
         own_rows = {index: range(num_rows[index]) for index in indices_by_rank[self.ranks.rank]}
@@ -353,7 +353,7 @@ class DividedMicroBatches(DividedScript):
         the mean size thus counts as two, so that long rows do not make a rank look slow.
         """
         self._seen_rows += sum(num_rows)
-        self._seen_size += sum(map(mul, num_rows, row_sizes))
+        self._seen_size += sum(map(mul, num_rows, row_sizes, strict=False))
         return own_size * self._seen_rows / self._seen_size
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:

@@ -165,7 +165,7 @@ class GroupCalls(_Base):
         return total
 
 
-def _all_of(results: Sequence[Later[T]]) -> Later[list[T]]:
+def _all_of[T](results: Sequence[Later[T]]) -> Later[list[T]]:
     return lambda: [result() for result in results]
 
 

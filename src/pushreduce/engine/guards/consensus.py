@@ -170,7 +170,7 @@ class _Visit:
             else []
         )
         set_modes(self._modes)
-        if self._modes and all(map(_differ_by_rounding, flat.buffers, self._weights)):
+        if self._modes and all(map(_differ_by_rounding, flat.buffers, self._weights, strict=False)):
             is_written = False
             kept = []
         # A loaded model's buffers stay even if they equal those of the consensus model.

@@ -176,7 +176,7 @@ class Members(_Averages):
         return received
 
     def _note_delays(self, transfer: Transfer) -> None:
-        self.delays = list(map(max, self.delays, transfer.delays))
+        self.delays = list(map(max, self.delays, transfer.delays, strict=False))
 
     def _start(self, messages: Sequence[bytes]) -> Transfer:
         if self.size == 1:

@@ -47,7 +47,7 @@ class Lap(NamedTuple):
     set_up: float = 0.0
 
     def plus(self, other: Lap) -> Lap:
-        return Lap(*map(add, self, other))
+        return Lap(*map(add, self, other, strict=False))
 
     def times(self, factor: float) -> Lap:
         return Lap(*(factor * value for value in self))

@@ -173,7 +173,7 @@ class SavedState:
             _, items = self._containers[id(before)]
             if not isinstance(now, _CONTAINERS) or len(items) != len(now):
                 return True
-            return any(map(self._differs, _items_of(items), _items_of(now)))
+            return any(map(self._differs, _items_of(items), _items_of(now), strict=False))
         is_number = isinstance(before, int | float) and not isinstance(before, bool)
         if not is_number or before is now:  # The test of identity keeps an untouched NaN from differing.
             return False

@@ -175,7 +175,7 @@ def _describe_driver() -> str:
     command = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
     try:
         answer = subprocess.run(command, capture_output=True, text=True, timeout=_DRIVER_SECONDS, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return "no NVIDIA driver found"
     version = answer.stdout.partition("\n")[0]
     return f"NVIDIA driver {version} for {_counted(host_facts.gpus())}"

@@ -130,7 +130,7 @@ def parse_sealed_json(text: bytes, path: Path) -> tuple[dict[str, Any] | None, s
     """Parses the bytes of the sealed file at `path`, and returns what `read_sealed_json` would."""
     try:
         content = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None, f"{path} is not valid JSON (it has been truncated or altered)"
     if not isinstance(content, dict) or content.pop(SEAL, None) != _digest(content):
         return None, f"{path} has been altered (SHA-256 differs)"

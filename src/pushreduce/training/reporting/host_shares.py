@@ -6,9 +6,9 @@ import math
 import socket
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import get_args
+from typing import NotRequired, get_args
 
-from typing_extensions import NotRequired, TypedDict
+from typing_extensions import TypedDict
 
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.communication.interface.communicator import Communicator
@@ -81,7 +81,7 @@ class HostShares:
 
 def have_changed(before: Sequence[HostShare], now: Sequence[HostShare]) -> bool:
     """Returns whether the hosts differ enough from an earlier list to be worth listing again."""
-    return len(before) != len(now) or not all(map(_is_similar, before, now))
+    return len(before) != len(now) or not all(map(_is_similar, before, now, strict=False))
 
 
 def _is_similar(before: HostShare, now: HostShare) -> bool:

@@ -8,10 +8,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import torch
-from typing_extensions import NotRequired
 
 from pushreduce.communication.interface.host_copy import LateReads
 

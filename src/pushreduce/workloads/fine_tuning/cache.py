@@ -73,7 +73,7 @@ def _facts_in(folder: Path) -> Any:
     """Returns None unless the folder is complete. A crash or a cleaner of old files may have left a part of it."""
     try:
         sizes, facts = json.loads((folder / _FACTS).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
     return facts if sizes == _sizes_in(folder) else None
 

@@ -11,7 +11,7 @@ from tqdm import tqdm
 T = TypeVar("T")
 
 
-def shown(items: Iterable[T], unit: str) -> Iterable[T]:
+def shown[T](items: Iterable[T], unit: str) -> Iterable[T]:
     """Wraps `items` in a progress bar for tokenising.
 
     A log gets a line only now and then, and short work shows nothing.

@@ -55,7 +55,7 @@ def template_named(name: str, tokenizer: Any, load_tokenizer: Callable[[str], An
     elif (template := "".join(read_text(path))) and path.suffix == ".json":
         try:
             template = json.loads(template)["chat_template"]
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             template = None
     if not template or "messages" not in str(template):
         raise ValueError(
@@ -273,7 +273,7 @@ def _template_of_trl(tokenizer: Any, *, has_marks: bool) -> str | None:
     options: dict[str, Any] = {"require_prefix_preservation": False} if is_newer else {}
     try:
         template = get_training_chat_template(tokenizer, **options)
-    except (ValueError, TemplateError):  # TRL has no version of this template.
+    except ValueError, TemplateError:  # TRL has no version of this template.
         return None
     return str(template) if template and _MARK.search(template) else None
 

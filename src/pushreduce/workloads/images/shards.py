@@ -286,6 +286,6 @@ def _read_label(content: bytes) -> int | None:
         value = json.loads(text).get("label") if text.lstrip().startswith("{") else text
         # Like the webdataset library, this uses int(), which unlike JSON accepts 007.
         label = int(value) if isinstance(value, str) else value
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return label if isinstance(label, int) and 0 <= label < _MAX_CLASSES else None

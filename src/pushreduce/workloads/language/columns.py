@@ -156,7 +156,7 @@ class _JsonStream:
         """Looks only at the text that has been read, because a single array may be the whole file."""
         try:
             _, end = self._decoder.raw_decode(self._text, self._position)
-        except (json.JSONDecodeError, RecursionError):
+        except json.JSONDecodeError, RecursionError:
             return False
         return self._text[end:].lstrip("\ufeff \t\r\n").startswith("[")
 

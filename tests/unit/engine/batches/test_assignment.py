@@ -101,7 +101,7 @@ def test_ranks_stay_busy_and_take_one_machines_steps(num_ranks, busy_share):
     weights, tokens, seconds = train(num_ranks, lambda _, step: lengths[step], 20)
     total_length = sum(map(sum, lengths))
     assert weights == pytest.approx([-3 * total_length] * num_ranks)
-    assert 2 * total_length / num_ranks >= busy_share * sum(map(max, *tokens))
+    assert 2 * total_length / num_ranks >= busy_share * sum(map(max, *tokens, strict=False))
     assert seconds == pytest.approx([SECONDS_PER_TOKEN * 2 * total_length / 20] * num_ranks, rel=0.03)
 
 

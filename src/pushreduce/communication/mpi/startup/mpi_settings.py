@@ -205,7 +205,7 @@ def ring_table(library: Path) -> str | None:
                 "is_op_built_in=yes"
             ]
             default = long_sums["count=any"]
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             continue
         if not any(name.startswith("algorithm=MPIR_Allreduce_intra") for name in default):
             continue

@@ -228,7 +228,7 @@ def _tree_of(file: str) -> ast.Module:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Python gives them when it imports the file.
             return ast.parse(Path(file).read_bytes())
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         # Such a module defines and imports nothing. The script may never reach it.
         return ast.Module([], [])
 

@@ -222,7 +222,9 @@ class DividedBackwardPasses(BackwardPasses):
             return []
         # A further pass over the same batch with the same divisors is taken for another micro-batch of it. A
         # rank with a smaller local batch may need fewer of those, so its last divisors stay valid if it sends none.
-        continues_batch = place.num_passes > 0 and all(map(math.isclose, own.values, self._own_values))
+        continues_batch = place.num_passes > 0 and all(
+            map(math.isclose, own.values, self._own_values, strict=False)
+        )
         if not continues_batch:
             self._divisors_by_rank = {}
         self._own_values = own.values

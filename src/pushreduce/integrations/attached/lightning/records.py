@@ -263,7 +263,7 @@ class Recorder:
         for path, items in self._lists().items():
             name = ".".join(map(str, path))
             earlier = earlier_items.get(path, [])
-            is_renewed = len(items) < len(earlier) or not all(map(is_, items, earlier))
+            is_renewed = len(items) < len(earlier) or not all(map(is_, items, earlier, strict=False))
             end = _ListEnd.of([]) if is_renewed or path not in ends else ends[path]
             clause = f"the values in {type(self._module).__name__}.{name} come from each host's own passes"
             if not end.is_intact_in(items):
