@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -37,9 +38,15 @@ DEFAULT = lasgd.SPEC.name
 WITH_FORECAST = pipesgd.SPEC.name
 """The name of the algorithm that has the setting `forecast`."""
 AUTO = "auto"
-"""The name that asks for a choice among the algorithms (`auto/options.py`). It has no spec."""
+"""The name of all-reduce SGD in as many bits as the link has time for."""
+FORECAST = "forecast"
+"""The name of pipelined SGD with a forecast, in bits that are chosen once."""
+STREAMING = "streaming"
+"""The name of streaming Local SGD, with a period and bits that are chosen once."""
+SELF_CHOOSING = (AUTO, FORECAST, STREAMING)
+"""The names that choose their own settings (`auto/`). They have no spec."""
 SETTINGS_OF_AUTO = frozenset({"pace", "outer"})
-"""The settings of an algorithm that a user may give with it."""
+"""The settings of an algorithm that a user may give with those names."""
 PLUGIN_ADVICE = "if that is a plug-in, give its file as --algorithm FILE.py, or install its package"
 
 
@@ -49,7 +56,7 @@ def register(spec: AlgorithmSpec) -> None:
     Raises:
         ValueError: if another algorithm has the same name.
     """
-    if spec.name == AUTO or _SPECS.setdefault(spec.name, spec) is not spec:
+    if spec.name in SELF_CHOOSING or _SPECS.setdefault(spec.name, spec) is not spec:
         raise SettingsError(f"an algorithm named {spec.name} is registered already: choose another name")
 
 
@@ -65,6 +72,17 @@ register(powersgd.SPEC)
 register(easgd.SPEC)
 register(parameter_server.SPEC)
 BUILT_IN = (*_SPECS, AUTO)
+
+
+def meant_by(name: str, settings: Mapping[str, Any], *, needs_local_steps: bool = False) -> str:
+    """Returns the name that the user means. It is `streaming` for `auto` with a request for local steps.
+
+    Args:
+        settings: The settings that were given with the name.
+        needs_local_steps: Whether hosts join the job, or the model is sharded.
+    """
+    has_setting = settings.get("pace") == "own" or settings.get("outer") == "whitened"
+    return STREAMING if name == AUTO and (needs_local_steps or has_setting) else name
 
 
 def register_named_by_user(word: str) -> str:
