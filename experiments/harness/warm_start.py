@@ -42,6 +42,7 @@ IMPORTED = (
 """The modules that the server imports. None of them loads MPI or starts a thread."""
 COLD = "PUSHREDUCE_TEST_COLD"
 """If this environment variable is set, all starts are cold."""
+_SYS_PIDFD_OPEN = 434
 NUM_OBJECTS_PER_COLLECTION = 100_000
 """The garbage collector's threshold. With Python's own, it takes a quarter of the time of a large import."""
 _ALWAYS_FINALISED = {"__main__", *sys.stdlib_module_names}
@@ -181,7 +182,7 @@ def serve(address: str) -> tuple[dict[str, Any], list[int]]:
                 _own_group(pid)
                 for file in files:
                     os.close(file)
-                forks[pid] = connection, os.pidfd_open(pid)
+                forks[pid] = connection, _open_pidfd(pid)
                 for end in forks[pid]:
                     selector.register(end, selectors.EVENT_READ, pid)
             elif key.data in forks:  # Otherwise the fork was already handled in this pass.
@@ -199,6 +200,17 @@ def serve(address: str) -> tuple[dict[str, Any], list[int]]:
                     connection.send(str(os.waitstatus_to_exitcode(status)).encode())
                 connection.close()
                 os.close(ended)
+
+
+def _open_pidfd(pid: int) -> int:
+    """Returns a file descriptor that becomes readable when the process ends."""
+    import ctypes
+
+    # Portable builds of Python, which are compiled for old kernels, lack os.pidfd_open.
+    pidfd = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
+    if pidfd < 0:
+        raise OSError(ctypes.get_errno(), f"Cannot watch process {pid}")
+    return pidfd
 
 
 def _heed_signals() -> None:
@@ -256,15 +268,11 @@ def _parent(pid: int) -> int:
 
 def _join_namespaces(pid: int) -> None:
     """Moves this process into the emulated host in which process `pid` runs, if it runs in one."""
-    import ctypes
-
     for kind in ("net", "uts", "ipc", "mnt"):
         theirs = f"/proc/{pid}/ns/{kind}"
         if os.path.exists(theirs) and not os.path.samefile(theirs, f"/proc/self/ns/{kind}"):
             with open(theirs, "rb") as namespace:
-                # Python has os.setns only from version 3.12 on.
-                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
-                    raise OSError(ctypes.get_errno(), "Cannot join the namespace", theirs)
+                os.setns(namespace)
             platform._uname_cache = None  # type: ignore[attr-defined]  # It holds the server's host name.
 
 

@@ -11,6 +11,7 @@ import gc
 import mmap
 import os
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -46,7 +47,8 @@ def shared_zeros(num_elements: int) -> torch.Tensor:
     map_at.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
     # The pages are mapped at once, so that they add the same amount to every reading of the resident memory.
     access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | mmap.MAP_POPULATE | _MAP_FIXED
-    with open(os.memfd_create("zeros"), "r+b") as block:
+    # Portable builds of Python lack os.memfd_create.
+    with tempfile.TemporaryFile(dir="/dev/shm") as block:
         block.truncate(_BLOCK_BYTES)
         for address in range(zeros.data_ptr(), zeros.data_ptr() + num_bytes, _BLOCK_BYTES):
             if map_at(address, _BLOCK_BYTES, access, flags, block.fileno(), 0) != address:
