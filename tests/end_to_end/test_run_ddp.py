@@ -14,7 +14,7 @@ from test_run import EXACT, SCRIPTS, SECONDS, finish, hosts, warnings_in  # noqa
 SCRIPT = str(SCRIPTS / "for_torchrun.py")
 FORECAST = ("--algorithm", "pipesgd", "--setting", "forecast=true", "--setting", "compression=4bit:hadamard")
 HIDDEN = "usual scaler fused_scaler skipping subclass static_graph two_wrappers two_optimizers".split()
-LEFT_TO_DDP = ["hook", "lbfgs", "by_hand", "uneven"]
+LEFT_TO_DDP = ["hook", "compiled_wrapper", "lbfgs", "by_hand", "uneven"]
 HABITS = [*HIDDEN, "gan", "clipping_by_value", *LEFT_TO_DDP]
 TRAINER = """
 import torch

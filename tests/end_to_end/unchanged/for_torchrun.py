@@ -13,7 +13,7 @@ from contextlib import nullcontext
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
 RANK = int(os.environ["RANK"])
@@ -199,6 +199,13 @@ def static_graph():
     result = train(model, adamw(model))
     model.half()
     return result
+
+
+def compiled_wrapper():
+    """Compiles the wrapper itself, which broadcasts its buffers and its new buckets in the forward pass."""
+    model = DistributedDataParallel(new_model(nn.BatchNorm1d(64)))
+    model.register_comm_hook(None, allreduce_hook)
+    return train(torch.compile(model, backend="aot_eager"), torch.optim.SGD(model.parameters(), 0.05))
 
 
 def copied():

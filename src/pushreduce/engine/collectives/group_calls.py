@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from pushreduce import torch_private
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.engine.uncompiled import uncompiled
 
 BACKEND = "pushreduce"
 T = TypeVar("T")
@@ -25,6 +26,8 @@ class GroupCalls(_Base):
     """A process group whose public methods have the names and arguments that torch.distributed calls.
 
     A subclass implements `_reduce`, `_gather` and `_broadcast`, which send a call's messages, and `_work`.
+
+    Every call is `uncompiled`. DDP makes some in its forward pass, where torch.compile would try to trace them.
     """
 
     _device_types = (torch.device("cpu"),)  # Like gloo, it sends any tensor from host memory.
@@ -68,6 +71,7 @@ class GroupCalls(_Base):
     def group_name(self) -> Any:
         return torch_private.name_of_group(self)
 
+    @uncompiled
     def allreduce(self, inputs: Tensors, opts: Any = None) -> Any:
         sums = [
             self._start_reduction("dist.all_reduce()", tensor, opts, is_in_place=True) for tensor in inputs
@@ -76,36 +80,44 @@ class GroupCalls(_Base):
 
     allreduce_coalesced = allreduce
 
+    @uncompiled
     def reduce(self, inputs: Tensors, opts: Any) -> Any:
         sums = [self._start_reduction("dist.reduce()", tensor, opts) for tensor in inputs]
         return self._work(inputs, _all_of(sums) if self._rank == opts.rootRank else lambda: inputs)
 
+    @uncompiled
     def broadcast(self, inputs: Tensors, opts: Any) -> Any:
         copies = [self._broadcast("dist.broadcast()", tensor, opts.rootRank) for tensor in inputs]
         return self._work(inputs, (lambda: inputs) if self._rank == opts.rootRank else _all_of(copies))
 
+    @uncompiled
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Any:
         return self._work(outputs[0], self._gather("dist.all_gather()", inputs[0]))
 
+    @uncompiled
     def all_gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:
         return self.all_gather_single_coalesced([output], [own])
 
     _allgather_base = all_gather_single  # its name before torch 2.14
 
+    @uncompiled
     def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Any:
         gathers = _all_of([self._gather("dist.all_gather()", tensor) for tensor in inputs])
         return self._work([*chain(*outputs)], lambda: [*chain(*zip(*gathers(), strict=True))])
 
+    @uncompiled
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Any:
         gathers = _all_of([self._gather("dist.all_gather()", tensor) for tensor in inputs])
         return self._work(outputs, lambda: [torch.stack(parts) for parts in gathers()])
 
     allgather_into_tensor_coalesced = all_gather_single_coalesced  # its name before torch 2.14
 
+    @uncompiled
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any) -> Any:
         parts = self._gather("dist.gather()", inputs[0])
         return self._work(outputs[0], parts) if self._rank == opts.rootRank else self._work([], list)
 
+    @uncompiled
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Any:
         if self._rank == opts.rootRank:
             own = torch.stack(list(inputs[0]))
@@ -114,25 +126,30 @@ class GroupCalls(_Base):
         stacked = self._broadcast("dist.scatter()", own, opts.rootRank)
         return self._work(outputs, lambda: [stacked()[self._rank]])
 
+    @uncompiled
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any = None) -> Any:
         sums = [self._start_reduction("dist.reduce_scatter()", tensor, opts) for tensor in inputs[0]]
         return self._work(outputs, _all_of([sums[self._rank]]))
 
+    @uncompiled
     def reduce_scatter_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:
         return self.reduce_scatter_single_coalesced([output], [own], opts)
 
     _reduce_scatter_base = reduce_scatter_single  # its name before torch 2.14
 
+    @uncompiled
     def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Any:
         sums = _all_of([self._start_reduction("dist.reduce_scatter()", tensor, opts) for tensor in inputs])
         return self._work(outputs, lambda: [whole.view(self._size, -1)[self._rank] for whole in sums()])
 
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced  # its name before torch 2.14
 
+    @uncompiled
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Any:
         gathers = [self._gather("dist.all_to_all()", tensor) for tensor in inputs]
         return self._work(outputs, gathers[self._rank])
 
+    @uncompiled
     def all_to_all_single(
         self, output: torch.Tensor, own: torch.Tensor, _: Any, own_sizes: Sequence[int], opts: Any = None
     ) -> Any:

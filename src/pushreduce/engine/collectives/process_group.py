@@ -29,6 +29,7 @@ from pushreduce.communication.runtime.devices.nccl import HOST_GROUP
 from pushreduce.engine.collectives import objects, tensors
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.collectives.group_calls import BACKEND, GroupCalls, Later, Tensors, fill
+from pushreduce.engine.uncompiled import uncompiled
 
 
 class ProcessGroupOverMPI(GroupCalls):
@@ -38,11 +39,13 @@ class ProcessGroupOverMPI(GroupCalls):
         self._coordinator = coordinator
         super().__init__(coordinator.communicator.rank, coordinator.communicator.size)
 
+    @uncompiled
     def barrier(self, opts: Any = None) -> Any:
         with tensors.timed_call(self._coordinator):
             self._coordinator.barrier("dist.barrier()")
         return torch_private.completed_work([])
 
+    @uncompiled
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         self._coordinator.barrier("dist.monitored_barrier()")
 

@@ -23,6 +23,7 @@ from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.collectives.group_calls import GroupCalls, Later, Tensors, fill
 from pushreduce.engine.collectives.process_group import ProcessGroupOverMPI
+from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.integrations.ddp.messages import PeerMessages, Ticket
 
 _WorkBase: Any = dist.Work
@@ -53,6 +54,7 @@ class _Work(_WorkBase):
         self.sender = -1
         """The rank whose message a `recv` from any rank has taken."""
 
+    @uncompiled
     def wait(self, timeout: timedelta | None = None) -> bool:
         for work in self.earlier:
             work.wait(timeout)
@@ -124,10 +126,12 @@ class Subgroup(GroupCalls):
 
     # -- collective calls ------------------------------------------------------------------------------------------
 
+    @uncompiled
     def barrier(self, opts: Any = None) -> _Work:
         self._exchange("dist.barrier()", None)
         return self._work([], list)
 
+    @uncompiled
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
         self._send_to_members("dist.monitored_barrier()", None)  # The coordinator would not keep the timeout.
         # A timeout of zero expires at once here, whereas `wait` takes it for none.
@@ -210,17 +214,20 @@ class Subgroup(GroupCalls):
 
     # -- calls between two ranks -----------------------------------------------------------------------------------
 
+    @uncompiled
     def send(self, inputs: Tensors, to: int, tag: int) -> _Work:
         tensors.count_gathered(self._coordinator, inputs[0])
         self._messages.send(self._members[to], f"{self._topic} {tag}", codec.encode(self._packed(inputs[0])))
         return _Work(self, [], list, list)
 
+    @uncompiled
     def recv(self, outputs: Tensors, source: int, tag: int) -> _Work:
         ticket = self._messages.claim(self._members[source], f"{self._topic} {tag}")
         return _Work(
             self, outputs, lambda: [self._tensor_of(ticket)], lambda: self._senders_of_missing([ticket])
         )
 
+    @uncompiled
     def recv_anysource(self, outputs: Tensors, tag: int) -> _Work:
         tickets: list[Ticket] = []
 
