@@ -29,15 +29,13 @@ The subpackages form layers. Each may import only those that are listed before i
 | `cluster` | The launcher, the supervisor, the cluster check and the emulated cluster |
 | `cli` | The `pushreduce` command |
 
-`recipes` holds ready-made settings files. `_compat` keeps the names and calls of earlier releases working.
+`recipes` holds ready-made settings files.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
-
-from pushreduce._compat import importer as _importer
 
 if TYPE_CHECKING:
     from pushreduce.engine.batches.loss_terms import mark_loss
@@ -97,8 +95,6 @@ __all__ = [
     "size",
     "time_and_traffic",
 ]
-
-_importer.install()
 
 
 def __getattr__(name: str) -> Any:

@@ -159,9 +159,7 @@ def problem_of(line: str) -> str | None:
     if not has_parameters:
         return None
     words = parameters.split(", ") if parameters else []
-    if any(_accepts(signature, words) for signature in _signatures(owner, name)):
-        return None
-    return "no signature accepts these parameters"
+    return None if _accepts(_signature(owner, name), words) else "it does not accept these parameters"
 
 
 @cache
@@ -171,30 +169,13 @@ def _attributes_of(cls: type) -> set[str]:
     return _attributes(ast.parse(textwrap.dedent(inspect.getsource(cls))).body[0])
 
 
-def _signatures(owner: Any, name: str) -> Iterator[inspect.Signature]:
-    """Yields the current signature and the old ones that the tables add, all without `self`."""
-    from pushreduce._compat.changed_calls import OLD_SIGNATURES, RENAMED_ARGUMENTS
-    from pushreduce._compat.patches import OldAttribute, resolve_adapter
-
+def _signature(owner: Any, name: str) -> inspect.Signature:
+    """Returns the signature without `self`."""
     function = getattr(owner, name)
-    if inspect.ismodule(function):  # An old module hides a function of the same name.
-        function = function.__wrapped__
-    member = inspect.getattr_static(owner, name, None)
-    if isinstance(member, OldAttribute):
-        member = member.member_of(owner)
-    skip = int(inspect.isclass(owner) and inspect.isfunction(member))
+    skip = int(inspect.isclass(owner) and inspect.isfunction(inspect.getattr_static(owner, name, None)))
     if inspect.isclass(function) and inspect.isfunction(function.__init__):
-        function, skip, key = function.__init__, 1, f"{function.__module__}:{function.__qualname__}.__init__"
-    else:
-        key = f"{function.__module__}:{function.__qualname__}"
-    key = key.removeprefix("pushreduce.")
-    current = list(inspect.signature(function).parameters.values())[skip:]
-    yield inspect.Signature(current)
-    old_names = {new: old for old, new in RENAMED_ARGUMENTS.get(key, {}).items()}
-    yield inspect.Signature([each.replace(name=old_names.get(each.name, each.name)) for each in current])
-    if key in OLD_SIGNATURES:
-        adapter = inspect.signature(resolve_adapter(OLD_SIGNATURES[key]))
-        yield inspect.Signature(list(adapter.parameters.values())[1 + skip :])
+        function, skip = function.__init__, 1
+    return inspect.Signature(list(inspect.signature(function).parameters.values())[skip:])
 
 
 def _accepts(signature: inspect.Signature, words: list[str]) -> bool:

@@ -76,16 +76,12 @@ def slow_cluster(num_hosts: int) -> Any:
 
 def on_joining_hosts(body: Callable[[Any, int], Any]) -> list[Any]:
     """Calls `body` with the communicator and the number of each of the simulated hosts a and b."""
-    from pushreduce.communication.simulated.host_network import SimulatedHosts
+    from experiments.slow_links.host_network import SimulatedHosts
     from pushreduce.engine.membership import host
 
     world = SimulatedHosts(["a", "b"], ["a", "b"], jitter=0.0)
     with mock.patch.object(
-        host,
-        "connect"
-        if hasattr(host, "connect")
-        else "LiveNetwork",  # This file also runs with earlier releases.
-        side_effect=lambda _: world.hosts[world.scheduler.running_rank()],
+        host, "connect", side_effect=lambda _: world.hosts[world.scheduler.running_rank()]
     ):
         return world.run(lambda communicator, network: body(communicator, world.hosts.index(network)))
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import csv
 import json
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from launch import ROOT, TRAIN, environment, launched, python, run_command
+from launch import ROOT, TRAIN, launched, python, run_command
 from output_keys import output_keys
 from slow_cases import slow_except
 from stopped_jobs import SMALL
@@ -21,30 +19,6 @@ from pushreduce.simulation.plan_view import CSV_FIELDS
 from pushreduce.training.settings import command_line
 
 every_release = pytest.mark.parametrize("release", RELEASE_NAMES)
-
-
-def test_all_names_scripts_and_flags_are_offered(tmp_path: Path) -> None:
-    """The check runs in a process of its own, because it imports Horovod, MPI and every trainer."""
-    program = Path(__file__).with_name("check_interface.py")
-    finished = run_command(python(str(program)), cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
-    assert finished.exit_code == 0, finished.output
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "pushreduce.no_such_module:name",
-        "pushreduce.settings:no_such_name",
-        "pushreduce.algorithms.base:Progress.no_such_attribute",
-        "pushreduce.settings:option(other_name)",
-        "pushreduce.settings:option(name=)",
-        "pushreduce.settings:LASGDSettings(elastic_alpha=, tau_max=)",
-    ],
-)
-def test_the_check_of_names_notices_a_loss(line: str) -> None:
-    from public_names import problem_of
-
-    assert problem_of(line)
 
 
 @pytest.mark.slow
@@ -120,31 +94,6 @@ def test_build_horovod_calls_its_successor(flags: list[str], passed_on: str, tmp
     assert run_command([script, *flags], cwd=tmp_path).output.strip() == passed_on
 
 
-def test_old_paths_of_settings_load_neither_torch_nor_mpi() -> None:
-    program = """
-import sys
-import pushreduce
-assert not [name for name in sys.modules if name.startswith("pushreduce.") and "._compat" not in name]
-from pushreduce.command_line import parse
-from pushreduce.settings import LASGDSettings
-assert parse(["--tau-max", "5"]).lasgd == LASGDSettings(5)
-assert not {"torch", "numpy", "mpi4py", "horovod"} & set(sys.modules)
-"""
-    variables = environment({"PYTHONPATH": str(ROOT / "src")})
-    subprocess.run([sys.executable, "-c", program], env=variables, timeout=60, check=True)
-
-
-def test_nothing_else_in_the_package_uses_a_removed_module() -> None:
-    """mypy finds old names in imports. This also finds old module paths in strings, such as a registry's."""
-    from pushreduce._compat.moved_modules import MOVED_MODULES
-
-    package = ROOT / "src" / "pushreduce"
-    for path in package.rglob("*.py"):
-        if not path.is_relative_to(package / "_compat"):
-            text = path.read_text()
-            assert not [old for old in MOVED_MODULES if f'"pushreduce.{old}:' in text], path
-
-
 def test_every_recorded_release_is_listed() -> None:
     assert sorted(RELEASE_NAMES) == sorted(path.name for path in RELEASES.iterdir())
 
@@ -152,13 +101,3 @@ def test_every_recorded_release_is_listed() -> None:
 @every_release
 def test_the_stored_files_are_small(release: str) -> None:
     assert sum(path.stat().st_size for path in (RELEASES / release).rglob("*.*")) < 1_000_000
-
-
-def test_moved_modules_remain_attributes_of_their_packages(tmp_path: Path) -> None:
-    (tmp_path / "program.py").write_text(
-        "import pushreduce\n"
-        "assert pushreduce.DistributedOptimizer is pushreduce.engine.optimizer.DistributedOptimizer\n"
-        "assert pushreduce.integrations.worker.state.KEY == 'pushreduce'\n"
-    )
-    finished = run_command(python("program.py"), cwd=tmp_path)
-    assert finished.exit_code == 0, finished.output

@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 from launch import ROOT, launched, python, run_command
-from slow_cases import slow_except
-from stopped_jobs import on_real_hosts, on_real_joining_hosts
-from stored import RELEASE_NAMES, RELEASES
+from stopped_jobs import on_real_hosts
+from stored import RELEASES
 
 RUN_ALL = """
 import os, runpy, sys
@@ -46,31 +45,11 @@ def stored_as(name: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("program", paths, ids=lambda path: f"{path.parents[1].name}-{path.stem}")
 
 
-@pytest.mark.parametrize("release", slow_except(RELEASE_NAMES, "fa42fe1"))
-def test_programs_that_use_an_algorithm_directly(release: str, tmp_path: Path) -> None:
-    output = run_in_one_launch([RELEASES / release / "programs" / "documented_script.py"], tmp_path)
+@stored_as("documented_script.py")
+def test_programs_that_use_an_algorithm_directly(program: Path, tmp_path: Path) -> None:
+    output = run_in_one_launch([program], tmp_path)
     (percent,) = re.findall(r"consensus of 2 workers: ([\d.]+) % (?:right|accuracy)", output)
     assert float(percent) > 95
-
-
-def test_the_programs_for_plain_loops(tmp_path: Path) -> None:
-    """The next test adds the trainers, which tests/conformance covers in the short run."""
-    folder = RELEASES / "a5a8bcc" / "programs"
-    output = run_in_one_launch([folder / f"documented_{name}.py" for name in ("ddp", "horovod")], tmp_path)
-    assert float(re.findall(r"([\d.]+) % (?:right|accuracy)", output)[0]) > 90
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", ["0a30a58", "a5a8bcc"])
-def test_programs_that_use_the_distributed_optimizer(release: str, tmp_path: Path) -> None:
-    folder = RELEASES / release / "programs"
-    programs = sorted(set(folder.glob("*.py")) - {folder / "documented_script.py"})
-    assert len(programs) >= 4
-    output = run_in_one_launch(programs, tmp_path)
-    assert float(re.findall(r"([\d.]+) % (?:right|accuracy)", output)[0]) > 90
-    assert float(re.findall(r"rate [\d.]+, loss ([\d.]+)", output)[0]) < 0.2
-    assert list(tmp_path.glob("documented_lightning.py.work/checkpoints/*.ckpt"))
-    assert list(tmp_path.glob("documented_transformers.py.work/checkpoints/*/model.safetensors"))
 
 
 @pytest.mark.slow
@@ -83,15 +62,6 @@ def test_the_examples_and_the_programs_for_trainers(program: Path, tmp_path: Pat
     assert float(re.findall(r"rate [\d.]+, loss ([\d.]+)", output)[0]) < 0.2
     assert list(tmp_path.glob("lightning_module.py.work/runs/**/*.ckpt"))
     assert list(tmp_path.glob("with_transformers.py.work/checkpoints/*/model.safetensors"))
-
-
-@pytest.mark.slow
-@stored_as("documented_pace*.py")
-def test_the_programs_for_unequal_hosts(program: Path, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    output = on_real_hosts("1,1", program)
-    (percent,) = re.findall(rf"After {5 * 1797} samples, the accuracy is (\d+)%", output)
-    assert int(percent) >= 85
 
 
 @pytest.mark.slow
@@ -109,17 +79,3 @@ def test_the_program_that_shards_its_model(program: Path, tmp_path: Path, monkey
     before = loss()
     model.load_state_dict(torch.load("model.pt"))
     assert loss() < before - 0.05
-
-
-@pytest.mark.slow
-@stored_as("documented_join.py")
-def test_the_program_whose_hosts_join(program: Path, tmp_path: Path, monkeypatch) -> None:
-    """From 7f06147 on, it also takes a file for its checkpoint."""
-    monkeypatch.chdir(tmp_path)
-    outputs = on_real_joining_hosts(
-        python(str(program), "HOSTS", "saved0.pt"),
-        launched(2, python(str(program), "HOSTS", "saved1.pt"), "torchrun"),
-    )
-    first, second = re.findall(rf"After {20 * 1797} samples, the loss is ([\d.]+)\.", "".join(outputs))
-    assert first == second
-    assert float(first) < 0.3

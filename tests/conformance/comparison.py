@@ -33,7 +33,7 @@ def run(program: str, launcher: str, num_ranks: int, folder: Path, chosen: list[
         launched(num_ranks, python(str(PROGRAMS / program), *chosen), launcher),
         cwd=folder,
         timeout_seconds=TIMEOUT_SECONDS,
-        env={"PYTHONPATH": str(ROOT / "src"), "HF_HUB_OFFLINE": "1"},
+        env={"PYTHONPATH": f"{ROOT / 'src'}:{ROOT / 'tests/unit/support'}", "HF_HUB_OFFLINE": "1"},
     )
     assert finished.exit_code == 0, finished.output
     return [torch.load(folder / f"rank{rank}.pt", weights_only=False) for rank in range(num_ranks)]

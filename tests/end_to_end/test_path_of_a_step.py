@@ -125,7 +125,6 @@ def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tm
     classes = {(path, name.partition(".")[0]) for path, name in entered if re.match(r"_?[A-Z]", name)}
     print(f"{caller}: {len(files)} files and {len(classes)} classes")
     assert len(files) > 20
-    assert [each for each in files if each.startswith("_compat")] == []
     if caller == "train":
         assert files_of_tour("LASGD") <= files
         imported = {each for path in tmp_path.glob("imported*") for each in json.loads(path.read_text())}

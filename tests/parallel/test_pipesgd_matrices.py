@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from dataclasses import InitVar, dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -321,54 +321,6 @@ def test_replace_treats_the_default_rank_as_the_constructor_does():
     assert replace(replace(PipeSGDSettings(), pipeline_steps=2), damped_share=0.2).damped_rank == 4
     assert replace(PipeSGDSettings(), damped_rank=2).damped_rank == 2
     assert replace(PipeSGDSettings(damped_rank=0), damped_share=0.2).damped_rank == 0
-
-
-def test_a_subclass_of_the_settings_may_have_its_own_post_init():
-    @dataclass(frozen=True)
-    class Counting(PipeSGDSettings):
-        seen: list = field(default_factory=list)
-
-        def __post_init__(self):
-            self.seen.append(self.damped_rank)
-
-    @dataclass(frozen=True)
-    class Labelled(Counting):
-        label: InitVar[str] = ""
-
-        def __post_init__(self, label):
-            super().__post_init__()
-            self.seen.append(label)
-
-    class Plain(Labelled):
-        pass
-
-    assert Counting().seen == [0]
-    assert replace(Counting(), damped_share=0.2).seen == [0, 4]
-    assert Labelled(damped_rank=2, label="a").seen == Plain(damped_rank=2, label="a").seen == [2, "a"]
-
-
-def test_the_post_init_of_a_mixin_runs_and_may_change_the_damped_share():
-    @dataclass(frozen=True)
-    class Mixin:
-        percent: InitVar[int] = 10
-
-        def __post_init__(self, percent):
-            object.__setattr__(self, "damped_share", percent / 100)
-
-    @dataclass(frozen=True)
-    class Mixed(PipeSGDSettings, Mixin):
-        pass
-
-    @dataclass(frozen=True)
-    class WithoutHook(PipeSGDSettings):
-        label: InitVar[str] = ""
-
-    settings = Mixed(percent=20)
-    assert (settings.damped_rank, settings.damped_share) == (4, 0.2)
-    settings.__post_init__(percent=30)
-    assert settings.damped_share == 0.3
-    assert Mixed().is_undamped_by_default
-    assert WithoutHook(label="a").is_undamped_by_default
 
 
 @pytest.mark.filterwarnings("error")

@@ -8,7 +8,6 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from pushreduce import algorithms
-from pushreduce._compat.adapters.chooser import peak_rate
 from pushreduce.algorithms.localsgd import algorithm as local_sgd
 from pushreduce.algorithms.oracles.global_view import SGD
 from pushreduce.communication.simulated.communicator import SimulatedCluster
@@ -209,12 +208,6 @@ def test_slowmo_gives_each_group_the_result_of_its_own_schedule():
     separately = [run([each])[0] for each in schedules]
     assert all((each < 0.5).all() for each in separately)
     torch.testing.assert_close(run(schedules), separately, rtol=1e-12, atol=0)
-
-
-def test_auto_ignores_a_large_group_that_does_not_train():
-    model = new_model()
-    groups = [{"params": model[:4].parameters(), "lr": 0.0}, {"params": model[4].parameters()}]
-    assert peak_rate(torch.optim.Adam(groups, 1e-2)) == 1e-2
 
 
 @pytest.mark.parametrize(("error", "num_corrections"), [(1e-5, 0), (0.5, 1)])

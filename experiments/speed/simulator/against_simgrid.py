@@ -18,7 +18,7 @@ from pathlib import Path
 
 from experiments.harness import own_results
 from experiments.harness.table_files import read_rows, write_rows, write_table
-from pushreduce._compat.adapters.message_patterns import Message, arrival_seconds, ring_allreduce
+from experiments.speed.simulator.message_patterns import Message, arrival_seconds, ring_allreduce
 from pushreduce.communication.interface.topology import build_topology
 
 HERE = Path(__file__).parent

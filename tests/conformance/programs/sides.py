@@ -21,22 +21,19 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
+from choices_of_auto import CHOICES, WHITENED
 
 import pushreduce
 from pushreduce.algorithms.auto import choice
-from pushreduce.algorithms.auto.candidates import CANDIDATES, streaming
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.communication.runtime import backend
 from pushreduce.communication.runtime.launch import this_launch
 
 RANK, SIZE = this_launch().rank, this_launch().num_ranks
-_CHOICES = {
-    "whitened": [streaming(4, 1, 4, False, outer="whitened")],
-    "low-rate": [streaming(4, 1, 4, False, outer="nesterov")],
-}
+_CHOICES = CHOICES | {"whitened": [WHITENED], "scaled": []}
 SETTINGS_OF_AUTO = {
     f"{family}-{index}": {"algorithm": each.algorithm, **each.settings}
-    for family, candidates in (CANDIDATES | _CHOICES).items()
+    for family, candidates in _CHOICES.items()
     for index, each in enumerate(candidates)
 }
 _compared, _only_pushreduce = [], []

@@ -7,6 +7,7 @@ import horovod.torch as hvd
 import lazy_gpu
 import pytest
 import torch
+from half_precision import average_in_bfloat16
 from horovod.torch import mpi_ops
 from lazy_gpu import long_kernel, on_gpu
 
@@ -58,9 +59,9 @@ def check_results(communicator):
     assert torch.equal(sent.cpu()[1::2], values[1::2])
 
     residual, sent = values.clone(), on_gpu(values)
-    expected = communicator.average_rounded_async(residual, "cpu", torch.bfloat16).wait()
+    expected = average_in_bfloat16(communicator, residual, "cpu").wait()
     lazy_gpu.streams_of_sums.clear()
-    handle = communicator.average_rounded_async(sent, "gpu", torch.bfloat16)
+    handle = average_in_bfloat16(communicator, sent, "gpu")
     with long_kernel():  # The next step is queued, and the average must not wait for it.
         assert torch.equal(handle.wait().cpu(), expected)
     assert torch.equal(sent.cpu(), residual)
@@ -96,9 +97,9 @@ handles = {name: staging.average_async(on_gpu(torch.full((4,), 2.0**name)), str(
 assert [handles[name].wait().cpu()[0].item() for name in range(3)] == [1, 2, 4]
 
 # A rank on a CPU has fewer chunks in flight than a GPU would put into one batch.
-expected = staging.average_rounded_async(values.clone(), "cpu", torch.bfloat16).wait()
+expected = average_in_bfloat16(staging, values.clone(), "cpu").wait()
 sent = on_gpu(values) if rank else values.clone()
-assert torch.equal(staging.average_rounded_async(sent, "mixed", torch.bfloat16).wait().cpu(), expected)
+assert torch.equal(average_in_bfloat16(staging, sent, "mixed").wait().cpu(), expected)
 
 assert check_averages(staging) == "Averages of CUDA tensors work, through host memory"
 assert not any(given_to_horovod), "a Horovod without NCCL never completes an operation on a CUDA tensor"

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import lazy_gpu
 import torch
 import torch.distributed as dist
+from half_precision import average_in_bfloat16
 from lazy_gpu import long_kernel, on_gpu
 
 from pushreduce.communication.runtime.connection import connect
@@ -61,8 +62,8 @@ assert not nccl_calls
 assert torch.equal(communicator.average(on_gpu(values), "gpu").cpu(), expected)
 
 residual, sent = values.clone(), on_gpu(values)
-expected = communicator.average_rounded_async(residual, "cpu", torch.bfloat16).wait()
-handle = communicator.average_rounded_async(sent, "gpu", torch.bfloat16)
+expected = average_in_bfloat16(communicator, residual, "cpu").wait()
+handle = average_in_bfloat16(communicator, sent, "gpu")
 with long_kernel():  # The next step is queued, and the average must not wait for it.
     assert torch.equal(handle.wait().cpu(), expected)
 assert torch.equal(sent.cpu(), residual)

@@ -11,6 +11,7 @@ from torch import nn
 
 from pushreduce.algorithms.allreduce import oracle as allreduce_oracle
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.components.control_counters import MAX_RANKS, ControlCounters
 from pushreduce.algorithms.lasgd import oracle as lasgd_oracle
 from pushreduce.algorithms.lasgd.algorithm import LASGD
@@ -131,7 +132,9 @@ def test_allreduce_equals_the_oracle_whatever_the_interleaving(drawn, momentum):
     results = cluster.run(body)
     x0 = Quadratic().x.detach().numpy()
     rule = global_view.SGD(momentum=momentum)
-    expected = allreduce_oracle.replay_allreduce(x0, [events for _, events, _ in results], gradient, rule)
+    expected = allreduce_oracle.replay(
+        x0, [events for _, events, _ in results], gradient, rule, AllReduceSettings(), seed=0
+    )
     for rank, (x, _, algorithm) in enumerate(results):
         np.testing.assert_allclose(x, expected[rank], rtol=1e-11, atol=1e-12)
         assert np.array_equal(x, results[0][0])

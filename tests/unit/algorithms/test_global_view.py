@@ -6,14 +6,25 @@ import torch
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from pushreduce.algorithms.allreduce.oracle import replay_allreduce
-from pushreduce.algorithms.lasgd.oracle import replay_lasgd
+from pushreduce.algorithms.allreduce import oracle as allreduce_oracle
+from pushreduce.algorithms.allreduce.settings import AllReduceSettings
+from pushreduce.algorithms.lasgd import oracle as lasgd_oracle
+from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.algorithms.oracles.global_view import SGD, Adam
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 learning_rates = st.floats(1e-3, 0.5)
 decays = st.sampled_from([0.0, 1e-4, 0.3])
 max_norms = st.sampled_from([None, 0.1, 1.0, 100.0])
+
+
+def replay_allreduce(x0, traces, gradient, rule):
+    return allreduce_oracle.replay(x0, traces, gradient, rule, AllReduceSettings(), seed=0)
+
+
+def replay_lasgd(x0, traces, gradient, rule, alpha=1.0, beta=1.0):
+    settings = LASGDSettings(elastic_alpha=alpha, elastic_beta=beta, gradient_point=1.0)
+    return lasgd_oracle.replay(x0, traces, gradient, rule, settings, seed=0)
 
 
 @st.composite

@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from pushreduce.algorithms import build as build_by_name
 from pushreduce.algorithms.lasgd import oracle as lasgd_oracle
 from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
@@ -30,6 +29,7 @@ from pushreduce.engine.host_exchange import (
     exchange_for,
 )
 from pushreduce.engine.host_worker import HostWorker
+from pushreduce.engine.worker import build_algorithm
 
 DIMENSION = 5
 SGD = {"lr": 0.1, "momentum": 0.9}
@@ -175,13 +175,13 @@ def test_lasgd_among_hosts_equals_the_oracle(drawn, exchange, tau_max, elastic):
     chosen = LASGDSettings(tau_max=tau_max, elastic_alpha=alpha, elastic_beta=beta)
     results = run(cluster, exchange, lambda c: train(c, chosen, steps, seconds))
     hosts = Hosts(cluster, steps)
-    expected = lasgd_oracle.replay_lasgd(
+    expected = lasgd_oracle.replay(
         Quadratic().vector(),
         leaders_events(results, hosts),
         hosts.gradient,
         global_view.SGD(momentum=SGD["momentum"]),
-        alpha=alpha,
-        beta=beta,
+        chosen,
+        seed=0,
     )
     check(results, hosts, expected)
 
@@ -394,7 +394,7 @@ def test_an_algorithm_without_host_workers_is_refused_on_all_ranks():
         model = Quadratic()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         try:
-            build_by_name("allreduce", model, optimizer, communicator, worker="host")
+            build_algorithm("allreduce", model, optimizer, communicator, worker="host")
         except ValueError as error:
             refusals.append(str(error))
 

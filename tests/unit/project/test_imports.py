@@ -54,12 +54,12 @@ def words_in_code(path: Path) -> set[str]:
 
 @pytest.mark.parametrize("name", algorithms.specs())
 def test_an_algorithm_is_named_only_in_its_package_and_the_registry(name: str) -> None:
-    """Benchmarks are exempt because they measure particular algorithms, and `_compat` and migrations list old names."""
+    """Benchmarks are exempt because they measure particular algorithms, and migrations list old names."""
     folder = algorithms.spec(name).section
     elsewhere = [
         path
         for path in MODULES
-        if not relative(path).startswith((f"algorithms/{folder}/", "experiments/speed/benchmark", "_compat/"))
+        if not relative(path).startswith((f"algorithms/{folder}/", "experiments/speed/benchmark"))
         and path.name != "migrations.py"
     ]
     naming = {relative(path) for path in elsewhere if {name, folder} & words_in_code(path)}

@@ -4,11 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, CANDIDATES, streaming
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.simulation import planning
-from pushreduce.simulation.automatic_advice import advise, candidate_variants, suitable
 from pushreduce.simulation.plan_report import describe_choices
 
 PARAMETER_BYTES = [10**7] * 10
@@ -61,16 +60,6 @@ def test_a_choice_without_a_predicted_gain_comes_with_a_warning(monkeypatch):
     monkeypatch.setattr(planning, "choice_of_auto", lambda *_: streaming(4, 1, 4, False, outer="whitened"))
     assert "predicts no gain" in advice(monkeypatch, 50.0, device="slow")[0]
     assert "predicts no gain" not in advice(monkeypatch, 50.0)[0]
-
-
-@pytest.mark.parametrize(("bits", "expected"), [(1000, ALL_REDUCE), (2.5, CANDIDATES["muon"][0])])
-def test_the_released_functions_still_advise_from_their_table(monkeypatch, bits, expected):
-    monkeypatch.setattr(planning, "variants_of", lambda *_: [planning.baseline()])
-    candidates = candidate_variants("muon")
-    link = bits * sum(PARAMETER_BYTES) / 4
-    model = ClusterModel(2, link, latency_seconds=1e-4, step_seconds=1.0, machine=TYPICAL_MACHINES["gpu"])
-    predictions = planning.predict(model, PARAMETER_BYTES, 2, seed=0, further=suitable(candidates, 2))
-    assert f"or {expected.options}" in advise(predictions, candidates)[0]
 
 
 @pytest.mark.parametrize("jitter", [0.0, 0.3])

@@ -24,7 +24,6 @@ from pushreduce.simulation.planning import (
     rank_counts,
     variants,
 )
-from pushreduce.simulation.recommendation import choose, recommend
 from pushreduce.training.settings.command_line import parse
 
 MODEL = ClusterModel(
@@ -77,12 +76,6 @@ def test_a_fast_link_leaves_nothing_to_gain() -> None:
     predictions = predict(model, SIZES, 8, seed=0)
     for each in predictions:
         assert each.iteration_seconds.value == pytest.approx(0.2, rel=1e-3)
-    assert choose(predictions, Accuracies()).variant == baseline()
-    (sentence,) = recommend(predictions, Accuracies())
-    assert sentence.startswith(
-        "8 ranks: use PyTorch DDP or --algorithm allreduce, because no other algorithm is predicted to be 5% faster. "
-        "With 8 ranks, SGD-AR waits"
-    )
 
 
 @pytest.mark.slow
@@ -146,14 +139,10 @@ def test_compressed_variants_are_valid_and_new(compression: str) -> None:
 
 
 @pytest.mark.slow
-def test_formats_without_a_measured_accuracy_are_shown_but_never_advised() -> None:
+def test_formats_without_a_measured_accuracy_are_shown() -> None:
     slow = replace(MODEL, link_bits_per_second=2e7)
     predictions = predict(slow, SIZES, 2, seed=0, compressions=["1bit"])
     assert by_name(predictions)["SGD-AR, 1bit"].speed_up.low > 5
-    for accuracies in (Accuracies(), Accuracies(is_skewed=True), Accuracies(tolerance=0.0)):
-        advice = " ".join(recommend(predictions, accuracies))
-        assert "1bit" not in advice
-        assert "bfloat16" not in advice
 
 
 def test_the_torch_backend_has_no_algorithms_that_need_locks() -> None:

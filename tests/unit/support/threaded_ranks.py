@@ -54,9 +54,6 @@ class ThreadedRank(Communicator):
     def average_async(self, *args, **kwargs):
         raise NotImplementedError
 
-    def average_rounded_async(self, *args, **kwargs):
-        raise NotImplementedError
-
     def broadcast(self, *args, **kwargs):
         raise NotImplementedError
 

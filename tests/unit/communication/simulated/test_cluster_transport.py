@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from pushreduce._compat.adapters.message_patterns import arrival_seconds, ring_allreduce
+from experiments.speed.simulator.message_patterns import arrival_seconds, ring_allreduce
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.algorithms.lasgd.settings import LASGDSettings

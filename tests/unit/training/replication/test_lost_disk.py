@@ -7,17 +7,17 @@ from dataclasses import replace
 
 import pytest
 import torch
+from choices_of_auto import CHOICES
 from small_loop import SETTINGS, build
 from threaded_ranks import MemoryChannel
 
-from pushreduce.algorithms.auto.candidates import CANDIDATES
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedCommunicator
 from pushreduce.training.replication.copy_policy import CopyPolicy
 from pushreduce.training.replication.disks import Disks
 from pushreduce.training.settings.command_line import with_algorithm
 
-ISOLOCO = CANDIDATES["adam"][0].options
+ISOLOCO = CHOICES["adam"][0].options
 
 
 @pytest.fixture(autouse=True)

@@ -1,7 +1,7 @@
 """Runs patterns of dependent messages, such as a ring all-reduce, on the simulated network.
 
-The arrival times are used to validate other parts of the model: the closed-form time of an all-reduce (`model.py`), and
-the network itself against another simulator (`experiments/speed/simulator`).
+The arrival times are used to validate the simulator: its closed-form time of an all-reduce in the unit tests, and its
+network against another simulator in `against_simgrid.py`.
 """
 
 from __future__ import annotations
