@@ -138,14 +138,6 @@ def has_communication_hook(wrapper: Any) -> bool:
     return bool(wrapper._delay_all_reduce_params or wrapper._get_ddp_logging_data().get("comm_hook"))
 
 
-def add_communication_hook(wrapper: Any, hook: Callable[..., Any]) -> None:
-    """Gives such a wrapper's reducer a hook whose state is the process group.
-
-    Unlike with `register_comm_hook`, the wrapper can still be pickled, and gloo may be given bfloat16.
-    """
-    torch._C._distributed_c10d._register_comm_hook(wrapper.reducer, wrapper.process_group, hook)
-
-
 def is_joining(wrapper: Any) -> bool:
     """Returns whether such a wrapper has entered `join()`."""
     return bool(wrapper._join_config.enable)

@@ -1,4 +1,4 @@
-"""`DDPClock` counts the passes that DDP averages, and attributes a slow all-reduce to waiting."""
+"""`timing_wait` attributes a slow all-reduce to waiting, and the passes themselves to the script."""
 
 from launch import python, run_command
 
@@ -13,8 +13,8 @@ from pushreduce.integrations.ddp import timing
 pushreduce.init(backend="torch", process_group=False)
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 clock = types.SimpleNamespace(now=0.0)
-timing.time = types.SimpleNamespace(perf_counter=lambda: clock.now)
-coordinator_of(process.own_communicator()).stopwatch.clock = types.SimpleNamespace(now=lambda: clock.now)
+stopwatch = coordinator_of(process.own_communicator()).stopwatch
+stopwatch.clock = types.SimpleNamespace(now=lambda: clock.now)
 
 
 def timed_backward(roots, *arguments, backward=torch.autograd.backward, **keywords):
@@ -45,12 +45,11 @@ class Model(torch.nn.ModuleList):
 
 model = torch.nn.parallel.DistributedDataParallel(Model(torch.nn.Linear(2, 2) for _ in range(3)))
 model.register_comm_hook(None, slow_hook)
-ddp_clock = timing.DDPClock([model], list(model.parameters()))
-while (times := ddp_clock.at_step()) is None:
-    for context in (model.no_sync, contextlib.nullcontext, contextlib.nullcontext):
-        with context():
-            model(torch.ones(2, requires_grad=True)).sum().backward()
-print(tuple(times))
+before = stopwatch.read()
+for context in (model.no_sync, contextlib.nullcontext, contextlib.nullcontext):
+    with context():
+        model(torch.ones(2, requires_grad=True)).sum().backward()
+print("waited", stopwatch.read().since(before).link, "of", clock.now)
 """
 
 
@@ -59,4 +58,4 @@ def test_a_step_with_accumulation_and_reentrant_checkpoints(tmp_path):
     done = run_command(
         python(str(script)), cwd=tmp_path, timeout_seconds=120, env={"GLOO_SOCKET_IFNAME": "lo"}
     )
-    assert "([3.0], 0.25, 2)" in done.output, done.output
+    assert "waited 0.25 of 3.25" in done.output, done.output

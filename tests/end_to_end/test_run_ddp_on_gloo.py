@@ -22,51 +22,10 @@ from test_run_ddp import (
 
 TRUSTED = ("--trusted-network", "--ddp")
 ONE_HOST = ("--min-hosts", "1", "--processes", "2", "--ddp")
-WITH_HOOK = """
-import runpy, sys
-from pushreduce.integrations.ddp import automatic
-
-automatic._waiting_with_hook = lambda wrapper, parameters, memory, times, _: times.waiting / 2
-automatic.ChoiceAgainstDDP._best_algorithm = lambda *_, **__: None
-runpy.run_path(sys.argv.pop(1), run_name="__main__")
-"""
-"""Runs a script as if the timings had favoured DDP's hook. `multi_host` has links on which they do."""
-WITH_REVIEW = """
-import os, runpy, sys
-from dataclasses import replace
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, FORECAST
-from pushreduce.algorithms.auto.choice import Chooser
-from pushreduce.engine.reviewer import Reviewer
-from pushreduce.integrations.ddp import automatic, timing
-
-def first_wait(self):
-    return times._replace(waiting=1.0) if (times := at_step(self)) else None
-
-def choose_badly_once(self, *arguments, **keywords):
-    is_forecast = os.environ["FIRST_CHOICE"] == "forecast" and not self.is_review
-    return replace(choose(self, *arguments, **keywords), candidate=FORECAST if is_forecast else ALL_REDUCE)
-
-def add_and_fall_short(self, *arguments):
-    add(self, *arguments)
-    self.is_due = not vars(self).get("has_been_due")
-    self.has_been_due = True
-
-at_step, choose, add = timing.DDPClock.at_step, Chooser.choose, Reviewer.add
-timing.DDPClock.at_step, Chooser.choose, Reviewer.add = first_wait, choose_badly_once, add_and_fall_short
-hook_seconds = 0.5 if os.environ["FIRST_CHOICE"] == "hook" else 1.0
-automatic._waiting_with_hook = lambda *arguments: hook_seconds if arguments[-1] is None else 1.0
-runpy.run_path(sys.argv.pop(1), run_name="__main__")
-"""
-"""Runs a script as if the timings had favoured FIRST_CHOICE, and the clock then plain DDP."""
-
-
 ODD_ENDING = """
 import gc, sys, weakref, torch
 import torch.distributed as dist
-from pushreduce.integrations.ddp import automatic
 
-automatic._waiting_with_hook = lambda wrapper, parameters, memory, times, _: times.waiting
-automatic.ChoiceAgainstDDP._best_algorithm = lambda *_, **__: None
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 
@@ -171,32 +130,6 @@ def test_a_forecast_beside_gloo_stays_near_ddp_whatever_the_habits(hosts, refere
         assert distance(results[0][name], reference[name]) < 1e-5, name
     assert_same_branches(results)
     assert not warnings_in(output)
-
-
-@pytest.mark.slow
-def test_ddps_hook_can_be_added_after_the_first_steps_whatever_the_habits(hosts, reference, tmp_path):  # noqa: F811
-    (script := tmp_path / "with_hook.py").write_text(WITH_HOOK)
-    habits = [*HIDDEN, "gan", "clipping_by_value", "copied"]
-    output, _ = finish(hosts.start_both(*TRUSTED, str(script), SCRIPT, *habits))
-    results = results_of(hosts)
-    for name in habits:
-        assert 0 < distance(results[0][name], reference[name]) < 0.02, name
-        assert torch.equal(results[0][name]["end"], results[1][name]["end"]), name
-    assert "you get nearly the same model as DDP's\npushreduce: auto chose DDP's bfloat16 hook" in output
-    assert "no further communication is overlapped" not in output
-
-
-@pytest.mark.parametrize("first_choice", ["forecast", slow("hook")])
-def test_a_choice_that_falls_short_goes_back_to_ddp(hosts, reference, tmp_path, monkeypatch, first_choice):  # noqa: F811
-    monkeypatch.setenv("FIRST_CHOICE", first_choice)
-    (script := tmp_path / "with_review.py").write_text(WITH_REVIEW)
-    output, _ = finish(hosts.start_both(*TRUSTED, str(script), SCRIPT, "usual"))
-    first, second = (result["usual"] for result in results_of(hosts))
-    assert torch.equal(first["end"], second["end"])
-    assert 0 < distance(first, reference["usual"]) < 0.05
-    promises = re.findall(r"pushreduce: (from step \d+ on, )?you get", output)
-    assert list(map(bool, promises)) == [False, True]
-    assert "rank 0 evaluates and saves its own weights" not in output
 
 
 @pytest.mark.slow

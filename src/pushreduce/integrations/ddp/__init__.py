@@ -10,8 +10,7 @@ Whatever no algorithm can take over, or make faster, stays with DDP.
 | `hooks` | The replaced functions, which are installed when the script imports torch |
 | `connection` | Turns `init_process_group` into the connection of the ranks |
 | `torch_group` | Starts gloo or NCCL for the script, where the ranks are connected directly |
-| `timing` | Times DDP's steps on that group |
-| `automatic` | Chooses between DDP, its 16-bit hook and an algorithm |
+| `timing` | Times DDP's wait on that group |
 | `wrappers` | Builds the script's DDP wrappers, and makes them passive |
 | `training` | Decides what happens in each call of an optimizer's `step` |
 | `optimizer` | The algorithm behind one of the script's optimizers |

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from pushreduce import torch_private
-from pushreduce.algorithms import AUTO
+from pushreduce.algorithms import SELF_CHOOSING
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.remedies import note_unchanged_script
@@ -133,7 +133,7 @@ def _connect(request: RankRequest) -> None:
     # The backend must not see torchrun's address variables if they hold dummy values.
     placeholders = {name: os.environ.pop(name) for name in request.placeholders if name in os.environ}
     # With "host", the ranks of a host train one replica together. With "process", each rank has its own.
-    ranks = process.connect(worker="host" if request.algorithm == AUTO else "process")
+    ranks = process.connect(worker="host" if request.algorithm in SELF_CHOOSING else "process")
     os.environ.update(placeholders)
     facts.compare(own_code.facts(), ranks, "init_process_group()")
     _num_setup_calls = coordinator_of(ranks).num_calls

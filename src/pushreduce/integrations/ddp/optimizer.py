@@ -1,6 +1,6 @@
 """Runs an algorithm behind one of a DDP script's optimizers, while the script keeps using its own object.
 
-After a drain, the ranks share the mean of their weights. `auto` is the automatic choice of the algorithm.
+After a drain, the ranks share the mean of their weights.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import torch
 from torch import nn
 
 from pushreduce import patches
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, SCALED
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.engine import process, trainers
 from pushreduce.engine.automatic_choice import Takeover
@@ -23,8 +22,6 @@ from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards import final_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.speed.meter import SpeedMeter
-from pushreduce.engine.switching import expect_noisier_gradients
-from pushreduce.integrations.ddp.automatic import Verdict
 from pushreduce.integrations.ddp.overflows import SharedOverflows
 from pushreduce.integrations.ddp.own_calls import OwnCalls
 from pushreduce.integrations.ddp.request import RankRequest
@@ -41,7 +38,6 @@ class AttachedOptimizer(DistributedOptimizer):
 
     Args:
         meter: The meter of the optimizer's steps.
-        verdict: What `auto` has chosen instead of DDP, if it has timed that.
     """
 
     def __init__(
@@ -50,7 +46,6 @@ class AttachedOptimizer(DistributedOptimizer):
         model: nn.Module,
         request: RankRequest,
         meter: SpeedMeter,
-        verdict: Verdict | None,
     ) -> None:
         coordinator = coordinator_of(process.own_communicator())
         flags_by_rank = coordinator.all_gather_object(
@@ -59,22 +54,12 @@ class AttachedOptimizer(DistributedOptimizer):
         self.compares_features = any(flags_by_rank)
         """Whether any rank has gathered its model's outputs while it trained under DDP, as a contrastive loss does."""
         job = Job.of_ddp(request.size)._replace(compares_ranks=self.compares_features)
-        self._takeover = Takeover(job, meter, *(verdict or ()))
+        self._takeover = Takeover(job, meter)
         super().__init__(optimizer, model, request.algorithm, **request.settings)
         self.own_calls = OwnCalls(coordinator)
         # Each rank keeps the batches that the script gives it, and all steps go through `SharedOverflows`.
         self.batches.follow_ddp(SharedOverflows(self._worker))
         self._worker.around_drain = self.as_in_training
-        if self._automatic is not None and verdict is not None:
-            self._automatic.follow_growth(self._worker)
-            is_review = verdict.choice.chooser is not None and verdict.choice.chooser.is_review
-            if is_review and verdict.choice.candidate.settings.get("outer") == SCALED:
-                expect_noisier_gradients(model, optimizer, self.algorithm, [1 / request.size] * request.size)
-        elif self._automatic is not None:
-            # `auto` may promise DDP's model only if the first steps have used plain all-reduce too.
-            chosen = self._automatic.chosen
-            is_exact = chosen.algorithm == ALL_REDUCE.algorithm and chosen.settings == ALL_REDUCE.settings
-            self._automatic.describe(has_inexact_start=not is_exact)
         self._model = model
         self._sampled = list(self._worker.parameters)
         """The parameters that `sample` reads. They stay the same, so that any two samples can be compared."""
@@ -97,21 +82,10 @@ class AttachedOptimizer(DistributedOptimizer):
         """Whether the algorithm is running the script's optimizer."""
         return self._worker.updates.is_updating
 
-    @property
-    def is_outdone_by_ddp(self) -> bool:
-        """Whether a review of `auto` has found nothing that is clearly faster than DDP itself."""
-        return self._automatic is not None and self._automatic.prefers_ddp
-
     def step_for_script(self, scale: torch.Tensor | None) -> None:
         """Takes a step. `scale` is the loss scale that a `GradScaler` has left to a fused optimizer."""
         with overriding(self, grad_scale=scale):  # `step` divides the gradients by this attribute.
             self.step()
-
-    def hand_back(self) -> None:
-        """Ends the algorithm, which must be all-reduce SGD, so that DDP can go on. It is collective."""
-        self.close()
-        trainers.optimizers.discard(self)
-        final_consensus.note_consensus(self._model)  # A DDP script cannot call `consensus()`.
 
     def sample(self) -> torch.Tensor:
         """Returns evenly spaced weights as one vector on the CPU, roughly `_SAMPLED_WEIGHTS` of them."""

@@ -18,12 +18,10 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from pushreduce import torch_private
-from pushreduce.algorithms import AUTO
+from pushreduce.algorithms import SELF_CHOOSING
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import is_local
 from pushreduce.algorithms.auto.explanation import COMPARED_FEATURES, same_as, unlike_ddp
@@ -45,7 +43,6 @@ from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.utilisation import UtilisationMeter
 from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.ddp import connection, resumption, torch_group, wrappers
-from pushreduce.integrations.ddp.automatic import ChoiceAgainstDDP
 from pushreduce.integrations.ddp.checkpoints import Checkpoints
 from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
 from pushreduce.integrations.ddp.request import RankRequest
@@ -105,18 +102,17 @@ class Training:
 
     - Plain: DDP averages the gradients, and `step` is the optimizer's own. Every optimizer starts like this.
     - Attached: an `AttachedOptimizer` runs an algorithm in `step`. The DDP wrappers of its parameters become
-      `PassiveDDP`, and send nothing. Only a review of `auto` leads back.
+      `PassiveDDP`, and send nothing. Nothing leads back.
 
     An optimizer becomes attached when it steps parameters of a wrapper that the script has called, unless there is an
-    obstacle, such as a communication hook, or `auto` keeps DDP. All ranks decide alike, because DDP already needs
-    them to use their wrappers in the same order.
+    obstacle, such as a communication hook. All ranks decide alike, because DDP already needs them to
+    use their wrappers in the same order.
     """
 
     def __init__(self, request: RankRequest, checkpoints: Checkpoints) -> None:
         self._request = request
         self._checkpoints = checkpoints
         self.wrappers = wrappers.Wrappers()
-        self._choice = ChoiceAgainstDDP(self.wrappers, request.settings)
         self._attached: dict[Optimizer, AttachedOptimizer] = {}
         self._meters: WeakKeyDictionary[Optimizer, SpeedMeter] = WeakKeyDictionary()
         """The meter of each optimizer whose gradients are averaged over all ranks."""
@@ -133,8 +129,6 @@ class Training:
         self._num_passes = 0
         self._first_sums: list[float] = []
         """The sum of each trained weight at the first backward pass."""
-        self._num_averaged_passes = 0
-        """The backward passes in which torch's own process groups have communicated."""
         self._is_finished = True
         """Whether `finish` has nothing to do, because no algorithm has taken a step since it last ran."""
 
@@ -171,15 +165,14 @@ class Training:
             if optimizer in self._attached or self._attach(optimizer, call):
                 return self._step_algorithm(optimizer, call)
         # The optimizer stays plain, so it relies on the wrappers that average its parameters' gradients.
-        ddp_wrappers = self.wrappers.around(parameters_of(optimizer))
-        if _is_any_passive(ddp_wrappers):
+        if _is_any_passive(self.wrappers.around(parameters_of(optimizer))):
             raise UsageError(
                 f"an algorithm trains this model already, but cannot run its {type(optimizer).__name__}: {_DDP_REMEDY}"
             )
         with self._called_by(_Caller.PLAIN_OPTIMIZER):
             result = plain(optimizer, *arguments, **keywords)
         if self._caller is _Caller.SCRIPT and optimizer in self._meters:
-            self._measure_plain_step(optimizer, ddp_wrappers)
+            self._measure_plain_step(optimizer)
         return result
 
     @contextmanager
@@ -192,12 +185,10 @@ class Training:
         finally:
             self._caller = outer
 
-    def _measure_plain_step(
-        self, optimizer: Optimizer, ddp_wrappers: Sequence[DistributedDataParallel]
-    ) -> None:
+    def _measure_plain_step(self, optimizer: Optimizer) -> None:
         meter = self._meters[optimizer]
         meter.clock.end_step(waits_for_gpu=False)
-        self._choice.after_plain_step(optimizer, ddp_wrappers, meter, self._num_averaged_passes)
+        meter.after_step()
         self._utilisation.speed_up = meter.speed_up
         totals = coordinator_of(process.own_communicator()).stopwatch.read()
         self._utilisation.count_step(totals.link + totals.calls)
@@ -209,7 +200,7 @@ class Training:
             clock = StepClock(coordinator.stopwatch, parameters_of(optimizer)[0].device)
             clock.num_earlier_steps = steps_in_state(optimizer)
             self._meters[optimizer] = SpeedMeter(coordinator, clock)
-            if self._request.algorithm != AUTO:
+            if self._request.algorithm not in SELF_CHOOSING:
                 self._meters[optimizer].begin_named_algorithm()
         return self._meters[optimizer]
 
@@ -246,18 +237,7 @@ class Training:
             if not removed.get("found_inf"):
                 self._is_finished = False
                 attached.step_for_script(removed.get("grad_scale"))
-        if attached.is_outdone_by_ddp:
-            self._detach(optimizer)
         return loss
-
-    def _detach(self, optimizer: Optimizer) -> None:
-        """Returns an optimizer to DDP, after a review has drained its algorithm. It is collective."""
-        ddp_wrappers = self.wrappers.around(parameters_of(optimizer))
-        if self._choice.can_go_back(ddp_wrappers):
-            with coordinator_of(process.own_communicator()).stopwatch.setting_up():
-                self._attached.pop(optimizer).hand_back()
-                self._choice.restart(ddp_wrappers)
-            self._is_finished = True
 
     @uncompiled
     def backward(self, plain: Callable[..., Any], tensors: Any, *arguments: Any, **keywords: Any) -> Any:
@@ -265,11 +245,8 @@ class Training:
         self._count_pass()
         if self.wrappers.are_passive or not torch_group.is_default():
             return plain(tensors, *arguments, **keywords)
-        num_calls = torch_private.num_collectives()
         with timing_wait(tensors):
-            result = plain(tensors, *arguments, **keywords)
-        self._num_averaged_passes += torch_private.num_collectives() > num_calls
-        return result
+            return plain(tensors, *arguments, **keywords)
 
     def _count_pass(self) -> None:
         """Counts a backward pass, and checks a script that has made many of them without an optimizer step."""
@@ -316,11 +293,8 @@ class Training:
         if not is_in_use or process.size() == 1:
             return False
         self._has_stepped_wrapper = True
-        self._choice.note_optimizer(optimizer, ddp_wrappers)
         if all(map(wrappers.spans_all_ranks, ddp_wrappers)):
             self._meter_of(optimizer)
-        if self._choice.keeps(ddp_wrappers):
-            return False
         if (self._request.algorithm, self._request.settings) == (ALL_REDUCE.algorithm, ALL_REDUCE.settings):
             _say_once(f"you get {same_as(_DDPS)}, because DDP itself averages the gradients")
             return False
@@ -333,12 +307,6 @@ class Training:
                     meter.begin_choice()
             return False
         meter = self._meter_of(optimizer)
-        verdict = None
-        # On pushreduce's process group, DDP overlaps nothing, so an algorithm takes over at once and chooses later.
-        if self._request.algorithm == AUTO and torch_group.is_default() and not _is_any_passive(ddp_wrappers):
-            verdict = self._choice.at_step(optimizer, ddp_wrappers, meter)
-            if verdict is None:
-                return False
         for wrapper in ddp_wrappers:
             wrappers.make_passive(wrapper)
         # The algorithm must synchronise the same tensors as DDP. `unfrozen` makes it include the parameters
@@ -349,13 +317,11 @@ class Training:
             unfrozen(self.wrappers.trained_in(ddp_wrappers)),
             keeping(wrappers.own_buffers_in(ddp_wrappers)),
         ):
-            attached = AttachedOptimizer(
-                optimizer, wrappers.model_in(ddp_wrappers), self._request, meter, verdict
-            )
+            attached = AttachedOptimizer(optimizer, wrappers.model_in(ddp_wrappers), self._request, meter)
         if not self._attached:
             shutdown.run_first_at_exit(self._finish_at_exit)
         self._attached[optimizer] = attached
-        if self._request.algorithm != AUTO:  # `auto` prints its own line about what the user gets.
+        if self._request.algorithm not in SELF_CHOOSING:  # The others print their own line.
             _say_once(_what_you_get(self._request.algorithm, attached))
         return True
 

@@ -28,13 +28,7 @@ from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards.conventions import copies_buffers
 from pushreduce.engine.guards.ddp import PassiveDDP
 from pushreduce.engine.guards.parameters import layout_of_tensors
-from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.attached import facts
-
-_active_classes: WeakKeyDictionary[DistributedDataParallel, type[DistributedDataParallel]] = (
-    WeakKeyDictionary()
-)
-"""The class that each wrapper had before `make_passive`."""
 
 
 class Wrappers:
@@ -142,27 +136,12 @@ def make_passive(wrapper: DistributedDataParallel) -> None:
     torch_private.remove_reducer_hooks(wrapper)
     wrapper.reducer = _IdleReducer()  # type: ignore[assignment]
     wrapper.logger = None
-    wrapper_class = _active_classes[wrapper] = type(wrapper)
+    wrapper_class = type(wrapper)
     is_subclass = wrapper_class is not DistributedDataParallel
     # For a script's subclass, a new class puts `PassiveDDP` between that subclass and DDP.
     wrapper.__class__ = (
         type(wrapper_class.__name__, (wrapper_class, _FormerDDP), {}) if is_subclass else _FormerDDP
     )
-
-
-def can_restart(wrapper: DistributedDataParallel) -> bool:
-    """Returns whether `restart` works for a wrapper. With a static graph, DDP depends on its first iteration."""
-    was_ever_active = wrapper in _active_classes or not isinstance(wrapper, PassiveDDP)
-    return was_ever_active and not wrapper.static_graph
-
-
-def restart(wrapper: DistributedDataParallel, trained: list[nn.Parameter]) -> None:
-    """Makes a wrapper average the gradients of `trained` as it did at first, without a hook, even if it is passive."""
-    torch_private.remove_reducer_hooks(wrapper)
-    wrapper.__class__ = _active_classes.pop(wrapper, type(wrapper))
-    # DDP builds a new reducer when it is unpickled, and keeps all attributes that the state does not name.
-    with unfrozen(trained):
-        DistributedDataParallel.__setstate__(wrapper, {"process_group": wrapper.process_group})
 
 
 def own_buffers_in(wrappers: Sequence[DistributedDataParallel]) -> set[torch.Tensor]:
