@@ -8,7 +8,8 @@ from typing import Any
 
 import torch
 
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.averaging import Averaging
+from pushreduce.communication.interface.communicator import Handle
 from pushreduce.compression.error_feedback import ErrorFeedback, Tensors, refuse_lost_residuals, views_of
 from pushreduce.compression.formats import format_named
 from pushreduce.compression.matrices import restore_factors
@@ -26,7 +27,7 @@ class Compressor(ABC):
     num_bytes: int
     """The bytes of one average for `Stats.bytes_sent`: an all-reduce of that size would load the links equally."""
 
-    def __init__(self, communicator: Communicator, parameters: Tensors, may_overflow: bool) -> None:
+    def __init__(self, communicator: Averaging, parameters: Tensors, may_overflow: bool) -> None:
         self._communicator = communicator
         self._parameters = dict(parameters)
         self._may_overflow = may_overflow
@@ -72,7 +73,7 @@ class ElementwiseCompressor(Compressor):
 
     def __init__(
         self,
-        communicator: Communicator,
+        communicator: Averaging,
         name: str,
         parameters: Tensors,
         may_overflow: bool,
@@ -121,7 +122,7 @@ class LowRankCompressor(Compressor):
     """Sends two thin factors for each matrix, and other parameters as they are. See `projection.py`."""
 
     def __init__(
-        self, communicator: Communicator, rank: int, parameters: Tensors, seed: int, may_overflow: bool
+        self, communicator: Averaging, rank: int, parameters: Tensors, seed: int, may_overflow: bool
     ) -> None:
         super().__init__(communicator, parameters, may_overflow)
         self._projection = Projection(parameters, rank, seed, self.dtype)
@@ -163,7 +164,7 @@ class LowRankCompressor(Compressor):
 
 
 def compressor_for(
-    communicator: Communicator,
+    communicator: Averaging,
     compression: Compression,
     parameters: Tensors,
     *,
@@ -174,7 +175,7 @@ def compressor_for(
     """Returns the compressor for one piece of the model. It does not communicate.
 
     Args:
-        compression: any but "none".
+        compression: any but "none", "auto" and the factored formats.
         parameters: the piece's parameters by index, or other tensors with their shapes, strides, dtypes and device.
         seed: the seed of random starting values. It must be the same on all ranks.
         may_overflow: whether a rank's values may be non-finite. The mean then is too, and all ranks reset their

@@ -21,7 +21,7 @@ _LOW_RANK_OPERATIONS = 5
 def encoding_of(compression: str, parameter_bytes: Sequence[int]) -> Encoding:
     """Returns the encoding for a value of the setting. For low rank, each parameter counts as a square matrix."""
     chosen = compression_named(compression)
-    if chosen.is_none:
+    if chosen.is_none or chosen.is_auto:
         return FLOAT32
     if chosen.rank is not None:
         num_bytes = sum(
@@ -94,4 +94,4 @@ def _codec_of(compression: Compression) -> Codec:
         return "top_k"
     if compression.name in SIXTEEN_BITS:
         return "half_precision"
-    return "rotated" if compression.name.endswith(":hadamard") else "quantised"
+    return "rotated" if compression.name.endswith(":hadamard") or compression.is_factored else "quantised"

@@ -71,10 +71,15 @@ class ErrorFeedback:
         for index, shaped in self._shaped.items():
             if index not in saved:
                 shaped.zero_()
-            elif saved[index].dim() == 1:  # A flat residual is in the parameter's memory order.
-                shaped.copy_(views_of(saved[index].contiguous(), [self._layouts[index]])[0])
             else:
-                shaped.copy_(saved[index].reshape(shaped.shape))
+                shaped.copy_(shaped_like(self._layouts[index], saved[index]))
+
+
+def shaped_like(parameter: torch.Tensor, residual: torch.Tensor) -> torch.Tensor:
+    """Returns a residual of any format in its parameter's shape. A flat one is in the parameter's memory order."""
+    if residual.dim() == 1:
+        return views_of(residual.contiguous(), [parameter])[0]
+    return residual.reshape(parameter.shape)
 
 
 def refuse_lost_residuals(

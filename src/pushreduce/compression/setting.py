@@ -13,13 +13,26 @@ SIXTEEN_BITS = ("bfloat16", "float16")
 _ABBREVIATIONS = {"bf16": "bfloat16", "fp16": "float16"}
 _FORMS = (
     "none, bfloat16, float16, 8bit, 4bit, 3bit, 2bit, 1bit (add :hadamard to rotate the values first), topk:FRACTION "
-    "with a fraction between 0 and 1, such as topk:0.03, or lowrank:RANK with a rank of 1 or more, such as lowrank:4"
+    "with a fraction between 0 and 1, such as topk:0.03, auto or 3bit:factored for all-reduce, or lowrank:RANK with a "
+    "rank of 1 or more, such as lowrank:4"
 )
 # These repeat the sizes in `formats`, which needs torch. A test compares the two.
 _SCALE_BITS = 32
 _BLOCK = 256
 _SPARSE_BLOCK = 4096
 _BITS_PER_KEPT_VALUE = 16
+_BITS_OF_FACTORS = 0.5
+"""The typical bits per value that a factored format spends on its directions and scales."""
+_FORMAT_OF_WIDTH = {
+    32: "none",
+    16: "bfloat16",
+    8: "8bit",
+    4: "4bit:factored",
+    3: "3bit:factored",
+    2: "2bit:factored",
+}
+WIDTHS = tuple(_FORMAT_OF_WIDTH)
+"""The numbers of bits in which gradients can travel, in descending order."""
 
 
 @dataclass(frozen=True)
@@ -36,6 +49,16 @@ class Compression:
     @property
     def is_none(self) -> bool:
         return self.name == "none"
+
+    @property
+    def is_auto(self) -> bool:
+        """Whether a `BitChooser` picks the format. The sizes are then those of float32, which is the largest."""
+        return self.name == "auto"
+
+    @property
+    def is_factored(self) -> bool:
+        """Whether matrices are sent as leading directions, scales and a rounded rest."""
+        return self.name.endswith(":factored")
 
     @property
     def is_sparse(self) -> bool:
@@ -58,6 +81,10 @@ def compression_named(text: str) -> Compression:
     word = re.sub(r"\s*:\s*", ":", str(text).strip().lower())
     if word in ("none", "full", "float32"):
         return Compression()
+    if word == "auto":
+        return Compression(word)
+    if match := re.fullmatch(r"([432])[-_ ]?bits?:factored", word):
+        return Compression(f"{match[1]}bit:factored", int(match[1]) + _BITS_OF_FACTORS)
     word = _ABBREVIATIONS.get(word, word)
     if word in SIXTEEN_BITS:
         return Compression(word, 16.0)
@@ -72,6 +99,11 @@ def compression_named(text: str) -> Compression:
             f"topk:{fraction}", (num_kept * _BITS_PER_KEPT_VALUE + _SCALE_BITS) / _SPARSE_BLOCK
         )
     raise SettingsError(f"--compression is {text!r}: give {_FORMS}")
+
+
+def compression_of_width(bits: int) -> Compression:
+    """Returns the format for gradients that has one of the `WIDTHS`."""
+    return compression_named(_FORMAT_OF_WIDTH[bits])
 
 
 def num_factor_elements(rank: int, shape: Sequence[int]) -> int:

@@ -61,7 +61,7 @@ def lane(all_batches: Sequence[Batch], number: int) -> Iterator[Batch]:
 class Batch:
     """Consecutive chunks, whose messages are in host memory.
 
-    A backend does the following on one stream. A sparse format has no step 1.
+    A backend does the following on one stream. A gathered format has no step 1.
 
     1. Call `encode`, wait for the stream, call `write_parts`, and send each chunk's first stage.
     2. Call `reduce`, wait for the stream, and send the results of `write_means` as the chunks' second stage.
@@ -99,7 +99,7 @@ class Batch:
     @torch.inference_mode()
     def reduce(self) -> None:
         """Encodes this rank's messages for the second stage, and leaves their errors in its parts."""
-        if self._format.is_sparse:
+        if self._format.is_gathered:
             self._own.encode(self._values)
             return
         for chunk in self.chunks:
@@ -122,7 +122,7 @@ class Batch:
 
     def _write_mean(self, messages: list[torch.Tensor]) -> None:
         """Decodes the messages, which are ordered by chunk and then by sender."""
-        if not self._format.is_sparse:
+        if not self._format.is_gathered:
             with self._staging.fetched(self._mean, writes=1, creates=1) as (mean,):
                 self._all.decode(messages, mean)
             return

@@ -5,7 +5,7 @@ receives the encoded j-th part from the other ranks, and adds them to its own, w
 stage (an all-gather), it encodes the mean and sends it to all. As in a ring all-reduce, 2 (n - 1) / n encoded vectors
 cross each rank's link. The difference is that each error arises on one known rank, which can keep it as a residual.
 
-A sparse format has only the second stage, in which every rank sends the whole chunk to all others.
+A gathered format has only the second stage, in which every rank sends the whole chunk to all others.
 
 Several chunks are in flight at once, so that some are encoded or decoded while others are being sent. A GPU
 computes the same messages for many chunks at a time (`chunk_batches.py`).
@@ -86,13 +86,13 @@ class CompressedAverage:
         self.deferred = deferred
         self._noun = "rank"
         """What an error message calls those that take part."""
-        self.is_staged = not wire_format.is_sparse and all(map(pinned_memory.serves_gpu, (buffer, out)))
+        self.is_staged = not wire_format.is_gathered and all(map(pinned_memory.serves_gpu, (buffer, out)))
         self.device = torch.device("cuda", torch.cuda.current_device()) if self.is_staged else buffer.device
         """Where the arithmetic runs. A GPU fetches the values from pinned memory."""
         self.error: CorruptMessageError | None = None
         """The fault of the first bad message. The exchange still goes on, so that no rank waits in vain."""
         block = wire_format.block_elements
-        num_parts = 1 if wire_format.is_sparse else size
+        num_parts = 1 if wire_format.is_gathered else size
         num_blocks = min(
             (CHUNK_BYTES // size - 2 * _WORD_BYTES) // wire_format.num_bytes(block),
             _MAX_CHUNK_ELEMENTS // (num_parts * block),
@@ -163,7 +163,7 @@ class Chunk:
         self._values = average.buffer[elements]
         self._mean = average.out[elements]
         self.stop = self.start + len(self._values)
-        self.has_first_stage = not self._format.is_sparse
+        self.has_first_stage = not self._format.is_gathered
         block = self._format.block_elements
         num_parts = average.size if self.has_first_stage else 1
         self._part_elements = -(-len(self._values) // (num_parts * block)) * block

@@ -34,8 +34,10 @@ class WireFormat(ABC):
     """If it is set, a payload holds this many bytes of each block, followed by the remaining bytes of each block. A GPU
     can then encode many messages in one call.
     """
+    is_gathered: bool = False
+    """Whether every rank sends all its values to all others, so that the mean is not encoded again."""
     is_sparse: bool = False
-    """Whether most values are left out. The mean of such messages is denser than each, so it is not encoded again."""
+    """Whether most values are left out. Such messages are gathered, because their mean is denser than each."""
     counts_senders: bool = False
     """Whether a sparse format divides each sum by the number of ranks that sent that value, instead of by all."""
     error_blocks: np.ndarray | None = None

@@ -249,12 +249,12 @@ class CompressedHandle(AverageHandle):
             chunk.use_memory(torch.empty(2 * chunk.num_bytes, dtype=torch.uint8, device="cpu"))
         # A stage takes as long as an all-reduce of half the bytes that a rank's messages to all ranks have.
         self._num_bytes = (
-            wire_format.num_bytes(len(average.buffer)) * (size if wire_format.is_sparse else 1) // 2
+            wire_format.num_bytes(len(average.buffer)) * (size if wire_format.is_gathered else 1) // 2
         )
         self._exchange = exchange
         self._rank = rank
         self._name = name
-        meeting = self._send_means() if wire_format.is_sparse else self._send_parts()
+        meeting = self._send_means() if wire_format.is_gathered else self._send_parts()
         super().__init__(exchange, rank, name, meeting, average.buffer, None, release)
         self._encoded = (
             torch.cuda.current_stream(average.device).record_event() if average.is_staged else None
@@ -285,7 +285,7 @@ class CompressedHandle(AverageHandle):
         return self._meet("", messages)
 
     def _send_means(self) -> CollectiveOperation:
-        stage = "" if self._average.wire_format.is_sparse else "second stage of "
+        stage = "" if self._average.wire_format.is_gathered else "second stage of "
         if not self._batches:
             means = [chunk.reduce() for chunk in self._chunks]
             return self._meet(stage, lambda: means)
@@ -312,7 +312,7 @@ class CompressedHandle(AverageHandle):
 
     @torch.inference_mode()
     def _receive(self) -> None:
-        if self._average.wire_format.is_sparse:
+        if self._average.wire_format.is_gathered:
             self._gather()
             return
         for sender, (_, messages) in self._meeting.values.items():

@@ -74,7 +74,7 @@ class Scheduler:
         compressed = operation.compressed
         sent = compressed.wire_format.name if compressed else str(source.dtype).removeprefix("torch.")
         num_bytes = compressed.wire_format.num_bytes(len(source)) if compressed else source.nbytes
-        if compressed and compressed.wire_format.is_sparse:
+        if compressed and compressed.wire_format.is_gathered:
             num_bytes *= compressed.size  # A batch holds every rank's message at once.
         form = f"{operation.kind} of {sent}"
         form += " on a GPU" if operation.is_on_gpu else ""

@@ -85,7 +85,7 @@ class CompressedAverages:
     def _run_batch(self, average: CompressedAverage, batch: chunk_batches.Batch) -> Steps:
         # Other lanes run between the steps, so no step may end inside a stream's block.
         stream = self._transfers.arrival_stream(average.device)
-        if not average.wire_format.is_sparse:
+        if not average.wire_format.is_gathered:
             with stream.at_once():
                 batch.encode()
             yield stream.mark()

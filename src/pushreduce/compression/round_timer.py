@@ -1,0 +1,76 @@
+"""Times the rounds of `GradientBuckets`, on the clock of the device that computes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import median_low
+from typing import Any, NamedTuple
+
+import torch
+
+from pushreduce.communication.interface.clock import Clock
+
+
+class RoundTimes(NamedTuple):
+    """The seconds of a round, from the end of the one before."""
+
+    computing: float
+    waiting: float
+    """The time in `send`, and from the last bucket until the means are there."""
+    overlap: float
+    """The time from the first bucket to the last, in which messages travel for free."""
+
+
+class RoundTimer:
+    """Marks the moments of each round. On a GPU they are events, so that only `take` waits for the device."""
+
+    def __init__(self, clock: Clock, parameters: Sequence[torch.Tensor]) -> None:
+        self._clock = clock
+        self._parameters = parameters
+        self._rounds: list[list[Any]] = []
+        self._marks: list[Any] = []
+        """The start of this round, and the start and the end of each `send` in it."""
+
+    def restart(self) -> None:
+        """Begins a round now."""
+        self._marks = [self._mark()]
+
+    def begin_sending(self) -> None:
+        self._marks.append(self._mark())
+
+    end_sending = begin_sending
+
+    def end_round(self) -> None:
+        self._rounds.append([*self._marks, self._mark()])
+        self._marks = self._rounds[-1][-1:]
+
+    @property
+    def num_rounds(self) -> int:
+        """The number of rounds since the last `take`."""
+        return len(self._rounds)
+
+    def take(self) -> RoundTimes:
+        """Returns the median times of the rounds since the last call."""
+        rounds, self._rounds = self._rounds, []
+        if not isinstance(last := rounds[-1][-1], float | int):
+            last.synchronize()
+        return RoundTimes(*map(median_low, zip(*map(_times_of, rounds), strict=True)))
+
+    def _mark(self) -> Any:
+        device = self._parameters[0].device
+        if device.type != "cuda":
+            return self._clock.now()
+        event = torch.cuda.Event(enable_timing=True)
+        event.record(torch.cuda.current_stream(device))
+        return event
+
+
+def _times_of(marks: Sequence[Any]) -> RoundTimes:
+    start, *sends, end = marks
+    sending = sum(map(_seconds, sends[::2], sends[1::2], strict=True))
+    waiting = sending + _seconds(sends[-1], end)
+    return RoundTimes(_seconds(start, end) - waiting, waiting, _seconds(sends[0], sends[-1]) - sending)
+
+
+def _seconds(earlier: Any, later: Any) -> float:
+    return float(later - earlier if isinstance(later, float | int) else earlier.elapsed_time(later) / 1000)
