@@ -35,7 +35,7 @@ _FAST_SECONDS_PER_ELEMENT = 16e-9
 _SLACK_OF_PROBE = 2.0
 """The factor by which the link may be slower than it was measured, because a traffic shaper lets bursts pass."""
 
-_EARLY_ROUNDS, _EARLY_BITS = 20, 4
+EARLY_ROUNDS, EARLY_BITS = 20, 4
 """The first rounds keep at least this many bits, because their errors shape the rest of the training."""
 _FEWEST_BITS = {2: 3, 4: 4}
 """The narrowest width that keeps the uncompressed model, for up to so many senders. More senders take 8 bits."""
@@ -115,7 +115,7 @@ class BitChooser:
         self.timer.end_round()
         self._num_rounds += 1
         self.fewest_bits_used = min(self.fewest_bits_used, self.bits)
-        ends_early_rounds = self._num_rounds == _EARLY_ROUNDS and self.bits == _EARLY_BITS
+        ends_early_rounds = self._num_rounds == EARLY_ROUNDS and self.bits == EARLY_BITS
         if ends_early_rounds:
             self._is_searching = True
         if self.timer.num_rounds < self._lap_rounds and not ends_early_rounds:
@@ -238,8 +238,8 @@ class BitChooser:
 
     def _allowed_widths(self) -> list[int]:
         fewest = self._fewest_bits if self._has_room else _ROUNDED
-        if self._num_rounds < _EARLY_ROUNDS:
-            fewest = max(fewest, _EARLY_BITS)
+        if self._num_rounds < EARLY_ROUNDS:
+            fewest = max(fewest, EARLY_BITS)
         return [bits for bits in WIDTHS if bits >= fewest]
 
     @property

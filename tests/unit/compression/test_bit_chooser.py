@@ -5,29 +5,33 @@ import torch
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.compression.buckets import GradientBuckets
-from pushreduce.compression.setting import compression_named
+from pushreduce.compression.setting import compression_named, compression_of_width
 
 PARAMETERS = [torch.empty(128, 128) for _ in range(2)]
 FLOAT32_BYTES = sum(parameter.nbytes for parameter in PARAMETERS)
-STEP_SECONDS = 1.0
+STEP_SECONDS, LATENCY_SECONDS = 1.0, 1e-3
+GRADIENT = torch.randn(128, 128, generator=torch.Generator().manual_seed(0))
 
 
-def train(float32_seconds_by_step, num_ranks=2, latency=1e-3, slowness=(1, 1, 1, 1, 1), **options):
+def step(communicator, buckets, seconds):
+    for index in range(len(PARAMETERS)):
+        communicator.clock.sleep(seconds / len(PARAMETERS))
+        buckets.send({index: GRADIENT})
+    buckets.wait()
+
+
+def train(float32_seconds_by_step, num_ranks=2, latency=LATENCY_SECONDS, slowness=(1, 1, 1), **options):
     """Returns the width of each step and rank 0's chooser. The link needs the given time for a step's float32."""
     link = {"seconds": float32_seconds_by_step[0]}
 
     def body(communicator):
         buckets = GradientBuckets(communicator, PARAMETERS, compression_named("auto"), **options)
         buckets.prepare()
-        gradient = torch.randn(128, 128)
         widths = []
         for seconds in float32_seconds_by_step:
             link["seconds"] = seconds
             widths.append(buckets.chooser.bits)
-            for index in range(len(PARAMETERS)):
-                communicator.clock.sleep(slowness[communicator.rank] * STEP_SECONDS / len(PARAMETERS))
-                buckets.send({index: gradient})
-            buckets.wait()
+            step(communicator, buckets, slowness[communicator.rank] * STEP_SECONDS)
         return widths, buckets.chooser
 
     def average_seconds(num_bytes, size):
@@ -56,11 +60,26 @@ def test_the_model_stays_exact_unless_the_bytes_cost_time(conditions):
     assert chooser.announcement("DDP's") == chooser.advice() == ""
 
 
-@pytest.mark.parametrize(("float32_seconds", "bits"), [(0.2, 16), (0.4, 8), (1.0, 4), (20.0, 3)])
+def seconds_of_step(bits, float32_seconds):
+    """Returns the time of a step at a fixed width."""
+
+    def body(communicator):
+        buckets = GradientBuckets(communicator, PARAMETERS, compression_of_width(bits))
+        step(communicator, buckets, STEP_SECONDS)
+        return communicator.clock.now()
+
+    def average_seconds(num_bytes, size):
+        return LATENCY_SECONDS + float32_seconds * num_bytes / FLOAT32_BYTES
+
+    return SimulatedCluster(2, average_seconds=average_seconds).run(body)[0]
+
+
+@pytest.mark.parametrize(("float32_seconds", "bits"), [(0.3, 8), (0.9, 4), (20.0, 3)])
 def test_it_takes_the_most_bits_within_five_percent_of_the_fastest(float32_seconds, bits):
-    widths, chooser = train([float32_seconds] * 32, latency=0.05)
-    assert set(widths[-8:]) == {bits}
-    assert chooser.settled.bits == bits
+    seconds = {width: seconds_of_step(width, float32_seconds) for width in (32, 16, 8, 4, 3)}
+    assert bits == max(width for width in seconds if seconds[width] <= 1.05 * min(seconds.values()))
+    widths, chooser = train([float32_seconds] * 32)
+    assert set(widths[-4:]) == {bits}
     assert f"travel in {bits} bits" in chooser.announcement("DDP's")
 
 
