@@ -1,26 +1,32 @@
-"""Trains a small GPT-2 from scratch on the bytes of some Markdown files, and logs its loss on held-out text.
+"""Trains a small GPT-2 from scratch on the bytes of a text, and logs its loss on held-out text.
 
 This is an ordinary script for one machine. It downloads nothing, and takes about three minutes on one CPU core.
 """
 
 import argparse
+import gzip
 from pathlib import Path
 
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
-MANUAL = Path(__file__).resolve().parents[1] / "docs"
+TEXT = Path(__file__).with_name(
+    "small_gpt.txt.gz"
+)  # This is a fixed copy of an earlier version of the manual.
 BYTES_PER_ROW = 32
 NUM_HELD_OUT_ROWS = 192
 
 parser = argparse.ArgumentParser(description=__doc__)
-parser.add_argument("--texts", type=Path, default=MANUAL, help="a folder of .md files")
+parser.add_argument("--texts", type=Path, help="a folder of .md files to train on instead")
 parser.add_argument("--batch-size", type=int, default=96)
 parser.add_argument("--steps", type=int, default=400)
 options = parser.parse_args()
 
 torch.manual_seed(0)
-text = b"".join(path.read_bytes() for path in sorted(options.texts.glob("*.md")))
+if options.texts is None:
+    text = gzip.decompress(TEXT.read_bytes())
+else:
+    text = b"".join(path.read_bytes() for path in sorted(options.texts.glob("*.md")))
 if len(text) <= BYTES_PER_ROW * (NUM_HELD_OUT_ROWS + 1):
     parser.error(f"the .md files in {options.texts} have too little text: choose another folder with --texts")
 tokens = torch.tensor(list(text)).unfold(0, BYTES_PER_ROW, BYTES_PER_ROW)
