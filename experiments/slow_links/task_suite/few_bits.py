@@ -1,0 +1,187 @@
+"""Measures whether hosts that wait for gradients in few bits end with the uncompressed run's loss and weights.
+
+    python -m experiments.slow_links.task_suite.few_bits
+    python -m experiments.slow_links.task_suite.few_bits --tasks readme --formats 2:3 --num-seeds 5
+
+A format is HOSTS:BITS. Runs that are in runs/slow_links-task_suite/few_bits.csv are not repeated. It takes one core.
+"""
+
+from __future__ import annotations
+
+import gzip
+from collections.abc import Iterator, Sequence
+from functools import cache
+from itertools import islice
+from pathlib import Path
+from statistics import fmean, stdev
+
+import torch
+from torch import nn
+
+from experiments.harness import own_results
+from experiments.harness.checkout import ROOT
+from experiments.harness.table_files import markdown_table, read_rows, replace_rows
+from experiments.slow_links.task_suite import data, problems
+from experiments.slow_links.task_suite.plan import ALL_TASKS, HERE, Task
+from experiments.slow_links.task_suite.results import Row
+from experiments.slow_links.task_suite.training import _rows_of, rate_factor, validate
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.compression.bit_chooser import EARLY_BITS, EARLY_ROUNDS
+from pushreduce.compression.buckets import GradientBuckets
+from pushreduce.compression.setting import compression_of_width
+from pushreduce.workloads.batches import Batch
+
+_NUM_PIECES = 4
+"""Every run computes a batch in these pieces, so that dropout and BatchNorm are the same for any number of hosts."""
+_EXACT, _RESHUFFLED = "1:32", "reshuffled"
+_TOLERANCE = 0.01
+
+
+@cache
+def _readme_problem() -> problems.Problem:
+    """Returns the model and the text of examples/small_gpt.py."""
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    text = gzip.decompress((ROOT / "examples" / "small_gpt.txt.gz").read_bytes())
+    tokens = torch.tensor(list(text)).unfold(0, 32, 32)
+    rows = tokens[torch.randperm(len(tokens), generator=torch.Generator().manual_seed(0))]
+    config = GPT2Config(256, 32, n_embd=128, n_layer=4, n_head=4, bos_token_id=0, eos_token_id=0)
+
+    def loss(model: nn.Module, batch: Batch) -> torch.Tensor:
+        return model(batch.inputs, labels=batch.targets, use_cache=False).loss
+
+    return problems._of_tensors(lambda: GPT2LMHeadModel(config), loss, rows, rows, 192)
+
+
+def _trainers_adamw(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(model.parameters(), weight_decay=0.0, fused=True)
+
+
+_TASKS = {
+    name: task for name, task in ALL_TASKS.items() if task.batch_size >= _NUM_PIECES and not task.variant_of
+} | {"readme": Task("The README's example", _readme_problem, _trainers_adamw, 2e-3, 400, 96)}
+
+
+def _batches(task: Task, seed: int) -> Iterator[Batch]:
+    return islice(task.problem().shards(1, task.batch_size, seed)[0], task.num_steps)
+
+
+def _train(name: str, form: str, seed: int) -> tuple[Row, torch.Tensor]:
+    """Returns the last loss with the bits per weight and step, and the change of the weights."""
+    task = _TASKS[name]
+    problem = task.problem()
+    num_hosts, bits = map(int, (_EXACT if form == _RESHUFFLED else form).split(":"))
+    torch.manual_seed(seed)
+    model = problem.build_model().train()
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    first = nn.utils.parameters_to_vector(trained).detach()
+    optimizer = task.optimizer(model)
+    batches = list(_batches(task, seed + 100 * (form == _RESHUFFLED)))
+
+    def own_gradients(step: int, host: int) -> dict[int, torch.Tensor | None]:
+        batch = batches[step]
+        bounds = [len(batch.targets) * piece // _NUM_PIECES for piece in range(_NUM_PIECES + 1)]
+        model.zero_grad()
+        for piece in range(host, _NUM_PIECES, num_hosts):
+            if bounds[piece] < bounds[piece + 1]:
+                torch.manual_seed((seed * task.num_steps + step) * _NUM_PIECES + piece)
+                part = _rows_of(batch, slice(bounds[piece], bounds[piece + 1]))
+                (problem.loss(model, part) * (num_hosts * part.num_samples / batch.num_samples)).backward()
+        return {index: parameter.grad for index, parameter in enumerate(trained)}
+
+    def on_host(communicator: Communicator) -> int:
+        # The hosts' weights are equal, so they share one model.
+        buckets = GradientBuckets(communicator, trained, compression_of_width(max(bits, EARLY_BITS)))
+        for step in range(task.num_steps):
+            if step == EARLY_ROUNDS:
+                buckets.set_compression(compression_of_width(bits))
+            buckets.send(own_gradients(step, communicator.rank))
+            means = buckets.wait()
+            if communicator.rank == 0:
+                for index, parameter in enumerate(trained):
+                    parameter.grad = means[index]
+                nn.utils.clip_grad_norm_(trained, 1.0)
+                for group in optimizer.param_groups:
+                    group["lr"] = task.first_rate * _rate_factor(name, step)
+                optimizer.step()
+            communicator.barrier()
+        return buckets.bytes_sent
+
+    num_bytes = SimulatedCluster(num_hosts).run(on_host)[0]
+    result = {"loss": validate(problem, model)["loss"], "bits": 8 * num_bytes / task.num_steps / len(first)}
+    return result, nn.utils.parameters_to_vector(trained).detach() - first
+
+
+def _rate_factor(name: str, step: int) -> float:
+    if name == "readme":  # The example warms up for 20 steps.
+        return min(step / 20, (400 - step) / 380)
+    return rate_factor(step, _TASKS[name].num_steps)
+
+
+def _measure(path: Path, task: str, seed: int, forms: Sequence[str]) -> None:
+    rows = read_rows(path) if path.exists() else []
+    done = {row["format"] for row in rows if (row["task"], int(row["seed"])) == (task, seed)}
+    # The distance of a reshuffled run hardly depends on the seed.
+    missing = [form for form in (*([_RESHUFFLED] if seed == 0 else []), *forms) if form not in done]
+    if not missing:
+        return
+    its_result, exact = _train(task, _EXACT, seed)
+    for form in (_EXACT, *missing):
+        result, change = (its_result, exact) if form == _EXACT else _train(task, form, seed)
+        row = {"task": task, "format": form, "seed": seed, **result}
+        row["apart"] = float(torch.dist(change, exact) / exact.norm())
+        print(row, flush=True)
+        replace_rows(path, [row], ["task", "format", "seed"])
+
+
+def _cell(rows: Sequence[Row], form: str) -> str:
+    """Returns the excess of the mean loss and the mean distance, in bold if they miss the yardstick."""
+    if not (own := [row for row in rows if row["format"] == form]):
+        return ""
+    seeds = {row["seed"] for row in own}
+    exact = [float(row["loss"]) for row in rows if row["format"] == _EXACT and row["seed"] in seeds]
+    excess = fmean(float(row["loss"]) for row in own) - fmean(exact)
+    error = stdev(exact) / len(exact) ** 0.5 if len(exact) > 1 else 0.0
+    apart = fmean(float(row["apart"]) for row in own)
+    holds = excess <= max(_TOLERANCE * fmean(exact), error) and apart < _apart_of_reshuffled(rows)
+    text = f"{excess / fmean(exact):+.1%}, {apart:.2f} (n = {len(own)})".replace("%", " %")
+    return text if holds else f"**{text}**"
+
+
+def _apart_of_reshuffled(rows: Sequence[Row]) -> float:
+    return next(float(row["apart"]) for row in rows if row["format"] == _RESHUFFLED)
+
+
+def _table(rows: Sequence[Row]) -> str:
+    forms = sorted({row["format"] for row in rows} - {_EXACT, _RESHUFFLED})
+    lines = []
+    for name, task in _TASKS.items():
+        if own := [row for row in rows if row["task"] == name]:
+            losses = [float(row["loss"]) for row in own if row["format"] == _EXACT]
+            loss = f"{fmean(losses):.3f}" + (f" ± {stdev(losses):.3f}" if len(losses) > 1 else "")
+            lines.append(
+                [task.title, loss, f"{_apart_of_reshuffled(own):.2f}", *(_cell(own, form) for form in forms)]
+            )
+    titles = ["{} hosts, {} bits".format(*form.split(":")) for form in forms]
+    return markdown_table(["Task", "Uncompressed loss", "Reshuffled", *titles], lines)
+
+
+def main() -> None:
+    parser = own_results.argument_parser(__doc__)
+    parser.add_argument("--tasks", nargs="*", choices=list(_TASKS), default=list(_TASKS))
+    parser.add_argument("--formats", nargs="+", default=["2:3", "4:4"])
+    parser.add_argument("--num-seeds", type=int, default=5)
+    arguments = parser.parse_args()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # Subnormal numbers are slow on a CPU.
+    data.prepare()
+    with own_results.beside(HERE, ["few_bits.csv", "few_bits.md"], publish=arguments.publish) as folder:
+        for seed in range(arguments.num_seeds):
+            for task in arguments.tasks:
+                _measure(folder / "few_bits.csv", task, seed, arguments.formats)
+        (folder / "few_bits.md").write_text(_table(read_rows(folder / "few_bits.csv")))
+
+
+if __name__ == "__main__":
+    main()
