@@ -158,9 +158,11 @@ def test_an_error_ends_all_hosts_and_the_same_command_resumes_in_the_second_pass
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_workers", [0, 1])
-def test_other_data_is_named_before_the_first_step(hosts, num_workers):
-    script = [FINETUNE, "--arguments", json.dumps({"dataloader_num_workers": num_workers})]
+@pytest.mark.parametrize("has_workers", [False, True])
+def test_other_data_is_named_before_the_first_step(hosts, has_workers):
+    # The script has no guard for `__main__`, so every loader's process must be forked.
+    forked = {"dataloader_num_workers": 1, "dataloader_multiprocessing_context": "fork"}
+    script = [FINETUNE, "--arguments", json.dumps(forked if has_workers else {})]
     for output in finish([hosts.start(0, *script), hosts.start(1, *script, "--same-rows")], 2):
         assert "error: the training set is 50 samples (digest" in output
         assert "step 1 done" not in output

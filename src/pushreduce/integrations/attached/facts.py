@@ -10,7 +10,8 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Callable, Mapping, Sized
-from functools import cache
+from functools import cache, partial
+from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -143,7 +144,9 @@ def of_trainer(trainer: Trainer) -> dict[str, str]:
     """
     values = _arguments_in(trainer.args)
     adapters = getattr(trainer.model, "peft_config", {}).values()
-    read = describe_in_worker if trainer.args.dataloader_num_workers else describe_samples
+    # Older releases of Transformers have no such argument.
+    context = getattr(trainer.args, "dataloader_multiprocessing_context", None)
+    read = partial(describe_in_worker, context) if trainer.args.dataloader_num_workers else describe_samples
     # Some arguments are members of enums, whose facts are their values.
     return {
         **_version_of_trl(trainer),
@@ -225,16 +228,25 @@ def describe_data(dataset: Any, read: Callable[[Any], dict[str, str]]) -> str:
     return f"{len(dataset):,} samples (digest {short_hash(content)})"
 
 
-def describe_in_worker(dataset: Any) -> dict[str, str]:
+def describe_in_worker(context: BaseContext | str | None, dataset: Any) -> dict[str, str]:
     """Returns the result of `describe_samples`, computed in a worker process.
 
     Reading a sample may open a file. If this process did so, the workers of the script's loader would inherit it.
+
+    Args:
+        context: The `multiprocessing_context` of the script's loader. A script that chooses "fork" may have no guard
+            for `__main__`, or a data set that cannot be pickled.
     """
     # The loader's only item is the whole data set, which its worker passes to `collate_fn`.
     only_item: Any = [dataset]
     # Without a generator, the loader would draw its seed from the script's global one.
     (description,) = DataLoader(
-        only_item, batch_size=None, num_workers=1, collate_fn=describe_samples, generator=Generator()
+        only_item,
+        batch_size=None,
+        num_workers=1,
+        collate_fn=describe_samples,
+        multiprocessing_context=context,
+        generator=Generator(),
     )
     return dict(description)
 

@@ -6,6 +6,7 @@ names that call in error messages.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from pushreduce.communication.interface.communicator import Communicator
@@ -86,7 +87,8 @@ def _describe_sets(loaders: list[Any]) -> str:
     described = []
     for loader in loaders:
         # Reading a sample in this process might open a file, which the loader's workers would inherit.
-        read = describe_in_worker if getattr(loader, "num_workers", 0) else describe_samples
+        in_worker = partial(describe_in_worker, getattr(loader, "multiprocessing_context", None))
+        read = in_worker if getattr(loader, "num_workers", 0) else describe_samples
         described.append(describe_data(getattr(loader, "dataset", iter(())), read))
     return ", ".join(described) or "missing"
 
