@@ -21,7 +21,23 @@ refuse() {
 # Prints the comment at the top of a script.
 print_help() { sed -n '2,/^set/s/^# \{0,1\}//p' "$1"; }
 
-is_supported_python() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null; }
+is_supported_python() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null; }
+
+# Prints the path of a Python of the version in .python-version. The pinned torch has no build for a newer one.
+#   python=$(require_pinned_python)
+require_pinned_python() {
+  local version candidate path
+  version=$(<"$root/.python-version")
+  for candidate in "python$version" python3; do
+    # pyenv chooses the version by the current directory, so the path of its shim would not identify a Python.
+    path=$(cd "$root" && "$candidate" -c 'import sys
+if "%d.%d" % sys.version_info[:2] == sys.argv[1]: print(sys.executable)' "$version" 2>/dev/null) || continue
+    [ -n "$path" ] || continue
+    echo "$path"
+    return
+  done
+  refuse "the packages of requirements.txt need Python $version, found $(python3 --version 2>/dev/null || echo none); put python$version on PATH (uv python install $version, pyenv install $version or conda create -n py python=$version)"
+}
 
 # Runs a command with its output in a log. Every ten seconds it shows the output of STATUS_FUNCTION, unless that is empty.
 #   with_progress LOG STATUS_FUNCTION COMMAND...

@@ -10,7 +10,8 @@
 # --cpu   builds Horovod without NCCL.
 # --nvcc-from-pypi  builds Horovod with NCCL, and downloads NVIDIA's CUDA compiler from PyPI for that.
 #
-# It does not need root. Run it again after changing requirements.txt. Afterwards run: source .venv/bin/activate
+# It needs the Python that .python-version names, but not root. Run it again after changing requirements.txt.
+# Afterwards run: source .venv/bin/activate
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=scripts/environment.sh
@@ -35,14 +36,7 @@ done
 PATH=$(path_without_environments)
 unset PYTHONHOME PYTHONPATH VIRTUAL_ENV
 
-python=""
-for candidate in python3 python3.13 python3.12 python3.11 python3.10; do
-  if is_supported_python "$candidate"; then
-    python=$(command -v "$candidate")
-    break
-  fi
-done
-[ -n "$python" ] || refuse "pushreduce needs Python 3.10 or newer, found $(python3 --version 2>/dev/null || echo none); install one (Debian: apt-get install python3 python3-venv python3-dev)"
+python=$(require_pinned_python)
 # shellcheck source=scripts/horovod_needs.sh
 source "$root/scripts/horovod_needs.sh"
 

@@ -7,14 +7,14 @@
 # --install-only  creates or updates the environment, and runs no tests
 #
 # The tests need no Horovod, and bring their own MPI for mpi4py. The environment is .venv-lower-bounds.
-# It needs Python 3.10 (set PYTHON to its path) and about 8 GB of disk space, and it is kept for the next run.
+# It needs the Python that .python-version names and about 8 GB of disk space, and it is kept for the next run.
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=scripts/environment.sh
 source "$root/scripts/environment.sh"
 cd "$root"
 
-venv=$root/.venv-lower-bounds python=${PYTHON:-python3.10} install_only='' chosen=()
+venv=$root/.venv-lower-bounds install_only='' chosen=()
 for argument in "$@"; do
   case $argument in
     --install-only) install_only=yes ;;
@@ -24,7 +24,7 @@ for argument in "$@"; do
   esac
 done
 PATH=$(path_without_environments)
-"$python" --version >/dev/null 2>&1 || refuse "$python cannot be run; set PYTHON to the path of a Python 3.10"
+python=$(require_pinned_python)
 if [ ! -x "$venv/bin/pip" ] || [ "$("$venv/bin/python" --version)" != "$("$python" --version)" ]; then
   "$python" -m venv --clear "$venv"
 fi

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import tomllib
 import zipfile
 from pathlib import Path
 
@@ -19,12 +20,12 @@ from pushreduce.cluster.horovod_build import target, wheel
 from pushreduce.settings.error_text import EXTRA_OF_MODULE
 
 ROOT = Path(__file__).parents[3]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 NEEDED_TO_BUILD = {"torch", "setuptools", "wheel", "packaging", "cffi", "psutil", "pyyaml", "cloudpickle"}
 PACKAGE_OF_MODULE = {
     "sklearn": "scikit-learn",
     "grpc": "grpcio",
     "yaml": "pyyaml",
-    "typing_extensions": "typing-extensions",
 }
 FROM_ELSEWHERE = {"horovod", "PIL", "jinja2", "safetensors", "torchmetrics", "lightning_utilities"}
 """`pushreduce install-horovod` compiles Horovod, Pillow comes with matplotlib, and the others with the trainers."""
@@ -34,17 +35,16 @@ def pinned() -> dict[str, str]:
     lines = [line.split("#")[0].strip() for line in (ROOT / "requirements.txt").read_text().splitlines()]
     packages = {}
     for line in filter(None, lines):
-        match = re.fullmatch(r"([A-Za-z0-9_.-]+)==([0-9][0-9A-Za-z.]*)( ; python_version .*)?", line)
+        match = re.fullmatch(r"([A-Za-z0-9_.-]+)==([0-9][0-9A-Za-z.]*)", line)
         assert match, f"{line!r} is not one package at one version"
         packages[match[1].lower()] = match[2]
     return packages
 
 
 def bounds(key: str = "dependencies") -> dict[str, Requirement]:
-    """Returns the dependencies, or those of an extra. Python 3.10 has no TOML parser."""
-    (table,) = re.findall(rf"^{key} = (\[.*?\])$", (ROOT / "pyproject.toml").read_text(), re.M | re.S)
-    requirements = [Requirement(text) for text in ast.literal_eval(table)]
-    return {requirement.name: requirement for requirement in requirements}
+    """Returns the dependencies, or those of an extra."""
+    texts = PROJECT[key] if key == "dependencies" else PROJECT["optional-dependencies"][key]
+    return {requirement.name: requirement for requirement in map(Requirement, texts)}
 
 
 def test_requirements_are_pinned_without_horovod_and_mpi() -> None:
@@ -143,10 +143,7 @@ def test_environment_yml_installs_requirements_txt() -> None:
     assert "pushreduce install-horovod" in text
 
 
-def test_environment_yml_has_the_packages_oldest_python() -> None:
-    (of_package,) = re.findall(
-        r'^requires-python = "(.*)"$', (ROOT / "pyproject.toml").read_text(), re.MULTILINE
-    )
-    environment = yaml.safe_load((ROOT / "environment.yml").read_text())
-    (python,) = [entry for entry in environment["dependencies"] if str(entry).startswith("python>")]
-    assert python.startswith("python" + of_package)
+def test_the_pinned_python_is_the_packages_oldest_and_that_of_environment_yml() -> None:
+    version = (ROOT / ".python-version").read_text().strip()
+    assert PROJECT["requires-python"] == f">={version}"
+    assert f"python={version}" in yaml.safe_load((ROOT / "environment.yml").read_text())["dependencies"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import platform
+import sys
 from pathlib import Path
 
 import pytest
@@ -40,10 +42,18 @@ def test_no_make(machine: Checkout) -> None:
     assert "no make on PATH" in machine.refusal()
 
 
-def test_old_python(machine: Checkout) -> None:
-    machine.without(*(f"python3.{minor}" for minor in range(10, 14)))
-    machine.replace("python3", '[ "$1" = --version ] && exec echo Python 3.8.1; exit 1')
-    assert "needs Python 3.10 or newer, found Python 3.8.1" in machine.refusal()
+@pytest.mark.parametrize("version", ["3.1", "3.99"])
+def test_another_python_than_the_pinned_one(machine: Checkout, version: str) -> None:
+    (machine.checkout / ".python-version").write_text(f"{version}\n")
+    machine.replace("python3", f'exec {sys.executable} "$@"')
+    assert f"need Python {version}, found Python {platform.python_version()};" in machine.refusal()
+
+
+def test_the_pinned_python_is_found_if_python3_is_another(machine: Checkout) -> None:
+    machine.replace("python3", "exit 1")
+    machine.replace(f"python3.{sys.version_info.minor}", f'exec {sys.executable} "$@"')
+    machine.without("make")
+    assert "no make on PATH" in machine.refusal()
 
 
 def test_full_disk(machine: Checkout) -> None:

@@ -23,7 +23,7 @@ class Machine:
         self.programs.mkdir()
         shutil.copytree(ROOT / "scripts", self.checkout / "scripts")
         (self.checkout / "src").symlink_to(ROOT / "src")
-        for name in ("requirements.txt", "pyproject.toml"):
+        for name in ("requirements.txt", "pyproject.toml", ".python-version"):
             shutil.copy(ROOT / name, self.checkout)
         for folder in os.environ["PATH"].split(os.pathsep):
             for path in Path(folder).glob("*"):

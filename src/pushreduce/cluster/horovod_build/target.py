@@ -22,7 +22,7 @@ from pushreduce.cluster.horovod_build.toolchain import PrerequisiteError
 OLDEST_TORCH = (2, 13)
 """The oldest torch with which Horovod has been built. The torch backend also accepts older ones."""
 FIRST_UNSUPPORTED_TORCH = 3
-SHARED_REQUIREMENTS = ("mpi4py>=4.1,<5", "numpy>=1.26,<3", "psutil>=6.0,<8", "pyyaml>=6.0.2,<7")
+SHARED_REQUIREMENTS = ("mpi4py>=4.1,<5", "numpy>=2.3.2,<3", "psutil>=6.0,<8", "pyyaml>=6.0.3,<7")
 """The dependencies of pushreduce that Horovod or the self-test imports."""
 HOROVOD_REQUIREMENTS = ("cffi>=1.4", "cloudpickle", "packaging")
 """The other packages that Horovod needs to build and run."""
