@@ -10,14 +10,13 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 NUM_RESAMPLES = 10_000
 STATISTICS = ("median", "ci_low", "ci_high", "min", "max", "n")
 """The keys that `describe` returns."""
-T = TypeVar("T")
 
 
 def now() -> float:

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from pushreduce.communication.interface.host_network import HostNetwork, Mesh, Signal, Transfer
 from pushreduce.communication.simulated.communicator import SimulatedCommunicator
@@ -15,7 +15,6 @@ from pushreduce.communication.simulated.exchange import Exchange
 from pushreduce.communication.simulated.scheduler import Scheduler
 from pushreduce.communication.simulated.transport import JitteryTransport
 
-T = TypeVar("T")
 _POLL_SECONDS, _TRIPS_TO_CONNECT = 0.2, 6
 
 
@@ -57,7 +56,7 @@ class SimulatedHosts:
         self._cuts: list[tuple[frozenset[str], frozenset[str] | None]] = []
         self._retries: list[Callable[[], None]] = []
 
-    def run(self, body: Callable[[SimulatedCommunicator, SimulatedNetwork], T]) -> list[T | None]:
+    def run[T](self, body: Callable[[SimulatedCommunicator, SimulatedNetwork], T]) -> list[T | None]:
         """Runs `body` on every host, and returns the results. That of a host that has been killed is None."""
         transport = JitteryTransport(
             self.scheduler, average_seconds=lambda *_: 0.0, put_seconds=lambda *_: 0.0, jitter=0.0

@@ -141,7 +141,7 @@ def test_consensus_pools_batch_norm_over_all_ranks_and_restores_it(ranks, exchan
         own = [tensor.clone() for tensor in model.state_dict().values()]
         with algorithm.consensus():
             pooled = model[1].running_mean.tolist()
-        restored = all(map(torch.equal, own, model.state_dict().values(), strict=False))
+        restored = all(map(torch.equal, own, model.state_dict().values(), strict=True))
         algorithm.close()
         return pooled, restored
 

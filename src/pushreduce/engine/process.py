@@ -6,7 +6,7 @@ import os
 import sys
 import time
 from functools import cache
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import torch
 
@@ -26,7 +26,6 @@ from pushreduce.engine.uncompiled import uncompiled
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-    N = TypeVar("N", float, torch.Tensor)
 
 _KEEP_THE_CALL = "call torch.distributed.init_process_group(...) before pushreduce.init() in every process"
 

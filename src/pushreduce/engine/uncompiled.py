@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from inspect import signature
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _REASON = (
     "pushreduce communicates here, which no graph can hold: remove fullgraph=True, or compile only the model"
 )
@@ -18,8 +15,6 @@ _REASON = (
 
 def uncompiled[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Makes a function, and all that it calls, run as usual inside a compiled function."""
-    if "reason" not in signature(torch.compiler.disable).parameters:  # It came with torch 2.8.
-        return torch.compiler.disable(function)
     return torch.compiler.disable(function, reason=_REASON)
 
 

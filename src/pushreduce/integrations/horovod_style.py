@@ -7,7 +7,6 @@ and does not disturb the algorithm. `allreduce` (mean and sum), `allgather` and 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TypeVar
 
 import torch
 
@@ -20,8 +19,6 @@ from pushreduce.engine.collectives.differentiable import differentiable_call
 from pushreduce.engine.guards.worker import workers_of
 from pushreduce.engine.resuming.plain_optimizer import keeper_of
 from pushreduce.engine.uncompiled import uncompiled
-
-T = TypeVar("T")
 
 # Horovod's names for the reductions of `allreduce`.
 Average = "mean"

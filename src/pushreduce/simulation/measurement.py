@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import torch
 
@@ -37,7 +37,6 @@ _NUM_STEPS = (5, 200)
 _STEPS_SHARE = 0.2
 """The fraction of the time budget for timing training steps."""
 
-T = TypeVar("T")
 
 READY_SECONDS = 5e-3
 """The pause after a barrier until all ranks are ready to receive. Ranks leave a barrier up to a millisecond apart."""
@@ -276,7 +275,7 @@ class Repetition:
     def _seconds_left(self) -> float:
         return self._deadline - self._communicator.clock.now()
 
-    def repeat(self, one: Callable[[int], T | None]) -> list[T]:
+    def repeat[T](self, one: Callable[[int], T | None]) -> list[T]:
         """Calls `one(0)`, `one(1)`, ...
 
         and returns the results of all ranks, without the warm-up calls and None values.
@@ -296,7 +295,7 @@ class Repetition:
             seconds for rank in self._communicator.allgather(found) for seconds in rank if seconds is not None
         ]
 
-    def _from_rank_0(self, value: T) -> T:
+    def _from_rank_0[T](self, value: T) -> T:
         """Returns rank 0's `value`, so that all ranks make the same decision even if their clocks disagree."""
         return self._communicator.allgather(value)[0]
 

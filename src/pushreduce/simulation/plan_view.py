@@ -207,7 +207,7 @@ def _markdown(rows: list[list[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     rules = ["-" * widths[0], *(f"{'-' * (width - 1)}:" for width in widths[1:])]
     lines = (
-        " | ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:], strict=False)])
+        " | ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:], strict=True)])
         for row in (rows[0], rules, *rows[1:])
     )
     return "".join(f"| {line} |\n" for line in lines)

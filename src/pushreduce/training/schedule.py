@@ -141,12 +141,8 @@ def build_muon(
     """Returns the optimizer. AdamW keeps `groups`, apart from the parameters that Muon takes.
 
     Raises:
-        ValueError: Torch is too old, or the model has no hidden matrix.
+        ValueError: The model has no hidden matrix.
     """
-    if not hasattr(torch.optim, "Muon"):
-        raise ValueError(
-            f"--optimizer muon needs torch 2.9, but this is {torch.__version__}: upgrade it, or use adamw"
-        )
     matrices = hidden_matrices(model)
     if not matrices:
         raise ValueError(

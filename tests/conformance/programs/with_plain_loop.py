@@ -366,7 +366,7 @@ def a_list_of_optimizers(side):
 
 @compared
 def collectives_of_torch_distributed(side):
-    # Torch 2.9 has only the second name of each pair.
+    # Torch 2.10 has only the second name of each pair.
     all_gather_single = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
     reduce_scatter_single = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
     own, results = torch.arange(2.0 * SIZE) + RANK, {}

@@ -100,11 +100,6 @@ def test_experiments_import_what_there_is() -> None:
     assert not missing
 
 
-def test_class_variables_state_their_types() -> None:
-    """On Python 3.10, `typing.get_type_hints` refuses a bare `ClassVar`, so no settings could be read."""
-    assert not [relative(path) for path in MODULES if ": ClassVar =" in path.read_text()]
-
-
 def test_the_command_line_needs_neither_torch_nor_mpi() -> None:
     program = f"""
 import sys

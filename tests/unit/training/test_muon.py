@@ -64,9 +64,3 @@ def test_every_algorithm_lowers_the_loss_and_resumes(algorithm, tmp_path):
     assert steps == {loop.num_steps}
     losses = [each["loss"] for each in read_records(loop.run_directory.metrics(0)) if "loss" in each]
     assert sum(losses[-10:]) < 0.8 * sum(losses[:10])
-
-
-def test_a_torch_without_muon_is_named(monkeypatch):
-    monkeypatch.delattr(torch.optim, "Muon")
-    with pytest.raises(ValueError, match=r"needs torch 2\.9"):
-        build_optimizer(MUON, nn.Linear(2, 2))

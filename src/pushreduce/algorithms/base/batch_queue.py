@@ -12,14 +12,12 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from itertools import chain
 from statistics import median_low
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from pushreduce.communication.interface.communicator import Communicator
 
 _NUM_ASSIGNED_AT_FIRST = 4
 _NUM_RECENT_STEPS = 5
-
-Taker = TypeVar("Taker", int, str)
 
 
 def interleave[Taker: (int, str)](

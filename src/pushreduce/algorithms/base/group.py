@@ -13,14 +13,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from pushreduce.algorithms.base.waiting import PollSchedule, Wait, Waits, run, run_together
 from pushreduce.communication.interface.communicator import Communicator, HostSplit
 from pushreduce.communication.interface.remedies import remedy
-
-T = TypeVar("T")
 
 
 class Member(Protocol):
@@ -85,7 +83,7 @@ class AlgorithmGroup:
         self.unfinished[member.number] = member
         self.finished_along.discard(member.number)
 
-    def run(self, communicator: Communicator, member: Member, waits: Waits[T]) -> T:
+    def run[T](self, communicator: Communicator, member: Member, waits: Waits[T]) -> T:
         """Runs a step of `member`, or a part of one, to completion and returns its result."""
         others = [other for number, other in self.unfinished.items() if number != member.number]
         return run(communicator, _answering(communicator, waits, others) if others else waits)

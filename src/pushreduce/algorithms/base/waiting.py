@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from pushreduce.communication.interface.communicator import Communicator
-
-T = TypeVar("T")
 
 
 class Wait(NamedTuple):
@@ -23,7 +21,7 @@ class Wait(NamedTuple):
     timeout_seconds: float = math.inf
 
 
-Waits = Generator[Wait, bool, T]
+type Waits[T] = Generator[Wait, bool, T]
 
 
 class PollSchedule:

@@ -277,7 +277,7 @@ class _Outer:
             gain = steps.max() / np.mean(weights * steps) if has_own_pace else 1.0
             if self._settings.outer_floor:  # The decay is then that of the new y.
                 rates = np.divide(decay, y, out=np.zeros_like(y), where=y != 0)
-                y -= gain * self._floor(a, gain * d, steps.max() if has_own_pace else block) * d
+                y -= gain * self._floor(a, gain * d, int(steps.max()) if has_own_pace else block) * d
                 decay = rates * y
             for first, rows, columns in matrices:
                 matrix = d[first : first + rows * columns].reshape(rows, columns)

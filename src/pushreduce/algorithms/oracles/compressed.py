@@ -7,13 +7,14 @@ never their bytes.
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial, reduce
 from itertools import product
 from math import prod
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from pushreduce.algorithms.oracles.global_view import Event, Vector, orthonormal, rounded
 
@@ -192,7 +193,7 @@ def compressed_mean(x: Vector, compression: str, keeps_zeros: bool = True) -> tu
     return mean, errors
 
 
-def _owners(num_workers: int, num_elements: int, compression: str) -> Vector:
+def _owners(num_workers: int, num_elements: int, compression: str) -> NDArray[np.int64]:
     block, block_bytes = (1, 2) if "float" in compression else (_BLOCK, _BLOCK * int(compression[0]) // 8 + 4)
     num_blocks = min(
         (_CHUNK_BYTES // num_workers - 16) // block_bytes, _CHUNK_ELEMENTS // (num_workers * block)
@@ -227,7 +228,7 @@ def _with_zero_level(blocks: Vector, bits: int) -> Vector:
     if bits >= 4:
         levels, scales = _quantised(blocks, bits)
         return levels * _as_float32(scales)
-    total = partial(np.sum, axis=1, keepdims=True)
+    total: Callable[[Vector], Vector] = partial(np.sum, axis=1, keepdims=True)
     if bits == 3:
         levels = np.clip(np.rint(_ratio(blocks * total(abs(blocks)), 0.6 * total(blocks**2))), -3, 3)
         return levels * _as_float32(_ratio(total(levels * blocks), total(levels**2)))

@@ -41,8 +41,8 @@ class PipeSGDSettings(WireSettings):
     close to that of one machine, and ranks that divide a batch do so by their speeds.
     """
     # `dataclasses.replace` passes this on, so that it can tell the default rank of 0 from a chosen one. It is not a
-    # field, and so not a setting. Python 3.10 cannot evaluate the annotation `InitVar[str]`.
-    _rank_origin: InitVar = field(default=_GIVEN, kw_only=True)
+    # field, and so not a setting.
+    _rank_origin: InitVar[str] = field(default=_GIVEN, kw_only=True)
 
     ALIASES = (Alias(STALENESS, "pipeline_steps"), Alias(COMPRESSION_RANK, "sent_rank"))
     FORMER_DEFAULTS: ClassVar[dict[str, object]] = {

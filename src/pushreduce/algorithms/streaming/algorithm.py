@@ -283,8 +283,8 @@ class StreamingLocalSGD:
                     halves = zip(
                         *(tensor.tensor_split(1 + self._is_x_stored) for tensor in pair), strict=True
                     )
-                    for half, stream in zip(halves, (nullcontext, staging.aside), strict=False):
-                        with stream():
+                    for is_second, half in enumerate(halves):
+                        with staging.aside() if is_second else nullcontext():
                             self._move_x(*half, adds=move is not None)
             if self._is_x_stored:  # The host's other ranks read it next.
                 staging.wait()

@@ -199,7 +199,7 @@ def table(
         rows.append([row.get(column, "-") for column in _COLUMNS])
     titles = [_place(column) if column in _LEAST_FREE else column for column in _COLUMNS]
     widths = [max(map(len, column)) for column in zip(titles, *rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in [titles, *rows]]
+    lines = ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in [titles, *rows]]
     return "\n".join(lines)
 
 

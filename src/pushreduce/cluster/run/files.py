@@ -9,14 +9,12 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from pushreduce.cluster.run.rendezvous import MAX_FILES, HostStatus, UsedFiles
 from pushreduce.communication.runtime import local_files
 from pushreduce.communication.runtime.local_files import MAY_BE_A_FILE, NO_SHARED_DISK, SHARING_REMEDY
 from pushreduce.communication.runtime.script_notes import Note, ScriptNotes
 
-T = TypeVar("T")
 _SECONDS_FOR_DISK = 2.0
 
 

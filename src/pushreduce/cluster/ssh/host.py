@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -19,8 +18,6 @@ from pushreduce.cluster.ssh.ledger import Ledger, Record
 from pushreduce.cluster.ssh.messages import Lease, Poll, Report
 from pushreduce.cluster.ssh.targets import MAX_TARGETS, Target
 from pushreduce.communication.encrypted.addresses import Address
-
-T = TypeVar("T")
 
 
 class HostFacts(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import unquote
 
 from pushreduce.communication.encrypted.addresses import Address
@@ -25,7 +25,6 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 import grpc
 
-T = TypeVar("T")
 _SERVICE = "pushreduce.Hosts"
 _METHOD = f"Link{PROTOCOL}"
 _LONG_MILLISECONDS = 300_000

@@ -29,8 +29,6 @@ class HelperThread:
     def __init__(self, name: str, tend: Callable[[], bool], is_idle: Callable[[], bool]) -> None:
         self._tend = tend
         self._is_idle = is_idle
-        # SimpleQueue.get(timeout) can block forever if its thread is scheduled only after the timeout, because CPython
-        # 3.11 treats the negative remaining time as no timeout. An Event does not have this problem.
         self._has_work = threading.Event()
         self._is_closing = False
         self.failure: BaseException | None = None

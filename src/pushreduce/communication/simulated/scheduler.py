@@ -15,14 +15,12 @@ import random
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 
 from pushreduce import torch_private
-
-T = TypeVar("T")
 
 
 class Deadlock(Exception):  # noqa: N818
@@ -57,7 +55,7 @@ class Scheduler:
         self._events: list[tuple[float, float, int, Callable[[], None]]] = []
         self._num_events = 0
 
-    def run(self, bodies: Sequence[Callable[[], T]]) -> list[T]:
+    def run[T](self, bodies: Sequence[Callable[[], T]]) -> list[T]:
         """Runs all ranks and returns their results in rank order.
 
         Raises:

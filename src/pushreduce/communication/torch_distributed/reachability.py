@@ -6,13 +6,11 @@ import socket
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import TypeVar
 
 import torch.distributed as dist
 
 from pushreduce.communication.runtime.launch import StartupError, has_agent
 
-T = TypeVar("T")
 _SECONDS_TO_TRY = 10.0
 _SECONDS_FOR_GLOO = 8.0
 

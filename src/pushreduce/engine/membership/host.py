@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -24,8 +24,6 @@ from pushreduce.communication.torch_distributed.communicator import time_limit_s
 from pushreduce.engine.join_facts import Data
 from pushreduce.engine.membership.algorithm import ChangingRounds
 from pushreduce.engine.membership.description import Sharded, shared_buffers
-
-T = TypeVar("T")
 
 
 def connect(hosts: str) -> HostNetwork:
@@ -190,7 +188,7 @@ class LiveHost:
                 leader.assignment.release(freed)
                 self._distributed -= freed
 
-    def _among_ranks(self, value: T) -> list[T]:
+    def _among_ranks[T](self, value: T) -> list[T]:
         return self._ranks.allgather(value) if self._ranks.size > 1 else [value]
 
     def _next_update(self, leader: ChangingRounds) -> _Update:

@@ -6,7 +6,6 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 import torch
 
@@ -21,7 +20,6 @@ from pushreduce.communication.runtime.waiting import SingleRankHandle
 from pushreduce.compression.compressors import CombinedHandle
 from pushreduce.engine.membership.roster import Membership
 
-T = TypeVar("T")
 _SMALL_BYTES = 1 << 14
 """The size up to which every host receives and sums the whole vector, which saves an average's second stage."""
 
@@ -108,7 +106,7 @@ class Members(_Averages):
         """Gives the others this host's value of an `allgather`."""
         return self._start([encode(value)] * self.size)
 
-    def allgather(self, value: T, kind: type[T]) -> list[T]:
+    def allgather[T](self, value: T, kind: type[T]) -> list[T]:
         values = []
         for rank, data in enumerate(self._result(self.post(value))):
             with self._checking(rank):

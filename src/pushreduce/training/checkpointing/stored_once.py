@@ -25,7 +25,7 @@ def sharing_memory(
         if torch.is_tensor(value) and value.shape == (parameters.num_elements,)
     )
     splits = (vector.split(list(map(len, buffers))) for vector in vectors)
-    twins = next((split for split in splits if all(map(_are_equal, split, buffers, strict=False))), None)
+    twins = next((split for split in splits if all(map(_are_equal, split, buffers, strict=True))), None)
     if twins is None:
         return model_state
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pushreduce.communication.interface.agreement import agree, agree_with_root, build_on_all
 from pushreduce.communication.runtime.file_exchange import open_first
@@ -46,7 +46,6 @@ from pushreduce.training.replication.replica import Replica
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 _POLL_SECONDS = 0.05
 
 
@@ -193,7 +192,7 @@ class ReplicatedCheckpoints(Checkpoints):
             threading.Thread(target=self._run, args=(draft,), name="checkpoint copies", daemon=True).start()
         return draft
 
-    def _agree_or_discard(self, action: Callable[[], T]) -> list[T]:
+    def _agree_or_discard[T](self, action: Callable[[], T]) -> list[T]:
         draft = self._draft
         assert draft is not None
         try:

@@ -6,9 +6,7 @@ import math
 import socket
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import NotRequired, get_args
-
-from typing_extensions import TypedDict
+from typing import NotRequired, TypedDict, get_args
 
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.communication.interface.communicator import Communicator
@@ -81,7 +79,7 @@ class HostShares:
 
 def have_changed(before: Sequence[HostShare], now: Sequence[HostShare]) -> bool:
     """Returns whether the hosts differ enough from an earlier list to be worth listing again."""
-    return len(before) != len(now) or not all(map(_is_similar, before, now, strict=False))
+    return len(before) != len(now) or not all(map(_is_similar, before, now, strict=True))
 
 
 def _is_similar(before: HostShare, now: HostShare) -> bool:

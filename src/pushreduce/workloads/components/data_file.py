@@ -43,7 +43,7 @@ _MAX_NUL_FRACTION = 0.01
 Text may have a stray NUL character. UTF-16 without a byte-order mark has one at least in every space.
 """
 _MARK_ERRORS = "pushreduce.mark"
-codecs.register_error(_MARK_ERRORS, lambda error: (UNDECODABLE, error.end))  # type: ignore[attr-defined]
+codecs.register_error(_MARK_ERRORS, lambda error: (UNDECODABLE, error.end))
 
 _SYSTEM_PREFIXES = ("._", ".#", ".~lock.", "~$", ".trash")
 _SYSTEM_NAMES = frozenset(

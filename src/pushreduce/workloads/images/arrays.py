@@ -219,7 +219,7 @@ def read_idx(path: Path) -> np.ndarray:
     ):
         raise ValueError(f"{path} is damaged or not an idx file; download it again")
     elements = np.frombuffer(content, dtype=np.uint8, offset=header_size)
-    return elements.reshape(shape).copy()  # torch needs a writable array.
+    return elements.reshape(shape.tolist()).copy()  # torch needs a writable array.
 
 
 def _find_fashion_mnist(name: str, folders: list[Path]) -> Path:

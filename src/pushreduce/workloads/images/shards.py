@@ -186,7 +186,7 @@ def _samples(path: Path) -> Iterator[tuple[int, int, int]]:
     """Yields the offset, size and label of every image in a shard."""
     try:
         with tarfile.open(path, "r:") as archive:
-            members = [member for member in _checked_members(archive) if _is_data(member)]
+            members = [member for member in archive if _is_data(member)]
             with path.open("rb") as file:
                 # A tar file that was truncated between two members lacks the closing block of zeros.
                 file.seek(archive.offset)
@@ -262,14 +262,6 @@ def _find_label(archive: tarfile.TarFile, files: Sequence[tarfile.TarInfo]) -> i
 
 def _last_extension(member: tarfile.TarInfo) -> str:
     return _split_name(member.name)[1].rpartition(".")[2]
-
-
-def _checked_members(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
-    """Yields the members and rejects negative sizes, which send Python before 3.11.14 into an endless loop."""
-    for member in archive:
-        if member.size < 0:
-            raise tarfile.ReadError(f"{member.name} has a negative size")
-        yield member
 
 
 def _split_name(name: str) -> tuple[str, str]:

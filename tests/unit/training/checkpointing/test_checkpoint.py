@@ -99,7 +99,7 @@ def same(a: Any, b: Any) -> bool:
     if isinstance(a, dict):
         return a.keys() == b.keys() and all(same(a[key], b[key]) for key in a)
     if isinstance(a, list | tuple):
-        return type(a) is type(b) and len(a) == len(b) and all(map(same, a, b, strict=False))
+        return type(a) is type(b) and len(a) == len(b) and all(map(same, a, b, strict=True))
     return type(a) is type(b) and a == b
 
 

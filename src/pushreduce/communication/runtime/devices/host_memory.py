@@ -192,12 +192,7 @@ def serve_store(address: str) -> dist.TCPStore:
     )
     port = listener.getsockname()[1]
     return dist.TCPStore(
-        address,
-        port,
-        is_master=True,
-        wait_for_workers=False,
-        master_listen_fd=listener.detach(),
-        use_libuv=torch.__version__ >= "2.8",  # Before that version, libuv's server takes no listener.
+        address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
     )
 
 

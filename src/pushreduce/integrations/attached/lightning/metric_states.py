@@ -61,7 +61,7 @@ def emptied(metric: Any, on_reading: Callable[[], None], on_reset: Callable[[], 
             return original(*arguments, **keywords)
 
     unreported = {"compute": metric.compute, "reset": metric.reset}  # They are not yet wrapped here.
-    empty = {
+    empty: dict[str, Any] = {
         name: [] if isinstance(default, list) else default.to(metric.device, copy=True)
         for name, default in metric._defaults.items()
     }
