@@ -67,7 +67,7 @@ unset SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK SLURM_TRES_PER_TASK
 # Slurm signals only this script, which forwards the signal. The signal interrupts `wait`, so the loop waits again for the checkpoint.
 signalled=no
 trap 'signalled=yes; kill -TERM "$!" || true' USR1 TERM
-scripts/launch --hostfile <(hostfile) python src/train.py "$@" &
+pushreduce launch --hostfile <(hostfile) python src/train.py "$@" &
 launcher=$!
 while
   code=0

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import sys
+import sysconfig
 from collections.abc import Mapping
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 EXPERIMENTS = ROOT / "experiments"
 TRAIN = ROOT / "src" / "train.py"
+PUSHREDUCE = Path(sysconfig.get_path("scripts"), "pushreduce")
+"""The program of this environment. It is a Python file, so it can also follow `python`, and start warm."""
 
 
 def activated_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Drives scripts/emulated_cluster as a user would, and inspects the cluster from outside. It needs root."""
+"""Drives `pushreduce emulate` as a user would, and inspects the cluster from outside. It needs root."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from experiments.harness.checkout import ROOT, activated_environment
+from experiments.harness.checkout import PUSHREDUCE, activated_environment
 
-SCRIPT = ROOT / "scripts" / "emulated_cluster"
+EMULATE = (str(PUSHREDUCE), "emulate")
 TIMEOUT_SECONDS = 120.0
 STATE = Path("/run/pushreduce-cluster")
 NETWORK_NAMESPACES = Path("/run/netns")
@@ -43,7 +43,7 @@ def hosts(
     words += ["--delay", f"{delay_ms:g}", "--jitter", f"{jitter_ms:g}"]
     try:
         done = subprocess.run(
-            [str(SCRIPT), "up", *words], capture_output=True, text=True, env=activated_environment()
+            [*EMULATE, "up", *words], capture_output=True, text=True, env=activated_environment()
         )
         if done.returncode:
             raise ValueError(done.stderr.strip().removeprefix("error: "))
@@ -61,13 +61,13 @@ def hosts(
 
 def take_down(name: str) -> None:
     """Removes the cluster and ends all its processes."""
-    subprocess.run([str(SCRIPT), "down", "--name", name], env=activated_environment(), check=False)
+    subprocess.run([*EMULATE, "down", "--name", name], env=activated_environment(), check=False)
 
 
 def on_all_hosts(name: str, hostfile: Path, program: Sequence[str]) -> list[str]:
     """Returns the command that runs Python with the arguments `program` on all ranks of a cluster."""
-    launch = [sys.executable, str(ROOT / "scripts" / "launch"), "--hostfile", str(hostfile)]
-    return [str(SCRIPT), "run", "--name", name, "--", *launch, sys.executable, *program]
+    launch = [sys.executable, str(PUSHREDUCE), "launch", "--hostfile", str(hostfile)]
+    return [*EMULATE, "run", "--name", name, "--", *launch, sys.executable, *program]
 
 
 class Sent(NamedTuple):
@@ -124,7 +124,7 @@ class Emulated:
     def start(self, action: str, *words: str, cwd: Path | None = None, **extra: str) -> subprocess.Popen[str]:
         """Starts the emulator's `action` on this cluster."""
         return subprocess.Popen(
-            [str(SCRIPT), action, "--name", self.name, *words],
+            [*EMULATE, action, "--name", self.name, *words],
             cwd=cwd,
             env=activated_environment(extra),
             stdin=subprocess.DEVNULL,
@@ -169,9 +169,7 @@ class Emulated:
 
     def remove(self) -> None:
         """Removes the cluster, or its remains."""
-        subprocess.run(
-            [str(SCRIPT), "down", "--name", self.name], capture_output=True, timeout=TIMEOUT_SECONDS
-        )
+        subprocess.run([*EMULATE, "down", "--name", self.name], capture_output=True, timeout=TIMEOUT_SECONDS)
 
     def namespaces(self) -> list[Path]:
         """Returns the files of the cluster's network namespaces."""

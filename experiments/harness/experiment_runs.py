@@ -21,7 +21,7 @@ from typing import Any
 import psutil
 import yaml
 
-from experiments.harness.checkout import ROOT, TRAIN
+from experiments.harness.checkout import PUSHREDUCE, TRAIN
 from pushreduce.cli.entry import fail
 from pushreduce.settings import yaml_text
 from pushreduce.settings.file import read_text
@@ -128,7 +128,7 @@ def train(
     if "cluster" not in plan:
         command = ["mpirun", "-np", str(definition["num_ranks"]), sys.executable, str(TRAIN)]
     else:
-        command = [sys.executable, str(ROOT / "scripts" / "simulate")]
+        command = [sys.executable, str(PUSHREDUCE), "simulate"]
         command += ["--cluster", str(experiment / plan["cluster"])]
         command += ["--num-workers", str(definition["num_ranks"])]
         command += ["--ranks-per-host", str(definition["ranks_per_host"]), "--"]

@@ -132,7 +132,7 @@ def _run_on_hosts(
     hosts = range(layout.num_hosts)
     slots = ",".join(f"node{each}:{_RANKS_PER_HOST}" for each in hosts)
     with emulated_cluster.hosts(_CLUSTER, layout.num_hosts, _LINK_MBIT, _STRETCH):
-        enter = [str(emulated_cluster.SCRIPT), "run", "--name", _CLUSTER, "--"]
+        enter = [*emulated_cluster.EMULATE, "run", "--name", _CLUSTER, "--"]
         places = ["-H" if layout.launcher == "horovodrun" else "-hosts", slots]
         row = _run([*enter, *launch, *places, *program], work, costs)
         sent = fmean(emulated_cluster.sent_by(_CLUSTER, each).num_bytes for each in hosts)

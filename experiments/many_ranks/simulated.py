@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from experiments.harness import own_results
-from experiments.harness.checkout import ROOT
+from experiments.harness.checkout import PUSHREDUCE
 from experiments.harness.jobs import Job, python
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.many_ranks import data
@@ -53,7 +53,8 @@ def train(run: Run) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         program = [
-            str(ROOT / "scripts" / "simulate"),
+            str(PUSHREDUCE),
+            "simulate",
             "--num-workers",
             str(run.num_ranks),
             "--",

@@ -210,7 +210,7 @@ class Benchmark:
         if self._rank.number == 0 and mbit != self._rate_mbit:
             words = ["change", "--name", self._rank.cluster, "--rate", f"{mbit:g}mbit"]
             subprocess.run(
-                [emulated_cluster.SCRIPT, *words], check=True, stdout=subprocess.DEVNULL, timeout=60
+                [*emulated_cluster.EMULATE, *words], check=True, stdout=subprocess.DEVNULL, timeout=60
             )
         self._rate_mbit = mbit
         self._rank.allgather()

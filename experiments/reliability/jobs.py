@@ -12,7 +12,7 @@ import psutil
 import torch
 from torch.utils._pytree import tree_leaves
 
-from experiments.harness.checkout import ROOT, TRAIN
+from experiments.harness.checkout import PUSHREDUCE, TRAIN
 from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.jobs import Job, is_open_mpi, python
 from pushreduce.cluster.emulated.plan import MARK
@@ -71,7 +71,7 @@ def check_checkpoint(folder: Path) -> None:
 
 def check_replay(folder: Path) -> None:
     replay = subprocess.run(
-        python(str(ROOT / "scripts" / "replay"), "run"), cwd=folder, capture_output=True, text=True
+        python(str(PUSHREDUCE), "replay", "run"), cwd=folder, capture_output=True, text=True
     )
     promise(replay.returncode == 0, f"the oracle disagrees: {replay.stdout[-200:]}{replay.stderr[-200:]}")
 
@@ -102,7 +102,8 @@ def on_two_hosts(options: list[str], folder: Path) -> Iterator[tuple[Emulated, J
         if is_open_mpi():
             hosts = ["--hostfile", f"{cluster.directory}/hostfile"]
         run = [
-            str(ROOT / "scripts" / "emulated_cluster"),
+            str(PUSHREDUCE),
+            "emulate",
             "run",
             "--name",
             cluster.name,

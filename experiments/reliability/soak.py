@@ -28,7 +28,7 @@ from pathlib import Path
 import psutil
 
 from experiments.harness import timing
-from experiments.harness.checkout import ROOT, TRAIN
+from experiments.harness.checkout import PUSHREDUCE, ROOT, TRAIN
 from experiments.harness.jobs import environment
 from experiments.harness.warm_start import warm_path
 from experiments.reliability.jobs import ranks_of
@@ -52,7 +52,7 @@ class SupervisedRun:
         self.run_dir = run_dir
         self._log = run_dir.with_suffix(".log")
         train = ["python", str(TRAIN), "--run-dir", str(run_dir), *options]
-        command = [sys.executable, str(ROOT / "scripts/supervise"), "--max-restarts", "1000", "--"]
+        command = [sys.executable, str(PUSHREDUCE), "supervise", "--max-restarts", "1000", "--"]
         with self._log.open("ab") as log:
             self._num_read = log.tell()
             self.process = subprocess.Popen(
@@ -201,7 +201,7 @@ def compare(disturbed: Path, undisturbed: Path) -> None:
     epochs = str(math.ceil(last["epoch"]) + 1)
     say(f"resumed to epoch {epochs}: code {SupervisedRun(disturbed, '--resume', '--epochs', epochs).end()}")
     say(f"top-1 {top1(disturbed):.2f} %")
-    simulate = [sys.executable, str(ROOT / "scripts/simulate"), "--num-workers", str(NUM_RANKS), "--"]
+    simulate = [sys.executable, str(PUSHREDUCE), "simulate", "--num-workers", str(NUM_RANKS), "--"]
     options = [*TRAINING, "--run-dir", str(undisturbed), "--epochs", epochs]
     subprocess.run([*simulate, *options], check=True, capture_output=True)
     say(f"as many epochs without faults: top-1 {top1(undisturbed):.2f} %")

@@ -26,7 +26,7 @@ def runs_of(tmp_path: Path) -> Callable[[str], Path]:
 
 @pytest.fixture
 def simulate(monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
-    """Returns a function that runs `scripts/simulate` in this process, without a figure, and returns its exit code."""
+    """Returns a function that runs `simulate` in this process, without a figure, and returns its exit code."""
     from pushreduce.cli.simulate import main
     from pushreduce.communication.runtime.health import stop_signals
     from pushreduce.training import console

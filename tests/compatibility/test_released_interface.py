@@ -83,17 +83,6 @@ def test_tables_have_all_earlier_columns(release: str, runs_of, tmp_path: Path) 
     assert empty == (["group"] if commit else ["group", "commit"])
 
 
-@pytest.mark.parametrize(
-    ("flags", "passed_on"), [([], "--cpu --replace"), (["--gpu"], "--cpu --replace --gpu")]
-)
-def test_build_horovod_calls_its_successor(flags: list[str], passed_on: str, tmp_path: Path) -> None:
-    script = shutil.copy(ROOT / "scripts" / "build_horovod.sh", tmp_path)
-    successor = tmp_path / "install_horovod.sh"
-    successor.write_text('#!/bin/sh\necho "$@"\n')
-    successor.chmod(0o755)
-    assert run_command([script, *flags], cwd=tmp_path).output.strip() == passed_on
-
-
 def test_every_recorded_release_is_listed() -> None:
     assert sorted(RELEASE_NAMES) == sorted(path.name for path in RELEASES.iterdir())
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from experiments.harness import jobs, warm_start
-from experiments.harness.checkout import ROOT, TRAIN
+from experiments.harness.checkout import PUSHREDUCE, ROOT, TRAIN
 from experiments.harness.jobs import (
     TIMEOUT_SECONDS,
     Finished,
@@ -23,6 +23,7 @@ from experiments.harness.jobs import (
 )
 
 __all__ = [
+    "PUSHREDUCE",
     "ROOT",
     "TRAIN",
     "Finished",

@@ -7,15 +7,15 @@ import re
 from pathlib import Path
 
 import pytest
-from launch import ROOT, launched, python, run_command
+from launch import PUSHREDUCE, launched, python, run_command
 
 from pushreduce.communication.simulated.cluster.model import load_cluster_model
 
-CALIBRATE = str(ROOT / "scripts" / "calibrate")
-
 
 def calibrate(tmp_path: Path, num_ranks: int, options: str):
-    return run_command(launched(num_ranks, python(CALIBRATE, *options.split())), cwd=tmp_path)
+    return run_command(
+        launched(num_ranks, python(str(PUSHREDUCE), "calibrate", *options.split())), cwd=tmp_path
+    )
 
 
 @pytest.mark.slow

@@ -33,7 +33,7 @@ sys.exit(len(left))
     [
         slow("{} 2>&1 | cat"),
         slow("torchrun --standalone --nproc-per-node 2 --no-python {}"),
-        slow(f"{ROOT}/scripts/launch -np 2 {{}}"),
+        slow("pushreduce launch -np 2 {}"),
     ],
     ids=["piped", "torchrun", "launch"],
 )

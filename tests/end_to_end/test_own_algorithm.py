@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launch import ROOT, TRAIN, launched, python, run, run_command
+from launch import PUSHREDUCE, ROOT, TRAIN, launched, python, run, run_command
 
 OPTIONS = "--algorithm bmuf.py --block-steps 4 --block-lr 0.8 --schedule constant".split()
 SCRIPT = """
@@ -37,8 +37,8 @@ def cwd(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def succeed(program: str, *arguments: str, cwd: Path) -> str:
-    finished = run_command(python(str(ROOT / "scripts" / program), *arguments), cwd=cwd)
+def succeed(command: str, *arguments: str, cwd: Path) -> str:
+    finished = run_command(python(str(PUSHREDUCE), command, *arguments), cwd=cwd)
     assert finished.exit_code == 0, finished.output
     return finished.output
 

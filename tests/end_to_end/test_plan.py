@@ -8,7 +8,7 @@ from argparse import Namespace
 from pathlib import Path
 
 import pytest
-from launch import ROOT, python
+from launch import PUSHREDUCE, ROOT, python
 
 from pushreduce.cli import plan
 
@@ -56,7 +56,7 @@ def test_mistakes(arguments: str, words: list[str], tmp_path: Path, monkeypatch,
 
 @pytest.mark.slow
 def test_the_script_exits_with_one_line_after_a_mistake(tmp_path: Path) -> None:
-    command = python(str(ROOT / "scripts" / "plan"), "--cluster", "none.yaml", "--model-bytes", "1e6")
+    command = python(str(PUSHREDUCE), "plan", "--cluster", "none.yaml", "--model-bytes", "1e6")
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
     assert (done.returncode, done.stdout) == (2, "")
     (line,) = done.stderr.splitlines()

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launch import ROOT, python, run, run_command
+from launch import PUSHREDUCE, python, run, run_command
 from slow_cases import slow, slow_except
 
 COMMON = ["--epochs", "1", "--evaluate-every-epochs", "1", "--trace", "--run-dir", "run"]
@@ -38,7 +38,7 @@ RUNS = {  # Each run has a number of ranks and its options.
 
 
 def replay(run_dir):
-    return run_command(python(str(ROOT / "scripts" / "replay"), str(run_dir)), cwd=run_dir.parent)
+    return run_command(python(str(PUSHREDUCE), "replay", str(run_dir)), cwd=run_dir.parent)
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from launch import ROOT, TRAIN, Finished, Job, run, run_command, start, start_command
+from launch import PUSHREDUCE, TRAIN, Finished, Job, run, run_command, start, start_command
 from run_files import checkpoints, model, steps
 from slow_cases import slow
 
@@ -118,7 +118,7 @@ def test_a_supervised_run_finishes_although_a_rank_is_killed(tmp_path):
     faults.
     """
     run_dir, num_checkpoints = tmp_path / "run", random.randint(1, 3)
-    command = f"{sys.executable} {ROOT}/scripts/supervise -- mpirun -np 2 python {TRAIN}".split()
+    command = f"{sys.executable} {PUSHREDUCE} supervise -- mpirun -np 2 python {TRAIN}".split()
     env = {"PATH": warm_path(tmp_path / "warm")}
     with start_command([*command, *ARGUMENTS], log=tmp_path / "log", cwd=tmp_path, env=env) as job:
         job.wait_until(lambda: len(checkpoints(run_dir)) >= num_checkpoints)

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from launch import python
+from launch import PUSHREDUCE, python
 from slow_cases import slow
 
 pytestmark = pytest.mark.skipif(shutil.which("mpirun") is None, reason="needs the mpirun of the environment")
@@ -26,7 +26,6 @@ from pushreduce.communication.mpi.startup import mpi_start
 from pushreduce.communication.mpi import connection
 def say(text): os.write(1, (text + "\\n").encode())
 """
-LAUNCH = str(Path(__file__).parents[2] / "scripts/launch")
 LAUNCHERS = re.compile(r"(OMPI|PMI|PMIX|PRTE|MPI_LOCAL|HYDI|SLURM)")
 
 
@@ -283,8 +282,16 @@ MPI.COMM_WORLD.recv()
     ("launcher", "sent", "seen"),
     [
         slow(ranks(2), signal.SIGUSR1, {signal.SIGUSR1}),
-        ((sys.executable, LAUNCH, "-np", "2"), signal.SIGTERM, {signal.SIGTERM, signal.SIGUSR1}),
-        slow((sys.executable, LAUNCH, "-np", "2"), signal.SIGINT, {signal.SIGINT, signal.SIGUSR1}),
+        (
+            (sys.executable, str(PUSHREDUCE), "launch", "-np", "2"),
+            signal.SIGTERM,
+            {signal.SIGTERM, signal.SIGUSR1},
+        ),
+        slow(
+            (sys.executable, str(PUSHREDUCE), "launch", "-np", "2"),
+            signal.SIGINT,
+            {signal.SIGINT, signal.SIGUSR1},
+        ),
     ],
 )
 def test_a_signal_to_the_launcher_lets_every_rank_save(

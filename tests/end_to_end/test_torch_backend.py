@@ -10,7 +10,7 @@ import re
 from contextlib import ExitStack
 
 import pytest
-from launch import ROOT, TRAIN, launched, python, run, run_command, start_command
+from launch import PUSHREDUCE, TRAIN, launched, python, run, run_command, start_command
 from ports import reserve_port
 from slow_cases import slow_except
 
@@ -250,7 +250,7 @@ def test_a_run_matches_its_oracle_and_moves_between_the_backends(tmp_path):
     options = f"--run-dir {run_dir} --algorithm sgp --staleness 1 --dtype float64 --epochs 0.5".split()
     finished = run(2, [*options, "--backend", "torch", "--trace"], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
-    replayed = run_command(python(str(ROOT / "scripts" / "replay"), str(run_dir)), cwd=tmp_path)
+    replayed = run_command(python(str(PUSHREDUCE), "replay", str(run_dir)), cwd=tmp_path)
     assert replayed.exit_code == 0, replayed.output
     backends = [json.loads((run_dir / "environment.json").read_text())["backend"]]
     for epochs, launcher in [("1", "mpirun"), ("1.5", "torchrun")]:

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from launch import ROOT, launched, python, run_command
+from launch import PUSHREDUCE, ROOT, launched, python, run_command
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 TOY = str(Path(__file__).with_name("toy.py"))
@@ -55,7 +55,7 @@ def test_it_is_replayed(trained: Path, name: str) -> None:
 
 @pytest.mark.slow
 def test_it_is_compared_even_without_being_registered(trained: Path) -> None:
-    for program in ([TOY, "compare"], [str(ROOT / "scripts" / "compare")]):
+    for program in ([TOY, "compare"], [str(PUSHREDUCE), "compare"]):
         finished = run_command(python(*program, "real", "simulated"), cwd=trained)
         assert finished.exit_code == 0, finished.output
         assert "toy averages" in finished.output

@@ -7,12 +7,9 @@ Workers take `toy_period` local steps, wait for the mean of all weights, and mov
 
 from __future__ import annotations
 
-import runpy
-import sys
 from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
@@ -20,6 +17,7 @@ import numpy as np
 from pushreduce.algorithms import register
 from pushreduce.algorithms.base.spec import AlgorithmSpec, Quantity
 from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector
+from pushreduce.cli.main import main
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline, Variant
 from pushreduce.settings.section import Section, SettingsError
@@ -140,10 +138,7 @@ SPEC = AlgorithmSpec(
 )
 
 if __name__ == "__main__":
-    import toy  # The spec refers to this module by name, and the command will replace __main__.
+    import toy  # The spec refers to this module by name.
 
     register(toy.SPEC)
-    program = sys.argv.pop(1)
-    root = Path(__file__).parents[2]
-    path = root / "src" / "train.py" if program == "train" else root / "scripts" / program
-    runpy.run_path(str(path), run_name="__main__")
+    main()

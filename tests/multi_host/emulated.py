@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from experiments.harness.checkout import ROOT, TRAIN
+from experiments.harness.checkout import PUSHREDUCE, ROOT, TRAIN
 from experiments.harness.checkout import activated_environment as environment
-from experiments.harness.emulated_cluster import SCRIPT, TIMEOUT_SECONDS, Emulated, processes_in
+from experiments.harness.emulated_cluster import EMULATE, TIMEOUT_SECONDS, Emulated, processes_in
 from experiments.harness.jobs import python
 
 __all__ = [
@@ -47,15 +47,15 @@ def warm_launcher(name: str, folder: Path) -> str:
 
 
 def assert_oracle_agrees(run_dir: Path) -> None:
-    """Replays a traced run with scripts/replay, which must reach the same parameters."""
-    command = python(str(ROOT / "scripts" / "replay"), str(run_dir))
+    """Replays a traced run with `pushreduce replay`, which must reach the same parameters."""
+    command = python(str(PUSHREDUCE), "replay", str(run_dir))
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 def status(cluster: Emulated) -> str:
     """Returns the part of the output of `status` that describes this cluster."""
-    done = subprocess.run([SCRIPT, "status"], capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+    done = subprocess.run([*EMULATE, "status"], capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
     assert done.returncode == 0, done.stderr
     return next(part for part in done.stdout.split("\ncluster ") if cluster.name in part)
 

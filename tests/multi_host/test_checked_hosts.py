@@ -11,13 +11,14 @@ import pytest
 from emulated import ROOT, Emulated
 
 import pushreduce
+from experiments.harness.checkout import PUSHREDUCE
 
 RATE = "100mbit"
 
 
 def check(cluster: Emulated, hostfile: Path) -> subprocess.CompletedProcess[str]:
     return cluster.finish(
-        cluster.start("run", "--", str(ROOT / "scripts/check_cluster"), str(hostfile), cwd=ROOT)
+        cluster.start("run", "--", str(PUSHREDUCE), "check-cluster", str(hostfile), cwd=ROOT)
     )
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from emulated import Emulated, processes_in, wait_until
 
-from experiments.harness.emulated_cluster import SCRIPT
+from experiments.harness.emulated_cluster import EMULATE
 
 # Starts an orphan process in each host that has an empty environment and ends only on SIGKILL.
 STUBBORN = "env -i setsid sh -c 'trap : TERM; while :; do sleep 1000; done' >/dev/null 2>&1 &"
@@ -161,7 +161,7 @@ def test_a_killed_host_comes_back_with_or_without_its_private_disk(own, tmp_path
     wait_until(lambda: any(map(sleeps, own.pids())))
     own.kill(1)
     assert own.finish(job).returncode == 128 + signal.SIGKILL
-    assert "cut off: node1" in subprocess.check_output([SCRIPT, "status"], text=True, timeout=60)
+    assert "cut off: node1" in subprocess.check_output([*EMULATE, "status"], text=True, timeout=60)
     own.revive(1)
     assert own.output("ssh", "node1", f"cat {disks}/name") == "node1"
     own.kill(1, wipe_disk=True)

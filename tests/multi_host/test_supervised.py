@@ -8,8 +8,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from emulated import IMPATIENT_TRAIN, ROOT, TRAIN, processes_in, wait_until
+from emulated import IMPATIENT_TRAIN, TRAIN, processes_in, wait_until
 
+from experiments.harness.checkout import PUSHREDUCE
 from pushreduce.cluster.supervisor import checkpoints
 from pushreduce.training.reporting.metrics import read_records
 
@@ -37,7 +38,7 @@ def test_a_lost_host_is_left_out_and_used_again_when_it_is_back(own, tmp_path, h
     run_dir = own.disk(0) / "run"
     # The ranks start cold, because they must find the launcher among their ancestors to end it.
     launch = f"{horovodrun} -np 2 -H node0:1,node1:1"
-    command = f"{ROOT}/scripts/supervise -- {launch} python {IMPATIENT_TRAIN} {TRAINING}"
+    command = f"{PUSHREDUCE} supervise -- {launch} python {IMPATIENT_TRAIN} {TRAINING}"
     logged = f"exec python {command} > {tmp_path}/log 2>&1"
     job = own.start("run", "--", "sh", "-c", logged, cwd=own.disks)
 

@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from experiments.harness import own_results
-from experiments.harness.checkout import ROOT, activated_environment
+from experiments.harness.checkout import PUSHREDUCE, activated_environment
 from experiments.harness.emulated_cluster import on_all_hosts
 from experiments.harness.table_files import write_table
 from experiments.speed import measure
@@ -45,7 +45,7 @@ PIECE = replace(_PLAIN, systems=OUTLIERS, has_fair_links=True, lead_in=4, steps=
 def calibrate(output: Path) -> None:
     """Runs `pushreduce calibrate`, which does not use the algorithms that are measured."""
     options = f"--step-seconds {PIECE.stretch * PIECE.compute_seconds} --step-jitter {JITTER}".split()
-    program = [str(ROOT / "scripts" / "calibrate"), "--output", str(output), *options]
+    program = [str(PUSHREDUCE), "calibrate", "--output", str(output), *options]
     with measure.cluster(NAME, PIECE) as hostfile:
         command = on_all_hosts(NAME, hostfile, program)
         subprocess.run(command, env=activated_environment(), check=True, timeout=600)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments.harness import own_results
-from experiments.harness.checkout import ROOT, TRAIN, activated_environment
+from experiments.harness.checkout import PUSHREDUCE, TRAIN, activated_environment
 from experiments.harness.emulated_cluster import hosts, on_all_hosts
 from experiments.harness.table_files import markdown_table, read_rows, write_rows, write_table
 from pushreduce.communication.simulated.cluster.model import load_cluster_model
@@ -50,7 +50,7 @@ def main() -> None:
 def measure(hostfile: Path, model: str, compute_seconds: float) -> dict[str, Any]:
     """Returns the row of one case."""
     options = [*JOB.split(), "--model", model, "--emulated-step-seconds", str(compute_seconds)]
-    simulate = [sys.executable, str(ROOT / "scripts" / "simulate"), "--cluster", str(CALIBRATION)]
+    simulate = [sys.executable, str(PUSHREDUCE), "simulate", "--cluster", str(CALIBRATION)]
     simulated = step_seconds([*simulate, "--", *options])
     emulated = step_seconds(on_all_hosts(NAME, hostfile, [str(TRAIN), *options]))
     num_bytes = sum(each.nbytes for each in build_model(model, (3, IMAGE_SIZE, IMAGE_SIZE), 10).parameters())

@@ -12,13 +12,12 @@ import yaml
 from declared import DECLARED
 from PIL import Image
 
+from experiments.harness.checkout import PUSHREDUCE
 from pushreduce.cli.compare import main
 from pushreduce.training.reporting.curves import draw_curves
 from pushreduce.training.reporting.metrics import MetricsRecord, read_records
 from pushreduce.training.reporting.pending_losses import StepFacts
 from pushreduce.training.reporting.summary import summarise, write_summary
-
-COMPARE = Path(__file__).parents[3] / "scripts" / "compare"
 
 
 def make_run(run: Path, settings: dict, num_steps: int = 40, *, finished: bool = True) -> Path:
@@ -75,7 +74,7 @@ def compare(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str])
     """Runs the command in this process, which has already imported matplotlib."""
 
     def run(*arguments: object) -> subprocess.CompletedProcess:
-        command, code = [str(COMPARE), *map(str, arguments)], 0
+        command, code = ["pushreduce compare", *map(str, arguments)], 0
         monkeypatch.setattr(sys, "argv", command)
         try:
             main()
@@ -87,7 +86,7 @@ def compare(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str])
 
 
 def test_differing_settings_come_first_and_common_ones_below(two_runs: list[Path], tmp_path: Path) -> None:
-    command = [sys.executable, COMPARE, *two_runs, "--output", tmp_path / "both.png"]
+    command = [sys.executable, PUSHREDUCE, "compare", *two_runs, "--output", tmp_path / "both.png"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     rows = [row.split() for row in done.stdout.splitlines()]

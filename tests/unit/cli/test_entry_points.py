@@ -1,4 +1,4 @@
-"""The Python scripts are short entry points that have --help, refuse unknown options and tolerate a closed pipe."""
+"""The commands and the Python scripts have --help, refuse unknown options and tolerate a closed pipe."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from experiments.harness.checkout import PUSHREDUCE
 from pushreduce.cli.entry import CLOSED_PIPE, clean_exit
+from pushreduce.cli.main import COMMANDS
 
 ROOT = Path(__file__).parents[3]
 SCRIPTS = [
@@ -22,7 +24,7 @@ every_script = pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.
 
 
 def test_there_are_scripts() -> None:
-    assert {"plan", "compare", "launch", "emulated_cluster"} <= {script.name for script in SCRIPTS}
+    assert {"algorithms", "benchmark", "experiment"} <= {script.name for script in SCRIPTS}
 
 
 @every_script
@@ -31,16 +33,17 @@ def test_it_is_an_entry_point(script: Path) -> None:
     assert script.stat().st_mode & 0o111
 
 
-@pytest.mark.slow_except("calibrate", "check_cluster", "compare", "launch", "simulate", "supervise")
-@every_script
-def test_help_says_what_it_does_and_an_unknown_option_ends_with_2(script: Path) -> None:
+@pytest.mark.slow_except("calibrate", "check-cluster", "compare", "launch", "simulate", "supervise")
+@pytest.mark.parametrize("name", [*(script.name for script in SCRIPTS), *sorted(COMMANDS.keys() - {"train"})])
+def test_help_says_what_it_does_and_an_unknown_option_ends_with_2(name: str) -> None:
+    words = [str(PUSHREDUCE), name] if name in COMMANDS else [str(ROOT / "scripts" / name)]
     program = f"""
 import runpy, sys
 codes = []
 for option in ("--help", "--no-such-option"):
-    sys.argv = [{str(script)!r}, option]
+    sys.argv = [*{words!r}, option]
     try:
-        runpy.run_path({str(script)!r}, run_name="__main__")
+        runpy.run_path(sys.argv[0], run_name="__main__")
     except SystemExit as ending:
         codes.append(ending.code or 0)
 assert codes == [0, 2], codes
@@ -54,19 +57,20 @@ assert codes == [0, 2], codes
 @pytest.mark.parametrize(
     "command",
     [
-        "scripts/topology exponential 64",
+        "-m pushreduce topology exponential 64",
         pytest.param(
-            "scripts/plan --cluster hostfiles/ten_gigabit.yaml --model-bytes 1e8 --step-seconds 0.2 --max-workers 2",
+            "-m pushreduce plan --cluster hostfiles/ten_gigabit.yaml --model-bytes 1e8 --step-seconds 0.2 "
+            "--max-workers 2",
             marks=pytest.mark.slow,
         ),
-        "scripts/compare --help",
+        "-m pushreduce compare --help",
         "src/train.py --help",
     ],
 )
 def test_a_closed_output_pipe_gives_no_traceback(command: str, tmp_path: Path) -> None:
     """Imitates `command | head`, with the pipe closed before the first line is written."""
     words = command.split()
-    if "plan" in words[0]:
+    if "plan" in words:
         words += ["--output", str(tmp_path / "plan.png")]
     # With unbuffered output, argparse itself would swallow the error.
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}

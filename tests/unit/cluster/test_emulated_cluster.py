@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from experiments.harness.checkout import PUSHREDUCE
 from pushreduce.cluster import hostfile
 from pushreduce.cluster.emulated import namespaces, plan, secure_shell, ssh_stand_in
 from pushreduce.cluster.emulated.plan import Cluster, UserError
@@ -248,7 +249,7 @@ def test_the_stand_in_refuses_what_ssh_refuses(line: str):
     ],
 )
 def test_bad_arguments_are_one_line_and_code_2(arguments: str):
-    command = [sys.executable, str(ROOT / "scripts" / "emulated_cluster"), *arguments.split()]
+    command = [sys.executable, str(PUSHREDUCE), "emulate", *arguments.split()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 2
     assert len(done.stderr.splitlines()) == 1, done.stderr
@@ -256,8 +257,10 @@ def test_bad_arguments_are_one_line_and_code_2(arguments: str):
 
 @pytest.mark.parametrize("action", ["up", "run -- true", "change --rate 1mbit", "status", "down"])
 def test_without_root_it_says_so(action: str):
-    program = f"import os, runpy, sys; os.geteuid = lambda: 65534; sys.argv = ['x', *{action.split()}]; "
-    program += f"runpy.run_path({str(ROOT / 'scripts' / 'emulated_cluster')!r}, run_name='__main__')"
+    program = (
+        f"import os, runpy, sys; os.geteuid = lambda: 65534; sys.argv = ['x', 'emulate', *{action.split()}]; "
+    )
+    program += "runpy.run_module('pushreduce', run_name='__main__')"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
     assert done.returncode == 2
     assert "need root" in done.stderr

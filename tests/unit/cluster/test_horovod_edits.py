@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from pushreduce.cluster.horovod_build import edits as horovod_edits
-
-SCRIPT = Path(__file__).parents[3] / "scripts/horovod_edits.py"
 
 
 @pytest.fixture
@@ -24,9 +20,8 @@ def source(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def run(source: Path, *options: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, str(SCRIPT), str(source), "--torch", "2.14.1+cpu", *options]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60)
+def apply_all(source: Path) -> None:
+    horovod_edits.apply(source, horovod_edits.edits("2.14.1", gpu=False))
 
 
 @pytest.mark.parametrize(
@@ -38,17 +33,15 @@ def test_the_standard_follows_torch(torch_version: str, standard: int) -> None:
 
 
 def test_all_edits_apply_together(source: Path) -> None:
-    result = run(source)
-    assert result.returncode == 0, result.stderr
+    apply_all(source)
     for edit in horovod_edits.edits("2.14.1", gpu=False):
         assert edit.new in (source / edit.path).read_text()
 
 
 def test_a_second_time_is_refused(source: Path) -> None:
-    run(source)
-    result = run(source)
-    assert result.returncode != 0
-    assert "occurs 0 times instead of once" in result.stderr
+    apply_all(source)
+    with pytest.raises(ValueError, match="occurs 0 times instead of once"):
+        apply_all(source)
 
 
 def test_every_missing_or_repeated_text_is_refused_and_named(source: Path) -> None:
@@ -68,7 +61,7 @@ def test_a_cpu_build_does_not_enable_an_installed_cuda_compiler(source: Path) ->
     path, call = source / "CMakeLists.txt", "enable_language(CUDA)"
     # The fixture has only the texts that the edits name, but Horovod's file always has this call.
     path.write_text(path.read_text().replace(call, "") + call)
-    horovod_edits.apply(source, horovod_edits.edits("2.14.1", gpu=False))
+    apply_all(source)
     assert call not in path.read_text()
 
 

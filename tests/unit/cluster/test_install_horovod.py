@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from bare_machine import MPICH, ROOT, Machine
+from bare_machine import MPICH, Machine
 
 from pushreduce.cluster.horovod_build import cuda_toolkit, target, toolchain, wheel
 
@@ -158,24 +158,6 @@ def test_the_wheel_depends_on_every_part(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(target.edits, "edits", lambda *_: [])
     keys.add(original.key)
     assert len(keys) == len(changes) + 2
-
-
-@pytest.mark.slow
-def test_the_target_script_names_the_same_wheel(environment: Environment) -> None:
-    def values(*arguments: str) -> str:
-        command = [environment.prefix / "bin" / "python", ROOT / "scripts" / "horovod_target.py", *arguments]
-        return subprocess.check_output(command, text=True, timeout=60)
-
-    assert "torch_version=2.14.1+cpu\n" in values("environment", "--python-bin", "python")
-    assert f"wheel_dir={environment.wheel_dir()}\n" in values(
-        "wheel",
-        "--torch=2.14.1+cpu",
-        "--mpi=mpich 4.2.0",
-        f"--link-line=c++ -L{environment.directory}/mpi",
-        "--default-library=libmpi.so",
-        "--operations=cpu",
-        f"--cache={environment.cache}/pushreduce",
-    )
 
 
 @pytest.mark.parametrize(

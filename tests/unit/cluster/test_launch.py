@@ -15,6 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from experiments.harness.checkout import PUSHREDUCE
 from pushreduce.cluster.check.answers import ask
 from pushreduce.cluster.hostfile import Host
 from pushreduce.cluster.launch import (
@@ -40,7 +41,7 @@ def program(directory: Path, name: str, text: str) -> None:
 
 @pytest.fixture
 def launch(tmp_path: Path):  # type: ignore[no-untyped-def]
-    """Runs scripts/launch with an mpirun that prints its arguments and an ssh that runs the given script."""
+    """Runs `pushreduce launch` with an mpirun that prints its arguments and an ssh that runs the given script."""
 
     def run(*arguments: str, mpi: str = "mpich", ssh: str = "exit 0", hosts: str | None = None):  # type: ignore[no-untyped-def]
         program(
@@ -60,7 +61,7 @@ def launch(tmp_path: Path):  # type: ignore[no-untyped-def]
             "MY_SETTING": "1",
         }
         return subprocess.run(
-            [sys.executable, str(ROOT / "scripts/launch"), *hostfile, *arguments],
+            [sys.executable, str(PUSHREDUCE), "launch", *hostfile, *arguments],
             capture_output=True,
             text=True,
             env=environment,

@@ -26,10 +26,13 @@ def start(tmp_path: Path):  # type: ignore[no-untyped-def]
     def run(
         *options: str, then: str = "exit 0", job: str = RUNNING, restarts: int = 0, **variables: str | None
     ) -> int:
-        for folder in (".venv/bin", "scripts"):
-            (tmp_path / folder).mkdir(parents=True, exist_ok=True)
+        (tmp_path / ".venv/bin").mkdir(parents=True, exist_ok=True)
         (tmp_path / ".venv/bin/activate").touch()
-        program(tmp_path, "scripts/launch", f'cat "$2" >hosts; shift 4; echo "$@" >command; {then}')
+        program(
+            tmp_path,
+            "pushreduce",
+            f'[ "$1" = launch ] && cat "$3" >hosts; shift 5; echo "$@" >command; {then}',
+        )
         answers = f'"show hostnames"*) echo "$3" | tr , "\\n";; *"show job 7") echo "{job}";; *) echo "$*" >queued;;'
         program(tmp_path, "scontrol", f'case "$*" in {answers} esac')
         environment = {

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 from test_launch import VERSIONS, program
 
+from experiments.harness.checkout import PUSHREDUCE
 from pushreduce.cluster import supervisor
 from pushreduce.cluster.supervisor import JobCommand
 from pushreduce.training.run_directory import RunDirectory
@@ -32,7 +33,7 @@ RESUME = "train.py --run-dir run --resume --no-trace"
 
 @pytest.fixture
 def started(tmp_path: Path):  # type: ignore[no-untyped-def]
-    """Starts scripts/supervise with launchers that run `then`, and an ssh that reaches the hosts in the file `up`."""
+    """Starts the supervisor with launchers that run `then`, and an ssh that reaches the hosts in the file `up`."""
 
     def start(command: str, then: str, *, mpi: str = "mpich", max_restarts: int = 5):  # type: ignore[no-untyped-def]
         for name in ("mpirun", "horovodrun"):
@@ -44,7 +45,8 @@ def started(tmp_path: Path):  # type: ignore[no-untyped-def]
                 "env",
                 "--default-signal",  # Under nohup or in the background, some signals are ignored.
                 sys.executable,
-                ROOT / "scripts/supervise",
+                PUSHREDUCE,
+                "supervise",
                 "--max-restarts",
                 str(max_restarts),
                 "--",

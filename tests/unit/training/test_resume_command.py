@@ -33,7 +33,7 @@ def test_the_training_command_names_the_launcher_and_the_program(monkeypatch, ar
 @pytest.mark.parametrize(
     ("argv0", "words"),
     [
-        ("scripts/simulate", ["python", "scripts/simulate"]),
+        ("src/train.py", ["python", "src/train.py"]),
         ("pushreduce simulate", ["pushreduce", "simulate"]),
         ("python -m pushreduce simulate", ["python", "-m", "pushreduce", "simulate"]),
         ("my pushreduce copy/src/train.py", ["python", "my pushreduce copy/src/train.py"]),
