@@ -10,6 +10,7 @@ from torch import nn
 
 from pushreduce.algorithms.allreduce import oracle as allreduce_oracle
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
+from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.oracles import global_view
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
@@ -29,11 +30,13 @@ def run_allreduce(communicator, num_steps, num_samples=5):
 
 
 def expected(results, num_samples_of_rank):
-    return allreduce_oracle.replay_allreduce(
+    return allreduce_oracle.replay(
         least_squares.vector(least_squares.model()),
         [result["events"] for result in results],
         lambda rank, step, x: least_squares.gradient(rank, step, x, num_samples_of_rank(rank)),
         global_view.SGD(momentum=SGD["momentum"], nesterov=SGD["nesterov"], weight_decay=SGD["weight_decay"]),
+        AllReduceSettings(),
+        seed=0,
     )
 
 

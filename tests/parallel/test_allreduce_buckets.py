@@ -15,6 +15,7 @@ from pushreduce import DistributedOptimizer
 from pushreduce.algorithms.allreduce import oracle
 from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
+from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.oracles import global_view
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.worker import build_algorithm
@@ -237,6 +238,30 @@ def test_a_compressed_run_equals_the_oracle(compression, drop_in):
         np.testing.assert_allclose(x, expected[0], rtol=1e-9, atol=1e-11)
         assert np.array_equal(x, results[0][0])
         assert num_bytes < 0.3 * 5 * x.nbytes
+
+
+def test_the_trace_names_a_factored_format_and_the_oracle_refuses_it():
+    def body(communicator):
+        model, events = network().float(), []
+        algorithm = build(communicator, model, "4bit:factored", recorder=events.append)
+        algorithm.finish()  # The first round then has no gradients.
+        model(inputs(communicator.rank, 0).float()).square().mean().backward()
+        algorithm.step(1)
+        algorithm.finish()
+        return events
+
+    traces = SimulatedCluster(2).run(body)
+    assert [event.get("compression") for event in traces[0]] == [None, "4bit:factored", None]
+    settings = AllReduceSettings(compression="4bit:factored")
+    with pytest.raises(ValueError, match=r"the replay cannot follow .* 4bit:factored"):
+        oracle.replay(vector(network()), traces, random_gradient, global_view.SGD(), settings, seed=3)
+
+
+@pytest.mark.parametrize("compression", ["auto", "3bit:factored"])
+def test_only_all_reduce_takes_auto_and_the_factored_formats(compression):
+    AllReduceSettings(compression=compression).check()
+    with pytest.raises(ValueError, match=f"{compression} works only with all-reduce"):
+        LocalSGDSettings(compression=compression).check()
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -1,82 +1,118 @@
-"""In a script, compressed all-reduce SGD overlaps with `backward()`, which must not change its result."""
+"""In a script, compressed all-reduce SGD overlaps with `backward()`, which returns with the mean as under DDP."""
 
 from __future__ import annotations
-
-from contextlib import nullcontext
 
 import pytest
 import torch
 from test_allreduce_buckets import network, plain_loss, wrap
+from torch.nn.utils import parameters_to_vector
 
 pytestmark = pytest.mark.real
 
 
-def train(communicator, event, *, may_overlap):
-    """Returns the weights and residuals, and for each step whether a bucket left before its backward pass ended."""
-    rank, model, messages, overlaps, saved = communicator.rank, network(), [], [], []
-    optimizer = wrap(communicator, model, compression="2bit")
-    stats, scaler = optimizer.algorithm.stats, torch.amp.GradScaler("cpu", enabled=event == "loss scaling")
-    model[0].weight.register_hook(lambda _: messages.append(stats.messages))
-
-    def backward(batch, factor=1.0):
-        with nullcontext() if may_overlap else optimizer.no_sync():
-            scaler.scale(factor * plain_loss(model, rank, batch)).backward()
-
-    for step in range(2 if event == "fewer steps" and rank == 0 else 4):
-        before, now = stats.messages, event if step == 2 else ""
-        if now == "dropped batch":
-            backward(9, float("nan") if rank == 0 else 1.0)
-        optimizer.zero_grad()
-        if event == "accumulation" or now == "second pass" or (now == "second pass on one" and rank == 0):
-            backward(8)
-        backward(step, float("nan") if now in ("cleaned", "cleared") and rank == 0 else 1.0)
-        overlaps.append(messages[-1] > before)
-        if event == "clipping":
-            torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
-        if event == "cleaned":
-            for parameter in model.parameters():
-                parameter.grad.data.nan_to_num_()
-        if now == "cleared" and rank == 0:
-            optimizer.zero_grad(set_to_none=False)
-        if now == "one element" and rank == 0:
-            model[3].weight.grad.data[-1, -1] *= -1
-        if now == "saved":
-            saved = [each.clone() for each in optimizer.state_dict()["pushreduce"]["own"]["rests"].values()]
-        if now == "drain":
-            optimizer.finish()
-        scaler.step(optimizer, num_samples=1 + rank * (now == "unequal batches"))
-        scaler.update()
-    if event == "last pass on one" and rank == 0:
-        backward(9)
-    optimizer.finish()
-    residuals = optimizer.state_dict()["pushreduce"]["own"]["rests"].values()
-    optimizer.close()
-    return [each.detach().clone() for each in (*model.parameters(), *residuals, *saved)], overlaps
+def gradient_of(model):
+    return parameters_to_vector(parameter.grad for parameter in model.parameters())
 
 
-@pytest.mark.slow_except(
-    "*-none-*",
-    "*-fewer steps-*",
-    "*-second pass on one-*",
-    "*-dropped batch-*",
-    "*-one element-*",
-    "*-loss scaling-*",
-)
-@pytest.mark.parametrize(
-    ("event", "overlapping_steps"),
-    [
-        *((each, [1, 2, 3]) for each in ("none", "clipping", "fewer steps", "saved", "last pass on one")),
-        *((each, [1, 2]) for each in ("second pass", "second pass on one", "unequal batches", "drain")),
-        *((each, [1, 2]) for each in ("dropped batch", "cleaned", "cleared", "one element")),
-        *((each, [1]) for each in ("accumulation", "loss scaling")),
-    ],
-)
-def test_overlapping_gives_the_result_of_sending_in_step(ranks, event, overlapping_steps):
+def exact_gradient(model, ranks_and_batches):
+    reference = network()
+    reference.load_state_dict(model.state_dict())
+    for rank, batch in ranks_and_batches:
+        plain_loss(reference, rank, batch).backward()
+    return gradient_of(reference)
+
+
+def residuals_of(optimizer):
+    residuals = optimizer.algorithm.state_dict()["rests"]
+    parameters = enumerate(optimizer.algorithm.model.parameters())
+    return torch.cat([residuals.get(index, torch.zeros_like(each)).flatten() for index, each in parameters])
+
+
+@pytest.mark.slow_except("*4bit*")
+@pytest.mark.parametrize("compression", ["4bit", "4bit:factored", "8bit", "auto"])
+def test_backward_returns_the_same_mean_on_all_ranks(ranks, compression):
     if ranks.size == 1:
         pytest.skip("one rank sends nothing")
-    early = ranks.run(lambda communicator: train(communicator, event, may_overlap=True))
-    late = ranks.run(lambda communicator: train(communicator, event, may_overlap=False))
-    for (tensors, _), (expected, overlaps) in zip(early, late, strict=True):
-        torch.testing.assert_close(tensors, expected, rtol=1e-12, atol=1e-15)
-        assert not any(overlaps)
-    assert [step for step, overlaps in enumerate(early[-1][1]) if overlaps] == overlapping_steps
+
+    def body(communicator):
+        model, messages, seen = network(), [], []
+        optimizer = wrap(communicator, model, compression=compression)
+        stats = optimizer.algorithm.stats
+        model[0].weight.register_hook(lambda _: messages.append(stats.messages))
+        for step in range(3):
+            optimizer.zero_grad()
+            before = stats.messages
+            plain_loss(model, communicator.rank, step).backward()
+            assert messages[-1] > before, "a bucket leaves before the pass ends"
+            exact = exact_gradient(model, [(rank, step) for rank in range(ranks.size)]) / ranks.size
+            assert gradient_of(model).dist(exact) < 0.3 * exact.norm()
+            seen += gradient_of(model).tolist()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
+            assert gradient_of(model).norm() <= 1e-3
+            optimizer.step()
+        assert (optimizer.algorithm.bit_chooser is not None) == (compression == "auto")
+        optimizer.finish()
+        optimizer.close()
+        return seen + parameters_to_vector(model.parameters()).tolist()
+
+    first, *others = ranks.run(body)
+    assert all(other == first for other in others)
+
+
+def test_passes_that_accumulate_without_no_sync_lose_nothing(ranks):
+    if ranks.size == 1:
+        pytest.skip("one rank sends nothing")
+
+    def body(communicator):
+        optimizer = wrap(communicator, model := network(), compression="2bit")
+        unsent = 0.0
+        for step in range(2):
+            optimizer.zero_grad()
+            batches = [(communicator.rank, 3 * step + number) for number in range(3)]
+            for batch in batches:
+                plain_loss(model, *batch).backward()
+            unsent += exact_gradient(model, batches) - gradient_of(model)
+            optimizer.step()
+        optimizer.finish()
+        lost = unsent - residuals_of(optimizer)
+        optimizer.close()
+        return lost
+
+    assert sum(ranks.run(body)).abs().max() < 1e-12
+
+
+@pytest.mark.slow_except("*second pass on one*", "*fewer steps*", "*overflow*")
+@pytest.mark.parametrize(
+    "event", ["second pass on one", "unequal batches", "fewer steps", "drain", "overflow", "dropped batch"]
+)
+def test_an_irregular_step_leaves_equal_weights_near_the_uncompressed_ones(ranks, event):
+    if ranks.size == 1:
+        pytest.skip("one rank sends nothing")
+
+    def train(communicator, compression):
+        rank, model = communicator.rank, network()
+        optimizer = wrap(communicator, model, compression=compression)
+        scaler = torch.amp.GradScaler("cpu", enabled=event == "overflow")
+        for step in range(2 if event == "fewer steps" and rank == 0 else 4):
+            now = event if step == 2 else ""
+            factor = float("nan") if rank == 0 else 1.0
+            if now == "dropped batch":
+                (factor * plain_loss(model, rank, 9)).backward()
+            optimizer.zero_grad()
+            if now == "second pass on one" and rank == 0:
+                plain_loss(model, rank, 8).backward()
+            scaler.scale((factor if now == "overflow" else 1.0) * plain_loss(model, rank, step)).backward()
+            if now == "drain":
+                optimizer.finish()
+            scaler.step(optimizer, num_samples=1 + rank * (now == "unequal batches"))
+            scaler.update()
+        optimizer.finish()
+        optimizer.close()
+        return (
+            parameters_to_vector(model.parameters()) - parameters_to_vector(network().parameters())
+        ).detach()
+
+    first, *others = ranks.run(lambda communicator: train(communicator, "8bit"))
+    exact = ranks.run(lambda communicator: train(communicator, "none"))[0]
+    assert all(torch.equal(other, first) for other in others)
+    assert first.dist(exact) < 0.02 * exact.norm()

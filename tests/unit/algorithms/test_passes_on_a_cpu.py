@@ -10,11 +10,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from pushreduce import DistributedOptimizer
-from pushreduce.algorithms.allreduce.buckets import Bucket
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.compression.compressors import compressor_for
-from pushreduce.compression.setting import Compression
 
 NUM_MATRICES, SIDE = 4, 256
 NUM_WEIGHTS = NUM_MATRICES * SIDE * SIDE
@@ -77,25 +74,6 @@ def test_a_forecast_makes_few_passes_and_takes_no_fresh_memory(compression, num_
     of_two_ranks = after.by_operator - before.by_operator
     assert of_two_ranks.total() / 2 == num_passes, of_two_ranks
     assert after.fresh == before.fresh
-
-
-def test_compressed_all_reduce_reuses_the_copy_of_its_residuals():
-    def body(ranks):
-        parameters = [nn.Parameter(torch.ones(SIDE, SIDE))]
-        parameters[0].grad = torch.full((SIDE, SIDE), 1 + 2**-10)
-        compressor = compressor_for(ranks, Compression("bfloat16"), dict(enumerate(parameters)))
-        bucket = Bucket(ranks, "gradients", parameters, [0], compressor)
-        copies = []
-        for _ in range(2):
-            before = compressor.state_dict()["rests"][0].clone()
-            bucket.send(is_tentative=True)
-            copies.append(bucket.earlier_state["rests"][0])
-            bucket.receive(lambda handle: handle.wait())
-            assert torch.equal(copies[-1], before)
-        assert before.any()
-        assert copies[0] is copies[1]
-
-    SimulatedCluster(2).run(body)
 
 
 def test_the_check_of_gradients_is_one_pass_without_the_slow_maximum_norm():

@@ -1,16 +1,15 @@
 """SGD-AR, synchronous all-reduce SGD, which averages the gradients of all workers before every step.
 
 A post-accumulate-gradient hook starts the all-reduce of a bucket of gradients as soon as `backward()` has computed them
-(`buckets.py`), so communication overlaps the rest of the backward pass.
+(`gradient_sender.py`), so communication overlaps the rest of the backward pass.
 
 The mean is taken over samples: sum_i b_i g_i / sum_i b_i, where b_i is the number of samples of rank i in this round,
 or 0 if its data has run out. The hook does not know b_i yet, so it sends g_i unweighted. This is correct up to a factor
 if all contributing ranks have the same b_i. Otherwise a second all-reduce corrects the mean. That is unnecessary if the
 loop divides every rank's summed loss by the same number D (`loss_divisor`), because the hook then sends b_i g_i / D.
 
-With `compression`, what a message leaves out is added to the next gradient (error feedback: Seide et al. 2014,
-Karimireddy et al. 2019). Small gradients keep full precision. A run may resume in any format, or without compression.
-With `without_residual`, the buckets only round their messages, and everything else works as without compression.
+`GradientBuckets` averages and compresses the gradients. What a message leaves out is added to the next gradient (error
+feedback: Seide et al. 2014, Karimireddy et al. 2019). A run may resume in any format, or without compression.
 
 In every round, each rank sends one control message (`control_messages.py`), and is doing one of three things:
 
@@ -20,7 +19,11 @@ In every round, each rank sends one control message (`control_messages.py`), and
 
 Averaging happens only in other people's loops, where `backward()` must return with the mean in `.grad`, as under DDP.
 Unlike DDP, this does not require equal batches or equally many backward passes. If the ranks' votes show that the early
-mean was the wrong one, all ranks return to their own gradients, and from then on average in `step()` only.
+mean was the wrong one, all ranks return to their own gradients, and from then on average in `step()` only. Such a round
+resets the residuals, which belong to the gradients that were sent.
+
+The votes of the step cost a round trip after the mean has arrived. A trainer whose own code leads from the mean to the
+step therefore announces that step when it averages. If all ranks do so, the step sends no control message.
 
 Different loss scales show in a sample of the gradients, and reading that would make the CPU wait for a GPU. On a GPU,
 ranks therefore vote with the previous step's sample. They vote again with the current one only in the first few rounds,
@@ -33,6 +36,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import cached_property, partial
 from itertools import accumulate
 from typing import Any
 
@@ -40,12 +44,12 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce import torch_private
-from pushreduce.algorithms.allreduce.buckets import GradientBuckets, LeftoverResiduals
 from pushreduce.algorithms.allreduce.buffers import WatchedBuffers, versions_of
 from pushreduce.algorithms.allreduce.control_messages import (
     ControlMessages,
     Round,
     Vote,
+    announces_step,
     batch_sizes,
     irregularity,
     is_regular,
@@ -53,12 +57,14 @@ from pushreduce.algorithms.allreduce.control_messages import (
     samples_differ,
     with_sample,
 )
+from pushreduce.algorithms.allreduce.gradient_sender import GradientSender, layout_of
 from pushreduce.algorithms.allreduce.running_statistics import RunningStatistics
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import WEIGHTED, Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage, Gathered
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.local_update import rate_of
+from pushreduce.algorithms.base.progress import Stats
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions
 from pushreduce.algorithms.components.combined_optimizer import parts_of
@@ -67,7 +73,8 @@ from pushreduce.algorithms.components.optimizer_state import broadcast_state
 from pushreduce.communication.interface.errors import RankEndedError, UsageError
 from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.communication.interface.remedies import remedy
-from pushreduce.compression.compressors import load_states
+from pushreduce.compression.bit_chooser import BitChooser
+from pushreduce.compression.buckets import GradientBuckets
 from pushreduce.compression.setting import Compression
 
 logger = logging.getLogger(__name__)
@@ -111,37 +118,27 @@ class AllReduceSGD(Algorithm):
         self._contributions = Contributions(self._trainable, self.optimizer, learning_rate_check)
         self._own: list[torch.Tensor | None] = []
         """This rank's own gradients, from when the means replace them in `.grad` until the end of the round."""
-        self._compression = (
-            settings.chosen_compression if settings and self.communicator.size > 1 else Compression()
-        )
         self._acts_like_ddp = isinstance(self, EarlyAverage) and self.communicator.size > 1
-        # Low-rank factors are small, and scripts' stored states hold the bases of a single message.
-        overlaps = not (self._acts_like_ddp and self._compression.rank)
-        self._buckets = GradientBuckets(
-            self.communicator,
-            self._trainable,
-            self._name("gradients"),
-            self.stats,
-            self._compression,
-            seed=seed,
-            may_overflow=self.updater.tolerates_non_finite,
-            overlaps=overlaps,
-            has_residuals=not self.settings.without_residual,
-        )
-        if self.settings.without_residual:
-            self._compression = Compression()
-        self._leftovers = LeftoverResiduals(self.communicator, self._trainable, self._name("residuals"))
+        self._set_up_buckets(seed)
+        self._traced_format: tuple[str, list[list[int]]] = ("none", [])
+        """The name of the format and the parameters of each compressed message, as the trace has them so far."""
+        self._format = self._traced_format
+        """The same for the latest gradients."""
         self._accumulating = False
         self._loss_divisor = 0  # D of the current step, or 0 if there is none.
         self._round = 0
         self._own_sums: dict[int, torch.Tensor] = {}
         """`_sum_of_own()` of the last two steps, for accelerators, where a non-finite value is detected a step late."""
-        self.averages_early = self.sends_tentatively = False
+        self.averages_early = False
         self.is_averaged = self._mean_is_outdated = self._have_diverged = False
         self._placed: list[tuple[int, int]] = []
         self._placed_sample = torch.empty(0, device="cpu")
         self._votes_late = self.parameters.device.type == "cuda" or self.communicator.mixes_devices
         self._own_vote = Vote()
+        self._announced: Round | None = None
+        """The round that has given the mean in `.grad`, if all ranks have announced their step in it."""
+        self._changed_buffers = 0
+        """The value of `Vote.changed_buffers` that has been found since the last step."""
         self._previous_sample: HostCopy | None = None
         self._hooks: list[RemovableHandle] = []
         if self._acts_like_ddp:
@@ -155,6 +152,31 @@ class AllReduceSGD(Algorithm):
                 )
                 for index, parameter in enumerate(self._trainable)
             ]
+
+    def _set_up_buckets(self, seed: int) -> None:
+        """Creates the buckets and their sender. With "auto", it is collective, because it measures the link."""
+        compression = self.settings.chosen_compression if self.communicator.size > 1 else Compression()
+        new_buckets = partial(
+            GradientBuckets,
+            self.communicator,
+            self._trainable,
+            compression,
+            name=self._name("gradients"),
+            seed=seed,
+            has_residuals=not self.settings.without_residual,
+        )
+        large = set(new_buckets().large_among(range(len(self._trainable))))
+        # Low-rank factors are small, and scripts' stored states hold the bases of a single message.
+        overlaps = not (self._acts_like_ddp and compression.rank)
+        self._layout = layout_of(self._trainable, large, overlaps=overlaps)
+        self._buckets = new_buckets(layout=self._layout)
+        self._buckets.prepare()
+        self._sender = GradientSender(self._buckets, self._trainable, self._layout, self.stats)
+
+    @property
+    def bit_chooser(self) -> BitChooser | None:
+        """What chooses the number of bits for `compression="auto"`. It is None otherwise, and with a single rank."""
+        return self._buckets.chooser
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
@@ -171,16 +193,17 @@ class AllReduceSGD(Algorithm):
         if self.communicator.size == 1:  # The rank's gradients are already the mean.
             self._end_round(num_samples, num_samples, stop_wanted=self._stop_wanted)
             return
+        if (announced := self._announced) is not None and self.is_averaged and num_samples > 0:
+            self._take_announced_step(announced, num_samples)
+            return
         if not self._acts_like_ddp:
             self._refuse_changed()
         own = self._vote_of_step(num_samples) if self._acts_like_ddp else Vote()
         messages = self._begin_round(own, num_samples)
-        # Without samples, the counters must first show that the zeros are needed.
-        if (
-            num_samples > 0
-            and not own.holds_mean
-            and (self._loss_divisor or not self._weights_before_sending)
-        ):
+        knows_weight = self._loss_divisor or not self._weights_before_sending
+        # Without samples, the counters must first show that the zeros are needed, unless the others share the batch.
+        is_idle = self.relative_batch_size == 0 and not self._acts_like_ddp
+        if is_idle or (num_samples > 0 and knows_weight and not own.holds_mean):
             self._post_gradients()
         agreed = self._read(messages)
         self._copy_changed_buffers(agreed.votes, _BEFORE_UPDATE)
@@ -199,6 +222,14 @@ class AllReduceSGD(Algorithm):
             self._have_diverged = False
             self._take_state_of_rank_0()
 
+    def _take_announced_step(self, announced: Round, num_samples: int) -> None:
+        self._announced = self._previous_sample = None
+        self.is_averaged = False
+        with self._timed("blocked_seconds"):
+            self._statistics.end_step()
+        samples = num_samples * self.communicator.size
+        self._end_round(num_samples, samples, stop_wanted=announced.num_stopping > 0)
+
     def _take_divisor(self, num_samples: int, loss_divisor: int | None) -> None:
         if self.communicator.size == 1:
             super()._take_divisor(num_samples, loss_divisor)
@@ -214,7 +245,7 @@ class AllReduceSGD(Algorithm):
         """Raises RuntimeError if a gradient has changed since it was sent, because the other ranks would miss the
         change.
         """
-        if (parameter := self._buckets.changed()) is not None:
+        if (parameter := self._sender.changed()) is not None:
             raise RuntimeError(
                 f"the gradient of {self._trainable_set.name(parameter)} was changed between backward(), which "
                 "sends it, and step(): give max_grad_norm or the GradScaler to the algorithm, or "
@@ -234,8 +265,10 @@ class AllReduceSGD(Algorithm):
             with self._timed("blocked_seconds"):
                 yield Wait(messages.done)
             agreed = self._read(messages)
-            if any(vote.averages for vote in agreed.votes):
+            if irregularity(agreed.votes) and any(vote.averages for vote in agreed.votes):
                 self._discard_round()
+            elif any(vote.averages for vote in agreed.votes):
+                self._receive_means()  # The other ranks keep these means until their step.
             else:
                 self._update(agreed, 0)
             if agreed.num_finishing == self.communicator.size:
@@ -248,18 +281,18 @@ class AllReduceSGD(Algorithm):
         """Adds one gradient to its bucket. A hook calls it inside `backward()`, once per parameter."""
         if self._accumulating:
             return
-        if index in self._buckets.ready:
+        if index in self._sender.ready:
             raise RuntimeError(
                 "backward() ran twice before step(): wrap all but the last in `with algorithm.accumulating():`. If "
                 "a step may be skipped, wrap them all, or give the GradScaler to the algorithm"
             )
-        self._send_early(index)
+        self._send_early(index, 1.0)
 
-    def _send_early(self, index: int) -> None:
+    def _send_early(self, index: int, weight: float) -> None:
         # `_timed` is too slow for code that runs once per parameter and step.
         clock = self.communicator.clock
         start = clock.now()
-        self._buckets.add(index, is_tentative=self.sends_tentatively)
+        self._sender.add(index, weight)
         if self.device_timer is None:  # A GPU keeps computing meanwhile.
             self.stats.communication_seconds += clock.now() - start
 
@@ -267,6 +300,7 @@ class AllReduceSGD(Algorithm):
 
     def _begin_round(self, own: Vote, num_samples: int, *, finishing: bool = False) -> ControlMessages:
         """Sends this rank's control message."""
+        self._announced = None
         divisor = self._loss_divisor if num_samples > 0 else 0
         counts = [num_samples**2, num_samples > 0, finishing, self._stop_wanted, divisor]
         self._own_counters = [*counts, *self._contributions.own(num_samples)]
@@ -274,8 +308,7 @@ class AllReduceSGD(Algorithm):
             return self._post_control(None)
         self._own_vote = own._replace(
             learning_rates=sum(rate_of(group) for group in self.optimizer.param_groups),
-            sent_too_early=self._buckets.changed() is not None,
-            sent_tentatively=self.sends_tentatively and self._buckets.is_in_flight,
+            sent_too_early=self._sender.changed() is not None,
         )
         return self._post_control(self._own_vote)
 
@@ -303,21 +336,25 @@ class AllReduceSGD(Algorithm):
             )
         if cause := irregularity(agreed.votes) or cause:
             self._stop_averaging_early(cause)
-        # A compressed gradient that has left during `backward()` lacks the weight of its batch.
-        lacks_weight = len(batch_sizes(votes)) > 1 and any(vote.sent_tentatively for vote in votes)
-        if lacks_weight or any(vote.sent_too_early for vote in votes):
-            self.sends_tentatively = False  # Sending gradients twice would cost more than the overlap saves.
+        if any(vote.sent_too_early for vote in votes):
             self._discard_round()
         return agreed
 
     def _discard_round(self) -> None:
         """Completes the all-reduces that any rank may have started, and ignores their means."""
-        with self._timed("blocked_seconds"):
-            self._buckets.discard(self._wait)
+        self._receive_means()
+        self._buckets.reset_residuals()
 
     def _post_gradients(self) -> None:
         with self._timed("communication_seconds"):
-            self._buckets.send_remaining()
+            self._sender.send_remaining(1.0)
+
+    def _receive_means(self) -> list[torch.Tensor]:
+        name = self._buckets.compression.name  # With "auto", the end of the round may change it.
+        with self._timed("blocked_seconds"):
+            means = self._sender.receive(self._wait)
+        self._format = name, sorted(self._buckets.compressed_indices)
+        return means
 
     def _update(self, agreed: Round, num_samples: int) -> None:
         """Ends a round in which no rank only averages, with the same update on every rank.
@@ -344,8 +381,13 @@ class AllReduceSGD(Algorithm):
             self._end_round(num_samples, agreed.samples, stop_wanted=agreed.num_stopping > 0)
 
     @property
+    def _has_residuals(self) -> bool:
+        """Whether the coming round is compressed with error feedback."""
+        return not (self._buckets.compression.is_none or self.settings.without_residual)
+
+    @property
     def _weights_before_sending(self) -> bool:
-        return self._acts_like_ddp and not self._compression.is_none
+        return self._acts_like_ddp and self._has_residuals
 
     def _weight_by_samples(self, agreed: Round, num_samples: int) -> Round:
         """Weights unequal batches before they are compressed, because a later correction would be uncompressed."""
@@ -365,17 +407,15 @@ class AllReduceSGD(Algorithm):
         num_contributing = agreed.num_contributing
         divisors = agreed.loss_divisors
         if samples == 0:
-            self._buckets.forget_ready()
+            self._sender.forget_ready()
             return
         self._post_gradients()
-        with self._timed("blocked_seconds"):
-            averages = self._buckets.receive(self._wait)
+        averages = self._receive_means()
         with self._timed("communication_seconds"), torch.no_grad():
-            if self._buckets.compressors:
-                unused = [
-                    index for index, total in enumerate(contributions[: len(averages)].tolist()) if not total
-                ]
-                self._buckets.keep_in_residuals({index: averages[index] for index in unused})
+            # A block with other values may not keep the zeros of a parameter that no rank has used.
+            totals = contributions[: len(averages)].tolist()
+            if unused := {index: averages[index] for index, total in enumerate(totals) if not total}:
+                self._buckets.keep_in_residuals(unused)
             if divisors == WEIGHTED * num_contributing:
                 torch_private.foreach_mul_(averages, self.communicator.size)
             elif divisors > 0:
@@ -401,12 +441,9 @@ class AllReduceSGD(Algorithm):
         ranks.
         """
         if samples > 0:
-            self._leftovers.add_to_gradients(self._wait)
             self._local_update()
         self._own = []
-        facts: dict[str, Any] = {}
-        if self._buckets.compressed_indices and self._round == 0:
-            facts = {"pieces": self._compressed_pieces(), "keeps_zeros": True}
+        facts = self._facts_of_new_format()
         if self._loss_divisor > 0 and num_samples > 0:
             facts["loss_divisor"] = self._loss_divisor
         self._record(
@@ -416,47 +453,56 @@ class AllReduceSGD(Algorithm):
         self.progress.agreed_samples += samples
         self.progress.stop_requested = self.progress.stop_requested or stop_wanted
 
-    def _compressed_pieces(self) -> list[list[list[int]]]:
-        """Returns [first element among all gradients, index, *shape] for each parameter of each compressed bucket."""
+    def _facts_of_new_format(self) -> dict[str, Any]:
+        """Returns the trace's entries for the format of the gradients, if that has changed. See `oracle.py`."""
+        if self._format == self._traced_format:
+            return {}
+        name, messages = self._traced_format = self._format
         starts = list(accumulate((parameter.numel() for parameter in self._trainable), initial=0))
-        return [
+        pieces = [
             [[starts[index], index, *self._trainable[index].shape] for index in indices]
-            for indices in self._buckets.compressed_indices
+            for indices in messages
         ]
+        return {"compression": name, "pieces": pieces, "keeps_zeros": True}
 
     def _correct_for_unequal_samples(
         self, averages: list[torch.Tensor], num_samples: int, samples: int
     ) -> None:
         """Adds the mean of (n b_i / sum_j b_j - 1) g_i, which is the sample-weighted mean minus the plain mean."""
         factor = self.communicator.size * num_samples / samples - 1.0
-        torch_private.foreach_add_(averages, self._buckets.mean_of_scaled(factor))
+        self._corrections.send_remaining(factor)
+        torch_private.foreach_add_(averages, self._corrections.receive(self._wait))
+
+    @cached_property
+    def _corrections(self) -> GradientSender:
+        """The sender of the second all-reduce, which is exact and does not count in `stats`."""
+        buckets = GradientBuckets(
+            self.communicator, self._trainable, Compression(), name=self._name("scaled")
+        )
+        return GradientSender(buckets, self._trainable, self._layout, Stats())
 
     # -- averaging at the end of backward(), as DDP does: see `EarlyAverage` ---------------------------------------
 
-    def after_accumulating(self, index: int) -> None:
-        gradient = self._trainable[index].grad
-        # Before and after training, a rank may compute gradients that no step follows.
-        is_tentative = (
-            self.sends_tentatively
-            and self._unfinished.has_steps
-            and gradient is not None
-            and not gradient.is_sparse
-        )
-        if is_tentative or (self.averages_early and not self.is_averaged):
+    def after_accumulating(self, index: int, weight: float) -> None:
+        if self.averages_early and not self.is_averaged:
             try:
-                self._send_early(index)
+                self._send_early(index, weight)
             except RankEndedError:  # See `average_gradients`.
-                self.averages_early = self.sends_tentatively = False
+                self.averages_early = False
 
-    def average_gradients(self) -> None:
+    def after_weighted_pass(self) -> None:
+        self._sender.allow_scaling()
+
+    def average_gradients(self, samples_of_step: int = 0) -> None:
         if not self.averages_early:
             return
         self._refuse_unready()
-        if not self._buckets.fit():
+        if not self._sender.fit():
             self.refuse_moved_parameters()
         self._algorithm_group.begin_step(self)
+        self._loss_divisor = 0
         try:
-            messages = self._begin_round(Vote(averages=1), 1)
+            messages = self._begin_round(self._vote_of_average(samples_of_step), 1)
             self._post_gradients()
             agreed = self._read(messages)
         except RankEndedError:
@@ -472,6 +518,13 @@ class AllReduceSGD(Algorithm):
         self.is_averaged = True
         self._placed = versions_of(self._gradients())
         self._placed_sample = self._sample()
+        self._announced = agreed if announces_step(agreed.votes) else None
+
+    def _vote_of_average(self, samples_of_step: int) -> Vote:
+        """Returns a vote that announces the step if the caller has done so, unless the step must copy buffers."""
+        if samples_of_step:
+            self._changed_buffers = self._when_to_copy_buffers() or self._changed_buffers
+        return Vote(averages=1, num_samples=0 if self._changed_buffers else samples_of_step)
 
     def before_accumulating(self) -> bool:
         if not self.is_averaged:
@@ -482,8 +535,20 @@ class AllReduceSGD(Algorithm):
             self._own = []
             return False  # The loop has cleared or changed the mean, and continues from that value.
         # Continuing from this rank's own gradient keeps it available in case this step needs a different weighting.
+        if self._has_residuals:
+            self._return_means_to_residuals()
         self._restore_own(scale=1.0)
         return True
+
+    @torch.no_grad()
+    def _return_means_to_residuals(self) -> None:
+        """Undoes the error feedback of a round whose gradients will be sent again, with further ones added.
+
+        Each residual gets the mean minus the own gradient. The next message is thus the one that DDP would send.
+        """
+        for index, (parameter, own) in enumerate(zip(self._trainable, self._own, strict=True)):
+            if (mean := parameter.grad) is not None:
+                self._buckets.keep_in_residuals({index: mean if own is None else mean - own})
 
     def after_finish(self) -> None:
         if self._acts_like_ddp:
@@ -500,9 +565,10 @@ class AllReduceSGD(Algorithm):
             num_samples=num_samples,
             holds_mean=holds_mean,
             is_edited=holds_mean and self._votes_late and versions_of(self._gradients()) != self._placed,
-            changed_buffers=self._when_to_copy_buffers(),
+            changed_buffers=self._when_to_copy_buffers() or self._changed_buffers,
             buffer_layout=self._buffers.layout(),
         )
+        self._changed_buffers = 0
         previous = self._previous_sample
         self._previous_sample = None
         if holds_mean and not self._votes_late:
@@ -519,6 +585,7 @@ class AllReduceSGD(Algorithm):
                 )
             )
         self._restore_own(scale=scale)
+        self._buckets.reset_residuals()
 
     def _restore_own(self, *, scale: float) -> None:
         """Puts this rank's own gradients back in place of the mean."""
@@ -639,37 +706,23 @@ class AllReduceSGD(Algorithm):
 
     @property
     def is_in_flight(self) -> bool:
-        """Whether gradients have been sent for which `step()` has not been called yet. Tentative ones do not count."""
-        return not self.sends_tentatively and (bool(self._buckets.ready) or self._buckets.is_in_flight)
+        """Whether gradients have been sent for which `step()` has not been called yet."""
+        return bool(self._sender.ready) or self._buckets.is_in_flight
 
     def refuse_in_flight(self) -> None:
         if self.is_in_flight:
             raise RuntimeError("gradients are in flight: call step() first")
 
     def _state(self) -> dict[str, Any]:
-        state = self._buckets.state_dict()
-        return {"round": self._round, **state, "rests": state["rests"] | self._leftovers.residuals}
+        return {"round": self._round, **self._buckets.state_dict()}
 
     def _restore(self, state: dict[str, Any]) -> None:
         self._round = state["round"]
-        self._load_residuals(state)
-
-    def _load_residuals(self, state: dict[str, Any]) -> None:
-        """Restores the residuals, whichever format has left them. An empty state resets them."""
-        compressors = self._buckets.compressors
-        others = dict(state.get("rests", {}))
-        own = {
-            i: others.pop(i)
-            for compressor in compressors
-            for i in compressor.feedback.residuals
-            if i in others
-        }
-        load_states(compressors, {**state, "rests": own})
-        self._leftovers.restore(others)
+        self._buckets.load_state_dict(state)
 
     def begin_at(self, samples: int) -> None:
         super().begin_at(samples)
-        self._load_residuals({})
+        self._buckets.load_state_dict({})
 
     def close(self) -> None:
         super().close()
@@ -678,14 +731,8 @@ class AllReduceSGD(Algorithm):
 
 
 class DropInAllReduce(AllReduceSGD, EarlyAverage):
-    """`AllReduceSGD` for a caller that reports the backward passes, so that they return the mean as under DDP.
-
-    With compression, `.grad` keeps this rank's own gradient until `step()`, because the residual must come from the
-    gradient as the loop has left it. The buckets are sent tentatively during `backward()`. If the loop then changes a
-    gradient, all ranks restore their residuals from a copy and send again, and from then on send in `step()` only.
-    """
+    """`AllReduceSGD` for a caller that reports the backward passes, so that they return the mean as under DDP."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
-        self.averages_early = self._acts_like_ddp and self._compression.is_none
-        self.sends_tentatively = not (self._compression.is_none or self._compression.rank)
+        self.averages_early = self._acts_like_ddp

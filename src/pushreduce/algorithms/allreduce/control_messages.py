@@ -28,6 +28,7 @@ class Vote(NamedTuple):
     averages: float = 0.0
     steps: float = 0.0
     num_samples: float = 0.0
+    """The samples of the rank's step. A rank that averages has some only if it announces that step."""
     holds_mean: float = 0.0
     sampled_norm: float = 0.0
     sampled_sum: float = 0.0
@@ -42,8 +43,6 @@ class Vote(NamedTuple):
     """The sum over the optimizer's groups."""
     sent_too_early: float = 0.0
     """Whether a gradient has changed since its bucket was sent."""
-    sent_tentatively: float = 0.0
-    """Whether a compressed gradient has left during the backward pass."""
 
 
 class Round(NamedTuple):
@@ -130,6 +129,12 @@ def is_regular(votes: list[Vote]) -> bool:
     # An edit on only some ranks may lie outside the sample.
     are_alike = len({bool(vote.is_edited) for vote in votes}) == 1
     return are_alike and all(vote.holds_mean for vote in votes) and not irregularity(votes)
+
+
+def announces_step(votes: list[Vote]) -> bool:
+    """Returns whether all ranks average, and promise the same step with that mean, which then needs no votes."""
+    are_alike = len({(round(vote.num_samples), vote.learning_rates) for vote in votes}) == 1
+    return are_alike and all(vote.averages and vote.num_samples for vote in votes)
 
 
 def batch_sizes(votes: list[Vote]) -> set[int]:

@@ -7,9 +7,12 @@ It must share no code with `algorithm.py`. The trace has one list of events per 
 An event may have "loss_divisor": D, which is the same on all ranks. Then b g / D is sent instead of g, which affects
 the compression.
 
-If gradients are compressed, the first round has "pieces": a list for each message, with [a, index, *shape] for each of
-its parameters, whose elements begin at a. A trace of an earlier release has "rounded": [[a, b], ...] instead, where
-each pair means a message with the elements a to b - 1.
+If gradients are compressed, the first round that sends any has "compression", the name of the format, and "pieces": a
+list for each message, with [a, index, *shape] for each of its parameters, whose elements begin at a. So has every round
+in which the format changes. A trace of an earlier release lacks the name, or has "rounded": [[a, b], ...] instead,
+where each pair means a message with the elements a to b - 1.
+
+The oracle knows neither the factored formats nor a change of format, so it replays "auto" only while that is exact.
 """
 
 from __future__ import annotations
@@ -54,8 +57,8 @@ def replay(
     rule = copy.deepcopy(rule)
     num_steps = [0] * len(events)
     num_rounds = max(len(trace) for trace in events)
-    first_trace = events[0]
-    wire = _Wire(settings, first_trace[0] if first_trace else {}, len(events), seed)
+    with_format = (event for event in events[0] if "pieces" in event or "rounded" in event)
+    wire = _Wire(settings, next(with_format, {}), len(events), seed)
     for k in range(num_rounds):
         gradients = np.zeros((len(events), len(x)))
         samples = np.zeros(len(events))
@@ -100,10 +103,15 @@ class _RoundedMean:
 
 
 class _Wire:
-    """Computes the mean over samples of gradients that are compressed as the trace's first event says."""
+    """Computes the mean over samples of gradients that are compressed as the trace's first event with a format says."""
 
     def __init__(self, settings: AllReduceSettings, first: Event, num_workers: int, seed: int) -> None:
         compression = settings.chosen_compression.name
+        if first and (settings.chosen_compression.is_auto or settings.chosen_compression.is_factored):
+            raise ValueError(
+                f"the replay cannot follow gradients that --compression {compression} has compressed: record the run "
+                "with another format, such as --compression 4bit"
+            )
         self._pieces: list[tuple[Vector, Callable[[Vector, Vector], Vector]]] = [
             (np.arange(a, b), _RoundedMean(compression, num_workers, b - a).mean)
             for a, b in first.get("rounded", [])

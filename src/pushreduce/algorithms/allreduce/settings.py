@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import ClassVar
 
 from pushreduce.algorithms.base.shared_settings import WireSettings
 from pushreduce.compression.setting import SIXTEEN_BITS
@@ -16,9 +17,12 @@ class AllReduceSettings(WireSettings):
     without_residual: bool = field(default=False, kw_only=True)
     """Drops the errors of rounding to 16 bits, as DDP's hooks do. That takes no more memory than float32 gradients."""
 
+    SENDS_BUCKETS: ClassVar[bool] = True
+
     def check(self) -> None:
         super().check()
-        if self.without_residual and self.chosen_compression.name not in SIXTEEN_BITS:
+        compression = self.chosen_compression
+        if self.without_residual and not (compression.is_auto or compression.name in SIXTEEN_BITS):
             raise SettingsError(
-                "--without-residual needs a 16-bit format: give --compression bfloat16 or float16, or remove it"
+                "--without-residual needs a 16-bit format: give --compression bfloat16, float16 or auto, or remove it"
             )

@@ -23,9 +23,7 @@ class EarlyAverage(ABC):
     """Lets code between `backward()` and `step()`, such as clipping, see the mean gradient of all ranks."""
 
     averages_early: bool
-    """False with a single rank or compressed gradients, and once ranks have differed in backward passes or samples."""
-    sends_tentatively: bool = False
-    """Whether `after_accumulating` may send gradients although their mean is taken only in `step()`."""
+    """False with a single rank, and once ranks have differed in backward passes or samples."""
     is_averaged: bool
     """Whether `.grad` holds the mean over ranks."""
     gather_async: Callable[[str, bytes], Gathered] | None = None
@@ -40,15 +38,26 @@ class EarlyAverage(ABC):
     def before_evaluation(self) -> None:
         """Gives this rank the BatchNorm statistics of rank 0, as DDP's forward pass does. It sends nothing."""
 
-    def after_accumulating(self, index: int) -> None:
+    def after_accumulating(self, index: int, weight: float) -> None:
         """Notes that a backward pass has added to the `.grad` of parameter `index`.
 
         Call it in a pass that `average_gradients` will follow.
+
+        Args:
+            weight: the factor by which the caller will multiply the gradients in between. See `after_weighted_pass`.
         """
 
+    def after_weighted_pass(self) -> None:
+        """Notes that the gradients are final, except that the caller will now apply the weight that it has named."""
+
     @abstractmethod
-    def average_gradients(self) -> None:
-        """Replaces the gradients in `.grad` by their mean over ranks. It is collective."""
+    def average_gradients(self, samples_of_step: int = 0) -> None:
+        """Replaces the gradients in `.grad` by their mean over ranks. It is collective.
+
+        Args:
+            samples_of_step: if it is positive, it promises that all ranks will treat the mean alike, and that either
+                all or none of them will then take a step with so many samples.
+        """
 
     @abstractmethod
     def after_finish(self) -> None:

@@ -31,12 +31,15 @@ class WireSettings(SharedSection):
     compression: str | None = field(default=None, kw_only=True)
     """The format of messages: none, bfloat16, float16, 8bit, 4bit, 3bit, 2bit, 1bit (add :hadamard to rotate the values
     first), topk:0.03 (the fraction kept) or lowrank:4. What a message leaves out is added to a later one
-    (error feedback), so it is not lost. SGP takes only the 16-bit formats. By default, messages are not compressed.
+    (error feedback), so it is not lost. SGP takes only the 16-bit formats. All-reduce also takes 4bit:factored,
+    3bit:factored, 2bit:factored and auto, which chooses the bits by timing steps. By default, nothing is compressed.
     """
 
     SECTION = "wire"
     # This lets algorithms without compression accept `--compression none`.
     FORMER_DEFAULTS: ClassVar[dict[str, object]] = {"compression": "none"}
+    SENDS_BUCKETS: ClassVar[bool] = False
+    """Whether the algorithm sends through `GradientBuckets`, which alone has "auto" and the factored formats."""
 
     @property
     def chosen_compression(self) -> Compression:
@@ -71,4 +74,9 @@ class WireSettings(SharedSection):
         return self.chosen_compression.bits_per_value / 32
 
     def check(self) -> None:
-        _ = self.chosen_compression
+        compression = self.chosen_compression
+        if (compression.is_auto or compression.is_factored) and not self.SENDS_BUCKETS:
+            raise SettingsError(
+                f"--compression {compression.name} works only with all-reduce SGD: choose that algorithm, or another "
+                "format such as --compression 4bit"
+            )

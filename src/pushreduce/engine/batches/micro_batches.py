@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from operator import mul
 
@@ -68,6 +68,8 @@ class DividedMicroBatches(DividedScript):
         self._has_warned_of_short_epochs = False
         self._num_samples = 1
         """The samples that this rank counts for the coming step."""
+        self._factor = 1.0
+        """The factor on the sum over this rank's passes in the present step. See `accumulate`."""
         self._num_passes = 0
         """The rows of all ranks together, including copies, in the first step that needs equal local batches."""
         self._shares_of_step: list[float] = []
@@ -99,7 +101,7 @@ class DividedMicroBatches(DividedScript):
 
     @contextmanager
     def accumulating(
-        self, num_rows: Sequence[int], row_sizes: Sequence[int], factor: float
+        self, num_rows: Sequence[int], row_sizes: Sequence[int], factor: float, *, steps_next: bool = False
     ) -> Iterator[dict[int, range]]:
         """Returns the context in which the caller computes this rank's rows, which it yields by their micro-batch.
 
@@ -109,17 +111,29 @@ class DividedMicroBatches(DividedScript):
             num_rows: The rows of each micro-batch. One that must stay whole counts as one row.
             row_sizes: The size of a row of each micro-batch, with its padding. Both lists need positive entries. If the
                 sizes may differ between the ranks, call `note_sizes` and `have_same_batches`.
+            steps_next: Whether no code of the script runs between the end of this context and the step. That saves
+                the ranks a comparison of what they have done to the gradients.
         """
         if not self.is_repeated_everywhere:
-            with self._accumulating(num_rows, row_sizes, factor) as own_rows:
+            with self._accumulating(num_rows, row_sizes, factor, steps_next=steps_next) as own_rows:
                 yield own_rows
             return
         num_ranks = self.ranks.size
         # Each micro-batch is listed once for each rank, as one row of size 1. The ranks take turns, so each
         # gets one copy of every micro-batch. The smaller factor makes up for the copies.
         copies = [1] * (len(num_rows) * num_ranks)
-        with self._accumulating(num_rows=copies, row_sizes=copies, factor=factor / num_ranks):
+        with self._accumulating(
+            num_rows=copies, row_sizes=copies, factor=factor / num_ranks, steps_next=steps_next
+        ):
             yield dict(enumerate(map(range, num_rows)))
+
+    def last_pass(self, weight: float) -> AbstractContextManager[None]:
+        """Returns the context of this rank's last pass in `accumulating`, during which all-reduce SGD sends gradients.
+
+        Args:
+            weight: The factor by which the caller multiplies all gradients afterwards. It must not edit them otherwise.
+        """
+        return self.worker.sending(weight * self._factor)
 
     def note_sizes(self, sizes: Sequence[int]) -> None:
         """Records the sizes of a step's micro-batches, for `have_same_batches` or `close` to compare between ranks."""
@@ -213,10 +227,11 @@ class DividedMicroBatches(DividedScript):
 
     @contextmanager
     def _accumulating(
-        self, num_rows: Sequence[int], row_sizes: Sequence[int], factor: float
+        self, num_rows: Sequence[int], row_sizes: Sequence[int], factor: float, *, steps_next: bool
     ) -> Iterator[dict[int, range]]:
         """Divides a step's rows, times this rank's passes, and then prepares the gradients for the step."""
         worker = self.worker
+        self._factor = factor
         with worker.keeping_books():
             self._set_minimum(sum(num_rows))
             stays_whole = self._times_whole(num_rows)
@@ -233,7 +248,7 @@ class DividedMicroBatches(DividedScript):
         with worker.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), timed:
             yield own_rows
         with worker.keeping_books():
-            self._prepare_step(counts, factor)
+            self._prepare_step(counts, steps_next=steps_next)
 
     def _set_minimum(self, total_rows: int) -> None:
         """Sets the rows that every rank gets of a step with so many."""
@@ -290,7 +305,7 @@ class DividedMicroBatches(DividedScript):
         self.clock.count_local_batch(work, num_copies=self.ranks.size if self.is_repeated_everywhere else 1)
         self.clock.count_passes(seconds, self._split_cost.seconds_if_whole(seconds, size, is_split=is_split))
 
-    def _prepare_step(self, counts: Sequence[int], factor: float) -> None:
+    def _prepare_step(self, counts: Sequence[int], *, steps_next: bool) -> None:
         """Leaves the gradients of this rank's passes as DDP's last pass would. See `_scale_gradients`."""
         worker = self.worker
         num_own = counts[self.ranks.rank]
@@ -307,18 +322,19 @@ class DividedMicroBatches(DividedScript):
         if not self.communicates:
             self.shares.end_step()  # This may start an exchange of the ranks' speeds.
         follow_optimizer(worker, in_step=True)  # Parameters that were just unfrozen must be scaled too.
-        self._scale_gradients(counts, factor)
-        worker.average_gradients()  # This does nothing unless the algorithm averages before the step.
+        self._scale_gradients(counts)
+        # This does nothing unless the algorithm averages before the step.
+        worker.average_gradients(self._num_samples if steps_next else 0)
         self._ensure_gradients()
 
-    def _scale_gradients(self, counts: Sequence[int], factor: float) -> None:
+    def _scale_gradients(self, counts: Sequence[int]) -> None:
         """Scales the sum over this rank's passes, and records the samples and shares for `take_step`.
 
         Args:
             counts: Each rank's rows of the step.
-            factor: See `accumulate`.
         """
         worker = self.worker
+        factor = self._factor
         num_ranks = self.ranks.size
         total_rows = sum(counts)
         num_own = counts[self.ranks.rank]

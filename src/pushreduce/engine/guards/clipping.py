@@ -1,8 +1,8 @@
 """Defers `clip_grad_norm_` for algorithms that compute the mean gradient only later, inside `step()`.
 
-Under DDP that function clips the mean gradient. Pipe-SGD, PowerSGD and all-reduce SGD with compressed gradients also
-update with a mean gradient. A call on exactly their parameters therefore leaves this rank's gradients unchanged, and
-sets the limit for the mean instead.
+Under DDP that function clips the mean gradient. Pipe-SGD, PowerSGD and all-reduce SGD in a prepared loop also update
+with a mean gradient. A call on exactly their parameters therefore leaves this rank's gradients unchanged, and sets the
+limit for the mean instead.
 """
 
 from __future__ import annotations

@@ -30,9 +30,8 @@ class AverageInBackward(Guard):
         coordinator = worker.coordinator
         if coordinator.communicator.size == 1:
             return
-        if (
-            early.averages_early or early.sends_tentatively
-        ) and coordinator.communicator.can_wait_in_backward:
+        self._can_wait = coordinator.communicator.can_wait_in_backward
+        if early.averages_early:
             calls = early.before_accumulating, self._after_gradient, self._after_backward
             self._hooks = [BackwardHook(worker.parameters, algorithm.number, *calls), self._watch_frozen()]
         if coordinator.direct is not None:
@@ -71,12 +70,16 @@ class AverageInBackward(Guard):
     def _after_gradient(self, index: int) -> None:
         worker = self._worker
         # A loaded state restarts the algorithm when the pass ends, which would discard what has been sent.
-        if worker.syncs_after_backward and not worker.is_in_consensus and worker.loaded is None:
-            self._early.after_accumulating(index)
+        if worker.is_in_consensus or worker.loaded is not None:
+            return
+        if worker.weight_of_pass is not None:
+            self._early.after_accumulating(index, worker.weight_of_pass)
+        elif self._can_wait and worker.syncs_after_backward:
+            self._early.after_accumulating(index, 1.0)
 
     def _after_backward(self) -> None:
         worker = self._worker
-        if not worker.syncs_after_backward:
+        if not (self._can_wait and worker.syncs_after_backward):
             return
         if worker.is_in_consensus and worker.coordinator.communicator.rank > 0:
             warnings.warn(  # Rank 0 may be computing a saliency map alone.

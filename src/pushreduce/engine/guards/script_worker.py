@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 from torch import nn
@@ -51,6 +52,8 @@ class ScriptWorker(Worker):
         self.is_superseded = False
         self.has_stepped = False
         self.passes = BackwardCounter()
+        self.weight_of_pass: float | None = None
+        """The weight with which the present backward pass sends its gradients, inside `sending`."""
         self.loaded: LoadedState | None = None
         self.drift: DriftCheck | None = None
         self.frozen_checksums: dict[torch.Tensor, int] = {}
@@ -85,6 +88,21 @@ class ScriptWorker(Worker):
     @property
     def syncs_after_backward(self) -> bool:
         return not self._is_accumulating and self.conventions.requires_gradient_sync()
+
+    @contextmanager
+    def sending(self, weight: float) -> Iterator[None]:
+        """Returns the context of a step's last pass, which starts to average `weight` times the gradients.
+
+        It is for a caller that keeps its passes inside `no_sync()`. That caller must then multiply the gradients by
+        `weight`, and average them. Under other algorithms than all-reduce SGD, the context does nothing.
+        """
+        self.weight_of_pass = weight
+        try:
+            yield
+        finally:
+            self.weight_of_pass = None
+        if self.early_average is not None:
+            self.early_average.after_weighted_pass()
 
     def of_same_model(self) -> list[ScriptWorker]:
         """Returns this worker and the others that were created for the same model."""

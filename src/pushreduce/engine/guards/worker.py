@@ -125,7 +125,6 @@ class GuardedWorker(ScriptWorker):
         if early is not None:
             if self._averages_in_step:
                 early.averages_early = False
-                early.sends_tentatively = False
             is_like_ddp = early.averages_early and self.coordinator.communicator.can_wait_in_backward
             # The method is looked up at each call, because a benchmark wraps it in a timer.
             self._averaging = AverageInBackward(self, early, lambda: self.average_gradients())
@@ -225,8 +224,8 @@ class GuardedWorker(ScriptWorker):
             if num_samples is not None and (self.algorithm.progress.size > 1 or self.live is not None):
                 final_consensus.note_step(self.model, self.algorithm)
 
-    def average_gradients(self) -> None:
-        """Averages the gradients now, if the algorithm can and has not done so yet."""
+    def average_gradients(self, samples_of_step: int = 0) -> None:
+        """Averages the gradients now, if the algorithm can and has not done so yet. See `EarlyAverage`."""
         if self.early_average is not None and self.early_average.averages_early:
             follow_optimizer(self, in_step=True)
         early = self.early_average
@@ -235,7 +234,7 @@ class GuardedWorker(ScriptWorker):
                 self._restart_if_needed()
                 self.conventions.apply_to(early)
                 with self.coordinator.stepping(self.algorithm, "backward()"), torch.no_grad():
-                    early.average_gradients()
+                    early.average_gradients(samples_of_step)
 
     def keeping_books(self) -> AbstractContextManager[None]:
         """Returns a context whose time counts as pushreduce's own. A GPU goes on computing in that time."""

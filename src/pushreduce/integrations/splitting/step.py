@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from torch.nn import SyncBatchNorm
@@ -26,6 +26,8 @@ class DividedStep:
             for row_slice in slices:
                 with step.computing(row_slice, seed) as logged:
                     logged.update(run_forward_and_backward(row_slice.inputs()))
+
+    Under all-reduce SGD, the gradients leave during the last slice's backward pass.
 
     Args:
         divider: Divides the work by the ranks' speeds, and tells the user what differs from one machine.
@@ -51,10 +53,18 @@ class DividedStep:
         self._has_sync_batchnorm = any(isinstance(layer, SyncBatchNorm) for layer in layers)
         self._may_communicate = may_communicate or self._has_sync_batchnorm
         self._step_number = 0
+        self._sending_slice: RowSlice | None = None
+        """The slice during whose pass this rank sends the gradients of the present step, if any."""
 
     @contextmanager
     def accumulating(
-        self, micro_batches: Sequence[Any], step_number: int, *, short: Collection[int] = ()
+        self,
+        micro_batches: Sequence[Any],
+        step_number: int,
+        *,
+        short: Collection[int] = (),
+        may_edit_after_pass: bool = False,
+        may_edit_before_update: bool = False,
     ) -> Iterator[list[RowSlice]]:
         """Returns the context of a step's passes, which yields this rank's slices. It is collective.
 
@@ -63,6 +73,9 @@ class DividedStep:
         Args:
             step_number: The number under which the step's logged values are merged.
             short: The positions of the micro-batches that may have fewer samples than the others.
+            may_edit_after_pass: Whether code of the script follows the backward pass inside `computing`. It could edit
+                a gradient unnoticed, so nothing is sent before the passes have ended.
+            may_edit_before_update: Whether code of the script runs between the end of this context and the step.
         """
         self._step_number = step_number
         divider = self.divider
@@ -83,7 +96,9 @@ class DividedStep:
         # The factor makes the step's gradient the sum over the ranks, instead of their mean.
         with (
             self._side_effects.watching(divider),
-            divider.accumulating(num_rows, row_sizes, factor=divider.ranks.size) as own_rows,
+            divider.accumulating(
+                num_rows, row_sizes, factor=divider.ranks.size, steps_next=not may_edit_before_update
+            ) as own_rows,
         ):
             row_slices = []
             for index, rows in own_rows.items():
@@ -91,7 +106,11 @@ class DividedStep:
                     row_slices.append(wholes[index]._replace(rows=rows, split=split))
                 elif rows.start == 0:  # Without a split, the rank with the first row computes all rows.
                     row_slices.append(wholes[index])
+            # The gradients of a pass with the weight 0 are discarded.
+            may_send = row_slices and row_slices[-1].weight and not may_edit_after_pass
+            self._sending_slice = row_slices[-1] if may_send else None
             yield row_slices
+            self._sending_slice = None
         # A trainer without a policy knows of the other ranks, and expects this. A frozen layer does not communicate.
         is_unchanged_trainer = self.policy is not None
         mixes_ranks = divider.communicates and not divider.is_repeated_everywhere
@@ -110,11 +129,14 @@ class DividedStep:
         """
         logged: dict[str, Any] = {}
         worker = self.divider.worker
+        weight = row_slice.weight
+        sends = row_slice is self._sending_slice
         with (
             self._side_effects.seeded(
                 worker.algorithm.parameters.device, *seed, row_slice.number, row_slice.rows.start
             ),
-            weighing_gradients(worker.model, row_slice.weight),
+            weighing_gradients(worker.model, weight),
+            self.divider.last_pass(weight) if sends else nullcontext(),
         ):
             yield logged
         if row_slice.num_copies == 1 or self.divider.ranks.rank == 0:

@@ -432,7 +432,13 @@ class DividedTrainer:
         losses = []
         inputs = [micro_batch.inputs for micro_batch in self._collected]
         short = [number for number, micro_batch in enumerate(self._collected) if micro_batch.may_be_short]
-        with self._step.accumulating(inputs, state.global_step, short=short) as row_slices:
+        with self._step.accumulating(
+            inputs,
+            state.global_step,
+            short=short,
+            may_edit_after_pass=bool(replaced_method_clause(self._trainer, "training_step")),
+            may_edit_before_update=bool(self._own_callbacks("on_pre_optimizer_step")),
+        ) as row_slices:
             for row_slice in row_slices:
                 # A script's own step reads `sync_gradients` to recognise the last pass of its rank or its step.
                 is_last = (

@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 from pushreduce import DistributedOptimizer
+from pushreduce.algorithms.allreduce import algorithm as algorithm_module
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.integrations.splitting import equivalence_check
 from pushreduce.integrations.splitting.policy import SplitPolicy
@@ -232,3 +233,95 @@ def test_a_failed_check_also_blames_a_hook(capsys):
 
     SimulatedCluster(2).run(body)
     assert "or a hook edits gradients" in capsys.readouterr().err
+
+
+def layers():
+    """Returns a model whose gradients make three buckets."""
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.Linear(width, 64, dtype=torch.float64) for width in (4, 64, 64, 64, 64, 64)))
+
+
+def train_in_slices(communicator, micro_batches, *, edit=lambda _: None, **hooks):
+    """Returns each step's gradient before the update, and for each pass whether it has sent a bucket before its end."""
+    model = layers()
+    plain = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer = DistributedOptimizer(
+        plain, model, "allreduce", communicator=communicator, divide_batches=True
+    )
+    step = DividedStep(optimizer.batches.divide_micro_batches(len(micro_batches)), [])
+    step.policy = SplitPolicy(step.divider, Layout(), Split(Layout(), MEAN_OVER_ROWS, {}), [], "accumulation")
+    stats = optimizer.algorithm.stats
+    gradients, have_sent = [], []
+    for number in (1, 2):
+        step.policy.review(micro_batches, None, global_step=number, begins_epoch=False, is_last=False)
+        before = stats.messages
+        with step.accumulating(micro_batches, number, **hooks) as row_slices:
+            for row_slice in row_slices:
+                with step.computing(row_slice):
+                    hidden = model[0](row_slice.inputs())
+                    hidden.register_hook(lambda _, before=before: have_sent.append(stats.messages > before))
+                    model[1:](hidden).square().mean().backward()
+                    edit(model)
+        gradients.append([parameter.grad.clone() for parameter in model.parameters()])
+        optimizer.step()
+        optimizer.zero_grad()
+    optimizer.finish()
+    optimizer.close()
+    return gradients, have_sent
+
+
+def gradients_of_one_machine(micro_batches, edit=lambda _: None):
+    model = layers()
+    plain = torch.optim.SGD(model.parameters(), 0.1)
+    gradients = []
+    for _ in range(2):
+        for rows in micro_batches:
+            model(rows).square().mean().backward()
+        edit(model)
+        gradients.append([parameter.grad.clone() for parameter in model.parameters()])
+        plain.step()
+        plain.zero_grad()
+    return gradients
+
+
+@pytest.mark.parametrize(
+    ("sizes", "passes_by_rank"),
+    [([5], [1, 1]), ([6, 4, 5], [2, 2]), ([1], [1, 0])],
+    ids=["unequal slices", "several passes", "an idle rank"],
+)
+def test_the_last_pass_sends_the_buckets_of_one_machines_gradient(sizes, passes_by_rank):
+    micro_batches = [BATCH[:size].double() + size for size in sizes]
+    results = SimulatedCluster(2).run(lambda ranks: train_in_slices(ranks, micro_batches))
+    for (gradients, have_sent), num_passes in zip(results, passes_by_rank, strict=True):
+        torch.testing.assert_close(gradients, gradients_of_one_machine(micro_batches), rtol=0, atol=1e-12)
+        assert have_sent[:num_passes] == [number == num_passes for number in range(1, num_passes + 1)]
+
+
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_an_edit_after_the_last_backward_pass_reaches_the_other_ranks(is_announced):
+    def edit(model):
+        gradient = model[-1].weight.grad
+        (gradient.data if is_announced else gradient)[-1].zero_()
+
+    micro_batches = [BATCH.double()]
+    results = SimulatedCluster(2).run(
+        lambda ranks: train_in_slices(ranks, micro_batches, edit=edit, may_edit_after_pass=is_announced)
+    )
+    for gradients, _ in results:
+        torch.testing.assert_close(
+            gradients, gradients_of_one_machine(micro_batches, edit), rtol=0, atol=1e-12
+        )
+
+
+@pytest.mark.parametrize(("may_edit", "num_rounds"), [(False, 1), (True, 2)])
+def test_a_step_waits_for_no_votes_unless_the_script_may_edit_the_mean(may_edit, num_rounds, monkeypatch):
+    votes = []
+    create = algorithm_module.ControlMessages
+    monkeypatch.setattr(
+        algorithm_module, "ControlMessages", lambda *given: votes.append(given[3]) or create(*given)
+    )
+    SimulatedCluster(2).run(
+        lambda ranks: train_in_slices(ranks, [BATCH.double()], may_edit_before_update=may_edit)
+    )
+    num_ranks = num_steps = 2
+    assert sum(vote.averages + vote.steps for vote in votes) == num_ranks * num_steps * num_rounds

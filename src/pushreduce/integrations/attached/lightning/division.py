@@ -174,7 +174,15 @@ class Division:
             scaler.scale(torch.ones((), device=self._module.device))
             self.divider.note_loss_scaling()  # It reports that an overflow may skip other samples.
         inputs = [micro_batch.inputs for micro_batch in micro_batches]
-        with self._step.accumulating(inputs, self._num_steps) as row_slices:
+        has_custom_hook = partial(self._package.has_own_hook, self._trainer)
+        # The calls that were skipped for the earlier micro-batches come after all passes.
+        before_update = [*_READERS_OF_GRADIENTS, "optimizer_step", *_BETWEEN_PASSES * (len(inputs) > 1)]
+        with self._step.accumulating(
+            inputs,
+            self._num_steps,
+            may_edit_after_pass=any(map(has_custom_hook, _AFTER_EACH_PASS)),
+            may_edit_before_update=any(map(has_custom_hook, before_update)),
+        ) as row_slices:
             # Every rank has run the step's earlier passes, and their gradient must count once in the ranks' sum. With
             # local steps, a rank counts by its share of the rows, so an idle one would lose an equal part.
             if zero_grad is None:
