@@ -52,7 +52,7 @@ def read_by_hand(payload, rank):
         return (take(np.uint8, *shape).astype(np.uint16) << 8).view(np.float16).astype(float)
 
     *units, unit_of_scales = take(np.float32, rank + 1).astype(float)
-    directions = take(np.int8, ROWS, rank).astype(float) @ (take(np.int8, COLUMNS, rank) * np.array(units)).T
+    directions = take(np.int8, rank, ROWS).T * np.array(units) @ take(np.int8, rank, COLUMNS)
     scale = scales(ROWS, 1) * scales(1, COLUMNS) * unit_of_scales / 2**15
     position += -position % 8
     codes = take(np.uint8, ROWS * COLUMNS // 4, 1) >> np.array([0, 2, 4, 6]) & 3

@@ -21,7 +21,7 @@ import torch
 from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.interface.wire_format import WireFormat, scratch
 from pushreduce.compression.formats.quantised import Quantised
-from pushreduce.compression.matrices import first_right, times
+from pushreduce.compression.matrices import first_right
 
 _BITS_OF_DIRECTIONS = 0.25
 """The bits per value that the directions may take."""
@@ -41,9 +41,11 @@ _ALIGNMENT = 8
 class _Factors(NamedTuple):
     """What a payload holds of a stack of matrices [count, rows, columns], apart from Y."""
 
-    units: torch.Tensor
-    """Powers of two [count, 1, directions + 1], one for each column of R and the last for the scales."""
+    direction_units: torch.Tensor
+    """The factor on each direction. Like the next field, it is a power of two."""
+    scale_unit: torch.Tensor
     left: torch.Tensor
+    """L^T [count, directions, rows]. A CPU multiplies thin matrices much faster in this orientation."""
     right: torch.Tensor
     row_scales: torch.Tensor
     column_scales: torch.Tensor
@@ -56,11 +58,12 @@ class _Stack:
         self.shape = count, num_rows, num_columns
         self.num_elements = count * num_rows * num_columns
         affordable = round(_BITS_OF_DIRECTIONS * num_rows * num_columns / (8 * (num_rows + num_columns)))
-        self.rank = rank = min(max(affordable, 1), _MAX_DIRECTIONS)
+        rank = min(max(affordable, 1), _MAX_DIRECTIONS)
         self._fields = [
-            (torch.float32, (count, 1, rank + 1)),
-            (torch.int8, (count, num_rows, rank)),
-            (torch.int8, (count, num_columns, rank)),
+            (torch.float32, (count, rank, 1)),
+            (torch.float32, (count, 1, 1)),
+            (torch.int8, (count, rank, num_rows)),
+            (torch.int8, (count, rank, num_columns)),
             (_SCALE, (count, num_rows, 1)),
             (_SCALE, (count, 1, num_columns)),
         ]
@@ -70,7 +73,7 @@ class _Stack:
 
     def factors_in(self, payload: torch.Tensor) -> _Factors:
         """Returns views of this stack's part of a payload."""
-        pieces = zip(payload.split(self._sizes), self._fields, strict=False)
+        pieces = zip(payload.split_with_sizes(self._sizes), self._fields, strict=False)
         return _Factors(*(piece.view(dtype).view(shape) for piece, (dtype, shape) in pieces))
 
 
@@ -97,67 +100,75 @@ class Factored(WireFormat):
         return -(-num_elements // self.block_elements) * sum(self._sizes)
 
     def encode(self, values: torch.Tensor, payload: torch.Tensor) -> None:
-        for block, factors, codes in self._blocks(values, payload.zero_()):
-            rest = scratch("factored rest", block)
-            for matrices, own_rest, own in zip(
-                self._matrices(block), self._matrices(rest), factors, strict=True
-            ):
-                _remove_directions(matrices, own, out=own_rest)
-                _divide_by_scales(own_rest, own)
-            rest[len(rest) - self._lengths[-1] :].fill_(_FILLER)
-            self._rounding.encode(rest, codes)
+        self.encode_and_leave_errors(values.clone(), payload, None)
+
+    def encode_and_leave_errors(
+        self, values: torch.Tensor, payload: torch.Tensor, blocks: np.ndarray | None
+    ) -> None:
+        for block, stacks, codes in self._blocks(values, payload.zero_()):
+            for matrices, factors in stacks:
+                _remove_directions(matrices, factors)
+                _divide_by_scales(matrices, factors)
+            padding = block[len(block) - self._lengths[-1] :].fill_(_FILLER)
+            self._rounding.encode_and_leave_errors(block, codes, None)
+            for matrices, factors in stacks:
+                _multiply_by_scales(matrices, factors)
+            padding.zero_()
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, *, alpha: float | None = None) -> None:
-        for block, factors, codes in self._blocks(out, payload):
-            decoded = block if alpha is None else scratch("factored rest", block)
-            self._rounding.decode(codes, decoded)
-            for matrices, own in zip(self._matrices(decoded), factors, strict=True):
-                matrices.mul_(own.row_scales.to(out.dtype).mul_(own.units[..., -1:]))
-                matrices.mul_(own.column_scales.to(out.dtype).div_(_LARGEST_SCALE))
-                matrices.add_(_directions(own, out=_scratch_like(matrices)))
-            decoded[len(decoded) - self._lengths[-1] :].zero_()
-            if alpha is not None:
-                block.add_(decoded, alpha=alpha)
+        decoded = out if alpha is None else scratch("factored values", out)
+        for block, stacks, codes in self._blocks(decoded, payload):
+            self._rounding.decode(codes, block)
+            for matrices, factors in stacks:
+                _multiply_by_scales(matrices, factors)
+                matrices.add_(_directions(factors, like=matrices))
+            block[len(block) - self._lengths[-1] :].zero_()
+        if alpha is not None:
+            out.add_(decoded, alpha=alpha)
 
     def _blocks(
         self, values: torch.Tensor, payload: torch.Tensor
-    ) -> Iterator[tuple[torch.Tensor, list[_Factors], torch.Tensor]]:
-        """Yields each block of the values, with its stacks' factors and the payload of its Y."""
+    ) -> Iterator[tuple[torch.Tensor, list[tuple[torch.Tensor, _Factors]], torch.Tensor]]:
+        """Yields each block of the values, its stacks of matrices with their factors, and the payload of its Y."""
         pairs = zip(values.view(-1, self.block_elements), payload.view(-1, sum(self._sizes)), strict=True)
         for block, message in pairs:
-            *pieces, codes, _ = message.split(self._sizes)
+            *fields, codes, _ = message.split_with_sizes(self._sizes)
+            *pieces, _ = block.split_with_sizes(self._lengths)
+            stacks = zip(self._stacks, pieces, fields, strict=True)
             yield (
                 block,
-                [stack.factors_in(piece) for stack, piece in zip(self._stacks, pieces, strict=True)],
+                [(piece.view(each.shape), each.factors_in(field)) for each, piece, field in stacks],
                 codes,
             )
 
-    def _matrices(self, block: torch.Tensor) -> list[torch.Tensor]:
-        pieces = zip(block.split(self._lengths), self._stacks, strict=False)
-        return [piece.view(stack.shape) for piece, stack in pieces]
 
-
-def _remove_directions(matrices: torch.Tensor, factors: _Factors, *, out: torch.Tensor) -> None:
-    """Writes L, R and their units to `factors`, and X - L R^T to `out`."""
-    start = _start_of_iteration(*factors.right.shape[1:], matrices.dtype, matrices.device)
-    right = times(matrices.mT, times(matrices, start))
-    right.div_(_largest(right, dim=1))  # A third product with X might leave the range of float32.
-    basis = torch.linalg.qr(times(matrices, right)).Q.mul_(_rows_without_zeros(matrices))
-    left_units = _largest(basis, dim=1).div_(_LARGEST_LEVEL)
+def _remove_directions(matrices: torch.Tensor, factors: _Factors) -> None:
+    """Writes L, R and their units to `factors`, and subtracts L R^T from the matrices."""
+    count, rank, num_columns = factors.right.shape
+    transposed = matrices.mT
+    start = _start_of_iteration(rank, num_columns, matrices.dtype, matrices.device).expand(count, -1, -1)
+    right = start.bmm(transposed).bmm(matrices)
+    right.div_(_largest(right, dim=2))  # A third product with X might leave the range of float32.
+    basis = torch.linalg.qr(right.bmm(transposed).mT).Q.mul_(_rows_without_zeros(matrices)).mT
+    left_units = _largest(basis, dim=2).div_(_LARGEST_LEVEL)
     left = basis.div_(left_units).round_()
-    right = times(matrices.mT, left).mul_(left_units.square_())
-    units = _power_of_two_above(_largest(right, dim=1).div_(_LARGEST_LEVEL))
-    units = torch.maximum(units, units.amax(2, keepdim=True).div_(_RANGE_OF_UNITS))
-    factors.units[..., :-1] = units
+    right = left.bmm(matrices).mul_(left_units.square_())
+    units = _power_of_two_above(_largest(right, dim=2).div_(_LARGEST_LEVEL))
+    torch.maximum(units, units.amax(1, keepdim=True).div_(_RANGE_OF_UNITS), out=factors.direction_units)
     factors.left.copy_(left)
-    factors.right.copy_(right.div_(units).round_())
-    torch.sub(matrices, _directions(factors, out=out), out=out)
+    factors.right.copy_(right.div_(factors.direction_units).round_())
+    matrices.sub_(_directions(factors, like=matrices))
 
 
-def _directions(factors: _Factors, *, out: torch.Tensor) -> torch.Tensor:
-    """Writes L R^T to `out`. It is exact even if products are taken in bfloat16, which holds each level."""
-    right = factors.right.to(out.dtype).mul_(factors.units[..., :-1])
-    return torch.bmm(factors.left.to(out.dtype), right.mT, out=out)
+def _directions(factors: _Factors, *, like: torch.Tensor) -> torch.Tensor:
+    """Returns L R^T in scratch memory. It is exact even if products are taken in bfloat16, which holds each level."""
+    right = factors.right.to(like.dtype).mul_(factors.direction_units)
+    return torch.bmm(factors.left.to(like.dtype).mT, right, out=_scratch_like(like))
+
+
+def _multiply_by_scales(matrices: torch.Tensor, factors: _Factors) -> None:
+    matrices.mul_(factors.row_scales.to(matrices.dtype).mul_(factors.scale_unit))
+    matrices.mul_(factors.column_scales.to(matrices.dtype).div_(_LARGEST_SCALE))
 
 
 def _rows_without_zeros(matrices: torch.Tensor) -> torch.Tensor:
@@ -175,12 +186,12 @@ def _divide_by_scales(rest: torch.Tensor, factors: _Factors) -> None:
     rows = _round_scales(row_means.div_(row_unit), factors.row_scales).mul_(row_unit)
     has_row = rows > 0
     row_inverses = torch.where(has_row, rows.reciprocal_(), 0.0)
-    column_means = (row_inverses.mT @ magnitudes).div_(has_row.sum(1, keepdim=True).clamp_(min=1))
+    column_means = row_inverses.mT.bmm(magnitudes).div_(has_row.sum(1, keepdim=True).clamp_(min=1))
     column_unit = _power_of_two_above(_largest(column_means, dim=2))
     column_means.div_(column_unit).mul_(_LARGEST_SCALE)
     columns = _round_scales(column_means, factors.column_scales).mul_(column_unit / _LARGEST_SCALE)
     has_column = columns > 0
-    factors.units[..., -1:] = row_unit * column_unit
+    torch.mul(row_unit, column_unit, out=factors.scale_unit)
     rest.mul_(row_inverses).mul_(torch.where(has_column, columns.reciprocal_(), 0.0))
     if not rest.is_cpu or not (has_row.all() and has_column.all()):  # A GPU would have to be waited for.
         rest.add_(~has_row * _FILLER).add_(~has_column * _FILLER)
@@ -207,9 +218,9 @@ def _scratch_like(matrices: torch.Tensor) -> torch.Tensor:
 
 @cache
 def _start_of_iteration(
-    num_columns: int, rank: int, dtype: torch.dtype, device: torch.device
+    rank: int, num_columns: int, dtype: torch.dtype, device: torch.device
 ) -> torch.Tensor:
-    """Returns the fixed random directions [num_columns, rank] from which the power iteration starts."""
+    """Returns the fixed random directions [rank, num_columns] from which the power iteration starts."""
     with torch.inference_mode(False):
-        start = first_right(0, num_columns, rank, seed=0).to(dtype)
+        start = first_right(0, num_columns, rank, seed=0).T.to(dtype).contiguous()
         return start if device.type == "cpu" else pinned_memory.copy_of(start).to(device, non_blocking=True)
