@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
+from pushreduce.communication.interface.wire_format import HalfPrecision
 from pushreduce.communication.runtime import backend
 
 LONGER_THAN_A_SEGMENT = 5_000_000  # float32: 20 MB
@@ -14,6 +15,11 @@ def vector(rank: int, num_elements: int, dtype: torch.dtype = torch.float32) -> 
     """Returns small integers, whose sum is exact in every dtype and in any order."""
     generator = torch.Generator().manual_seed(rank)
     return torch.randint(-8, 8, (num_elements,), generator=generator).to(dtype)
+
+
+def average_rounded(communicator, buffer: torch.Tensor, name: str, dtype: torch.dtype):
+    out = torch.empty_like(buffer, dtype=dtype)
+    return communicator.average_compressed_async(buffer, name, HalfPrecision(dtype), out=out)
 
 
 def mean(size: int, num_elements: int, dtype: torch.dtype) -> torch.Tensor:
@@ -140,7 +146,7 @@ def test_a_rounded_average_loses_nothing(ranks, dtype, num_elements):
         generator = torch.Generator().manual_seed(communicator.rank)
         before = torch.randn(num_elements, generator=generator, dtype=torch.float64)
         rest = before.clone()
-        handle = communicator.average_rounded_async(rest, "x", dtype)
+        handle = average_rounded(communicator, rest, "x", dtype)
         mean = handle.wait()
         assert handle.done()
         assert (mean.dtype, mean.shape) == (dtype, before.shape)
@@ -160,7 +166,7 @@ def test_the_torch_backends_averages_for_many_ranks_equal_those_for_few(ranks, m
 
     def body(communicator):
         residual = vector(communicator.rank, 5001) / 3
-        rounded = communicator.average_rounded_async(residual, "x", torch.bfloat16).wait()
+        rounded = average_rounded(communicator, residual, "x", torch.bfloat16).wait()
         return communicator.average(vector(communicator.rank, 5001), "x"), rounded.clone(), residual
 
     for_few = ranks.run(body)
@@ -173,7 +179,7 @@ def test_averages_of_both_kinds_match_by_name(ranks):
         order = [0, 1, 2, 3] if communicator.rank % 2 else [3, 1, 0, 2]
         buffers = [torch.full((5,), 2.0 ** (number + communicator.rank)) for number in range(4)]
         handles = {
-            number: communicator.average_rounded_async(buffers[number], f"x{number}", torch.bfloat16)
+            number: average_rounded(communicator, buffers[number], f"x{number}", torch.bfloat16)
             if number % 2
             else communicator.average_async(buffers[number], f"x{number}")
             for number in order

@@ -9,7 +9,6 @@ from pushreduce.communication.interface import compressed_average
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import CorruptMessageError
-from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedCommunicator
 from pushreduce.compression.formats import format_named
 
 LARGEST_ERRORS = {"bfloat16": 0.005, "8bit": 0.02, "2bit:hadamard": 0.5, "1bit": 0.8, "topk:0.25": 0.65}
@@ -128,24 +127,3 @@ def test_vectors_may_have_gaps(ranks, name):
         torch.testing.assert_close(means[:, 0], means[:, 1], rtol=0, atol=1e-6)
 
     ranks.run(body)
-
-
-def test_a_subclass_of_a_backend_sees_the_16_bit_averages_in_its_own_method():
-    seen = []
-
-    class Watching(SimulatedCommunicator):
-        def average_rounded_async(self, buffer, name, dtype):
-            seen.append(name)
-            return super().average_rounded_async(buffer, name, dtype)
-
-    def body(communicator):
-        communicator.__class__ = Watching
-        for name in ("bfloat16", "8bit"):
-            values, out = torch.full((3,), 2.0 * communicator.rank), torch.zeros(3)
-            assert (
-                communicator.average_compressed_async(values, name, format_named(name), out=out).wait() is out
-            )
-            torch.testing.assert_close(out, torch.ones(3))
-
-    SimulatedCluster(2).run(body)
-    assert seen == ["bfloat16"] * 2

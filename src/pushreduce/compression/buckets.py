@@ -112,8 +112,10 @@ class GradientBuckets:
             buffer: a vector that holds these gradients one after the other, in their parameters' strides. It takes the
                 means, and must not be used until then. Without it, the gradients may be changed at once.
         """
+        has_missed_start = not self._is_prepared
         self.prepare()
         if self.chooser is not None:
+            self.chooser.timer.is_round_whole &= not has_missed_start
             self.chooser.timer.begin_sending()
         with torch.inference_mode(False), torch.no_grad():
             self._send(gradients, weight, buffer)

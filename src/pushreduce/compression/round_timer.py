@@ -30,6 +30,8 @@ class RoundTimer:
         self._rounds: list[list[Any]] = []
         self._marks: list[Any] = []
         """The start of this round, and the start and the end of each `send` in it."""
+        self.is_round_whole = True
+        """Whether this round has been timed from its start. Otherwise it does not count."""
 
     def restart(self) -> None:
         """Begins a round now."""
@@ -41,8 +43,11 @@ class RoundTimer:
     end_sending = begin_sending
 
     def end_round(self) -> None:
-        self._rounds.append([*self._marks, self._mark()])
-        self._marks = self._rounds[-1][-1:]
+        end = self._mark()
+        if self.is_round_whole:
+            self._rounds.append([*self._marks, end])
+        self._marks = [end]
+        self.is_round_whole = True
 
     @property
     def num_rounds(self) -> int:

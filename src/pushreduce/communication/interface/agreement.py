@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import TypeVar, cast
+from typing import cast
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.settings.error_text import explain_missing_extras, in_one_line
 
-T = TypeVar("T")
 _NO_MEMORY = re.compile("can't allocate memory|out of memory|Storage size calculation overflowed")
 """Matches the RuntimeErrors with which torch reports a lack of memory."""
 

@@ -227,7 +227,7 @@ class _Parts(_Payloads):
         self._has_errors = [block is None or len(block) > 0 for block in blocks]
         if wire_format.error_blocks is not None and wire_format.code_bytes is not None and places:
             firsts = np.cumsum([0, *self.lengths[:-1]]) // wire_format.block_elements
-            self._error_blocks = np.concatenate([*map(np.add, blocks, firsts, strict=False)])  # type: ignore[arg-type]
+            self._error_blocks = np.concatenate([*map(np.add, blocks, firsts, strict=False)])
 
     @contextmanager
     def gathered(self, error_factor: int = 1) -> Iterator[torch.Tensor]:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
 
-T = TypeVar("T")
 MAX_MESSAGE_BYTES = 64 << 20
 MAX_HOSTS = 1024
 MAX_AMOUNT = 1e30

@@ -319,8 +319,6 @@ def _transform(blocks: torch.Tensor, out: torch.Tensor, *, has_signs: bool) -> t
 
 
 def _may_multiply_in_bfloat16() -> bool:
-    if not hasattr(torch.backends.mkldnn, "matmul"):  # It came with torch 2.9.
-        return torch.get_float32_matmul_precision() == "medium"
     return bool(torch.backends.mkldnn.matmul.fp32_precision == "bf16")
 
 
