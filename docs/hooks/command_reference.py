@@ -33,7 +33,7 @@ def _describe(command: str, parser: argparse.ArgumentParser, level: str) -> Iter
         for action in group._group_actions:
             if isinstance(action, argparse._SubParsersAction):
                 subcommands.update(action.choices)
-            elif action.help != argparse.SUPPRESS and not isinstance(action, argparse._HelpAction):
+            elif not isinstance(action, argparse._HelpAction):
                 rows.append(f"| {_invocation(action)} | {_description(action, formatter)} |")
         if rows:
             if group not in (parser._positionals, parser._optionals):

@@ -21,8 +21,6 @@ def interface_of(release: str) -> dict[str, Any]:
 def unpack(archive: Path, folder: Path) -> None:
     """Extracts one of the archives of a release into `folder`."""
     with tarfile.open(archive) as opened:
-        # Newer Pythons warn unless a filter is chosen. Those before 3.10.12 and 3.11.4, such as Debian 12's, have none.
-        opened.extraction_filter = getattr(tarfile, "data_filter", None)
         opened.extractall(folder)
 
 

@@ -17,8 +17,11 @@ from stored import RELEASE_NAMES, RELEASES, oldest_of_each
 from pushreduce.algorithms.base.algorithm import migrate_algorithm_state
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
+KEYWORDS = {"sent_rank": "compression_rank", "matrix_rank": "compression_rank", "gradient_rest": "residual"}
+"""Today's names of the keywords with which some states were recorded."""
 STATES = {
     (release, name): stored
+    | {"options": {KEYWORDS.get(key, key): value for key, value in stored["options"].items()}}
     for release in RELEASE_NAMES
     for path in (RELEASES / release).glob("optimizer_states.pt.xz")
     for name, stored in torch.load(io.BytesIO(lzma.decompress(path.read_bytes()))).items()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import asdict, replace
+from dataclasses import replace
 from types import SimpleNamespace
 
 import least_squares
@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader
+from variants import keywords_of
 
 import pushreduce
 from pushreduce.algorithms.auto.choice import Chooser
@@ -37,7 +38,7 @@ def wrap(communicator, settings=OWN, worker="process"):
     keywords = (
         {"algorithm": "auto", "pace": "own"}
         if settings == "auto"
-        else {"algorithm": "localsgd", **asdict(settings)}
+        else {"algorithm": "localsgd", **keywords_of(settings)}
     )
     return model, pushreduce.DistributedOptimizer(
         inner, model, communicator=communicator, worker=worker, **keywords
@@ -179,7 +180,7 @@ def test_a_waiting_rank_loses_none_of_its_steps():
     def body(communicator):
         model = torch.nn.Linear(1, 60, bias=False).double()
         torch.nn.init.zeros_(model.weight)
-        keywords = asdict(replace(PLAIN, num_fragments=2, max_staleness=5))
+        keywords = keywords_of(replace(PLAIN, num_fragments=2, max_staleness=5))
         inner = torch.optim.SGD(model.parameters(), 1.0)
         optimizer = pushreduce.DistributedOptimizer(
             inner, model, "localsgd", communicator=communicator, **keywords
@@ -343,7 +344,7 @@ def test_waiting_for_batches_leaves_accumulated_gradients_alone():
         model._ddp_params_and_buffers_to_ignore = ["local"]
         inner = torch.optim.SGD(model.parameters(), 1.0)
         optimizer = pushreduce.DistributedOptimizer(
-            inner, model, "localsgd", communicator=communicator, **asdict(OWN)
+            inner, model, "localsgd", communicator=communicator, **keywords_of(OWN)
         )
         for number, _ in enumerate(pushreduce.SharedBatchSampler(range(80), 1, optimizer), 1):
             model.local.backward()

@@ -199,5 +199,10 @@ def schedules() -> list[Any]:
 
 def keywords(trial: Trial) -> dict[str, Any]:
     """Returns the trial's settings as keyword arguments for `DistributedOptimizer`."""
-    settings = trial[1]
-    return {item.name: getattr(settings, item.name) for item in fields(settings)} if settings else {}
+    return keywords_of(trial[1]) if trial[1] else {}
+
+
+def keywords_of(settings: Any) -> dict[str, Any]:
+    """Returns an algorithm's settings under the names that `DistributedOptimizer` takes."""
+    shared = {alias.setting: alias.shared.name for alias in settings.ALIASES if alias.hides_setting}
+    return {shared.get(item.name, item.name): getattr(settings, item.name) for item in fields(settings)}

@@ -55,7 +55,7 @@ def main() -> None:
 
 
 def parser_of(name: str) -> argparse.ArgumentParser:
-    """Returns the argument parser of a command. Hidden aliases have `help=argparse.SUPPRESS`."""
+    """Returns the argument parser of a command."""
     parser: argparse.ArgumentParser = _module_of(name).build_parser()
     return parser
 

@@ -18,13 +18,18 @@ from dataclasses import fields, is_dataclass, replace
 from functools import cache, partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Literal, NoReturn, TypeVar, get_args, get_origin
+from typing import Any, Literal, NoReturn, get_args, get_origin
 
 from pushreduce.settings.error_text import listed
-from pushreduce.settings.section import BAD_INPUT, SettingsError, is_hidden, option, types_of
+from pushreduce.settings.section import (
+    BAD_INPUT,
+    SettingsError,
+    documented_option,
+    is_hidden,
+    option,
+    types_of,
+)
 from pushreduce.settings.spelling import meant_name, meant_value, number_advice, similar_options, without_none
-
-T = TypeVar("T")
 
 HOSTFILE_VARIABLE = "PUSHREDUCE_LAUNCH_HOSTFILE"
 """The variable in which `pushreduce launch` tells the ranks the hostfile for the command that resumes their run."""
@@ -34,15 +39,12 @@ _METAVARS = {int: "N", float: "X", str: "TEXT", Path: "PATH"}
 
 
 class Parser(argparse.ArgumentParser):
-    """An argument parser that reports every mistake in one line.
-
-    It accepts no abbreviated options by default. Only commands that were released with them pass `allow_abbrev=True`.
-    """
+    """An argument parser that reports every mistake in one line, and accepts no abbreviated options."""
 
     def __init__(self, prog: str | None = None, **options: Any) -> None:
         super().__init__(prog, **{"allow_abbrev": False, "formatter_class": _Formatter, **options})
         self.advice: Mapping[str, str] = {}
-        """The remedy for each option that users know from other programs."""
+        """The remedy for each option that users know from other programs, or from a settings file."""
         self.topics: dict[str, dict[str, list[argparse.Action]]] = {}
         """The options of each section of the settings, by its name and then by its title."""
         # By default argparse takes values such as -1e-3, -inf and ---- for unknown options.
@@ -128,13 +130,7 @@ class Parser(argparse.ArgumentParser):
     def _about_unknown(self, word: str) -> str:
         if advice := self.advice.get(meant_name(word, self.advice)):
             return f"unknown option {word}: {advice}"
-        shown = [
-            flag
-            for action in self._actions
-            if action.help != argparse.SUPPRESS
-            for flag in action.option_strings
-        ]
-        similar = similar_options(word, shown)
+        similar = similar_options(word, list(self._option_string_actions))
         remedy = f": did you mean {listed(similar, 'or')}?" if similar else f"; see `{self.prog} --help`"
         return f"unknown option {word}{remedy}"
 
@@ -210,9 +206,11 @@ def add_settings(
         if name == positional:
             how["metavar"] = name.upper()
             group.add_argument(name, help=help_of(settings, name, with_default=False), **how)
+        elif is_hidden(type(settings), name):
+            # Users see the field's name in a run's settings file.
+            parser.advice = {**parser.advice, option(name): f"give {documented_option(settings, name)}"}
         else:
-            text = argparse.SUPPRESS if is_hidden(type(settings), name) else help_of(settings, name)
-            group.add_argument(option(name), default=argparse.SUPPRESS, help=text, **how)
+            group.add_argument(option(name), default=argparse.SUPPRESS, help=help_of(settings, name), **how)
 
 
 def add_options(parser: Parser, defaults: Any) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import MISSING, asdict, fields, is_dataclass
 from pathlib import Path
-from typing import Any, Literal, TypeVar, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 import yaml
 
@@ -24,7 +24,6 @@ from pushreduce.settings.section import Alias, SettingsError, option, types_of
 from pushreduce.settings.spelling import meant_name, meant_value, number_advice, similar_options, without_none
 from pushreduce.settings.text_file import read_small_text
 
-T = TypeVar("T")
 Migration = Callable[[Any], Any]
 """Converts the parsed content of a file to the current format."""
 
@@ -140,8 +139,11 @@ def dataclass_from_values[T](dataclass: type[T], values: dict[str, Any]) -> T:
     """Builds a dataclass from Python values, whose types must be right. A tuple may stand for a list.
 
     Raises:
-        SettingsError: for the reasons of `dataclass_from_yaml`.
+        SettingsError: for the reasons of `dataclass_from_yaml`, or if a name is one that only files have.
     """
+    for shared, alias in _aliases(dataclass).items():
+        if alias.hides_setting and alias.setting in values:
+            raise SettingsError(f"{alias.setting} is a name in settings files only: pass {shared}")
     plain = {name: list(value) if type(value) is tuple else value for name, value in values.items()}
     return _build(dataclass, plain, dataclass, place="")
 

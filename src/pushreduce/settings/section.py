@@ -52,9 +52,9 @@ class Alias(NamedTuple):
 
     shared: SharedName
     setting: str
-    """The name of the field, under which the value is saved. It is always accepted too."""
+    """The name of the field, under which a settings file has the value."""
     hides_setting: bool = True
-    """Whether help and messages use only the shared name. It is False if the field has the name that a paper uses."""
+    """Whether the shared name is the only option and keyword. It is False if the field has a paper's name."""
     note: str = ""
     """A sentence that the help of the shared name adds about a field that is not hidden."""
 
@@ -124,7 +124,7 @@ def option(name: str) -> str:
 
 
 def is_hidden(section: type, name: str) -> bool:
-    """Returns whether help and messages replace the name of a field by a shared name."""
+    """Returns whether a shared name takes the place of a field's own option and keyword."""
     return any(alias.setting == name and alias.hides_setting for alias in getattr(section, "ALIASES", ()))
 
 

@@ -21,7 +21,7 @@ MAX_VALUES = 20_000
 MAX_DEPTH = 10
 """The deepest nesting. A number in a list in a section has depth 4."""
 
-_Resolvers = dict[str, list[tuple[str, re.Pattern[str]]]]
+_Resolvers = dict[str | None, list[tuple[str, re.Pattern[str]]]]
 
 
 def parse(text: str) -> Any:

@@ -462,7 +462,7 @@ def barriers_of_other_libraries(side):
     """Rank 0 runs ahead and waits in another library's barrier, while rank 1's steps need its messages."""
     cases = [("lasgd", {"tau_max": 4}), ("sgp", {"tau": 1})]
     if backend.name() == "mpi":
-        cases += [("preduce", {"group_steps": 0}), ("parameter-server", {"staleness_bound": 1})]
+        cases += [("preduce", {"staleness": 0}), ("parameter-server", {"staleness_bound": 1})]
     other_library = dist.ProcessGroupGloo(dist.FileStore(str(side.folder / "store"), SIZE), RANK, SIZE)
     for name, settings in cases:
         model = network()

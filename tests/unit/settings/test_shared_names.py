@@ -51,13 +51,12 @@ def file_with(folder: Path, algorithm: str, entries: str) -> Path:
 @pytest.mark.slow_except("lasgd-*", "localsgd-*", "powersgd-*")
 @every_alias
 def test_both_names_give_the_same_settings(algorithm, shared, field, value, other, tmp_path) -> None:
-    expected = parse(f"--algorithm {algorithm} {option(field)} {value}".split())
+    expected = parse(f"{option(shared)} {value} --algorithm {algorithm}".split())
     assert getattr(expected.of_algorithm, field) == value
-    assert parse(f"{option(shared)} {value} --algorithm {algorithm}".split()) == expected
-    assert parse(f"--algorithm {algorithm} --{shared}={value} {option(field)} {value}".split()) == expected
+    assert parse(f"--algorithm {algorithm} --{shared}={value}".split()) == expected
+    assert parse(["--settings", str(file_with(tmp_path, algorithm, f"{field}: {value}"))]) == expected
     assert parse(["--settings", str(file_with(tmp_path, algorithm, f"{shared}: {value}"))]) == expected
     assert settings_of(algorithm, {shared: value}) == expected.of_algorithm
-    assert settings_of(algorithm, {field: value}) == expected.of_algorithm
     assert f"  {field}: {value}\n" in to_yaml(expected)
     assert f" {shared}:" not in to_yaml(expected)
 
@@ -74,14 +73,35 @@ def test_a_shared_name_overrides_a_saved_value(algorithm, shared, field, value, 
 def test_two_names_with_different_values_are_refused(
     algorithm, shared, field, value, other, tmp_path
 ) -> None:
-    assert "same setting" in error_of(
-        f"--algorithm {algorithm} {option(shared)} {value} {option(field)} {other}"
-    )
     for entries in ({shared: value, field: other}, {field: other, shared: value}):
-        with pytest.raises(SettingsError, match="same setting"):
-            settings_of(algorithm, entries)
         text = ", ".join(f"{key}: {'null' if each is None else each}" for key, each in entries.items())
         assert "same setting" in error_of(f"--settings {file_with(tmp_path, algorithm, text)}")
+
+
+@pytest.mark.parametrize(("algorithm", "field"), [("lasgd", "tau_max"), ("sgp", "tau")])
+def test_the_name_of_a_paper_is_an_option_and_a_keyword_too(algorithm: str, field: str) -> None:
+    expected = parse(f"--algorithm {algorithm} --staleness 2".split())
+    assert parse(f"--algorithm {algorithm} --staleness 2 {option(field)} 2".split()) == expected
+    assert settings_of(algorithm, {field: 2}) == expected.of_algorithm
+    assert "same setting" in error_of(f"--algorithm {algorithm} --staleness 2 {option(field)} 1")
+    with pytest.raises(SettingsError, match="same setting"):
+        settings_of(algorithm, {"staleness": 2, field: 1})
+
+
+@pytest.mark.parametrize(("algorithm", "shared", "field", "value", "other"), HIDDEN)
+def test_the_name_in_a_file_leads_to_the_option_and_the_keyword(
+    algorithm, shared, field, value, other
+) -> None:
+    with pytest.raises(SettingsError, match=f"^unknown option {option(field)}: give {option(shared)}$"):
+        parse(f"--algorithm {algorithm} {option(field)} {value}".split())
+    with pytest.raises(SettingsError, match=f"^{field} is a name in settings files only: pass {shared}$"):
+        settings_of(algorithm, {field: value})
+
+
+def test_a_file_with_the_setting_of_another_algorithm_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "settings.yaml").write_text("preduce: {group_steps: 2}\n")
+    error = error_of(f"--algorithm sgp --settings {tmp_path / 'settings.yaml'}")
+    assert "the setting group_steps has an effect only with --algorithm preduce" in error
 
 
 @pytest.mark.parametrize(
@@ -93,13 +113,9 @@ def test_two_names_with_different_values_are_refused(
         ),
         ("--compression-rank 4", "only with --algorithm pipesgd or powersgd, not with lasgd: remove it"),
         ("--algorithm pipesgd --residual late", "--residual has an effect only with --algorithm powersgd"),
-        (
-            "--algorithm sgp --group-steps 2",
-            "the setting group_steps has an effect only with --algorithm preduce",
-        ),
         ("--algorithm pipesgd --staleness 0", "--staleness is 0: it must lie in [1, inf)"),
-        ("--algorithm pipesgd --sent-rank 0", "--compression-rank is 0"),
-        ("--algorithm localsgd --delay-steps 9", "--staleness is 9"),
+        ("--algorithm pipesgd --compression-rank 0", "--compression-rank is 0"),
+        ("--algorithm localsgd --staleness 9", "--staleness is 9"),
         ("--algorithm sgp --staleness 1.5", "--staleness: '1.5' is not a whole number"),
         ("--algorithm powersgd --compression-rank None", "'None' is not a whole number"),
         ("--algorithm powersgd --residual all", "'all' is not one of late, feedback"),
