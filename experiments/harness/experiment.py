@@ -37,7 +37,6 @@ from experiments.harness import own_results
 from experiments.harness.checkout import ROOT
 from experiments.harness.experiment_plot import draw_differences
 from experiments.harness.experiment_runs import Run, refuse_outdated, train_missing
-from experiments.harness.experiment_runs import train as train  # Earlier releases offer it here.
 from experiments.harness.readme_tables import documents, insert_table
 from experiments.harness.table_files import read_rows, write_rows, write_table
 from pushreduce import workloads
@@ -46,10 +45,6 @@ from pushreduce.communication.simulated.cluster.model import load_cluster_model
 from pushreduce.settings import yaml_text
 from pushreduce.training.reporting.curves import draw_curves
 from pushreduce.training.reporting.intervals import format_interval
-from pushreduce.training.reporting.migrations import (
-    OLD_RESULT_COLUMNS,
-    summary_with_old_keys,
-)
 from pushreduce.training.settings.run import load
 from pushreduce.workloads.workload_spec import Metric
 
@@ -73,11 +68,6 @@ COLUMNS_AFTER = (
 )
 """The workload's headline metric goes between COLUMNS_BEFORE and COLUMNS_AFTER."""
 _KEYS = {"seeds", "variants", "num_ranks", "num_hosts", "groups", "baseline", "known_to_plan", "cluster"}
-_MOVED = {
-    ROOT / "experiments" / name: ROOT / "experiments" / "fashion_mnist" / name
-    for name in ("many_workers", "many_workers/lenet")
-}
-"""The directories that the commands of earlier releases name, and where they are now."""
 
 
 def main() -> None:
@@ -95,7 +85,7 @@ def main() -> None:
         help="train nothing, and draw the published rows' table and plot again",
     )
     arguments = parser.parse_args()
-    experiment = _MOVED.get(arguments.experiment.resolve(), arguments.experiment)
+    experiment = arguments.experiment
     with clean_exit("error"):
         plan = read_plan(experiment)
         if arguments.redraw:
@@ -282,14 +272,8 @@ def write_results(
     rows = [results[run.key] for run in sorted(runs, key=lambda run: run.key) if run.key in results]
     if not rows:
         return
-    columns = (
-        *COLUMNS_BEFORE,
-        headline.name,
-        *COLUMNS_AFTER,
-        *columns_of_earlier_versions,
-        *OLD_RESULT_COLUMNS,
-    )
-    write_rows(folder / "results.csv", map(summary_with_old_keys, rows), list(dict.fromkeys(columns)))
+    columns = (*COLUMNS_BEFORE, headline.name, *COLUMNS_AFTER, *columns_of_earlier_versions)
+    write_rows(folder / "results.csv", rows, list(dict.fromkeys(columns)))
     report(experiment, rows, baseline, output=output)
     shown = [
         run.path for run in runs if run.seed == runs[0].seed and run.group == runs[0].group and run.summary

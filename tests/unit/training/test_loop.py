@@ -294,7 +294,7 @@ def test_a_single_worker_s_model_is_scored_once_if_it_is_the_consensus(
     )
     assert len(passes) == size * num_passes
     if num_passes == 1:
-        assert record["top1_percent_by_rank"] == [record["top1_percent"]]
+        assert record["headline_by_rank"] == [record["top1_percent"]]
 
 
 def test_a_stopped_evaluation_leaves_the_model_in_training():

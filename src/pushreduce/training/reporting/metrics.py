@@ -20,7 +20,7 @@ from pushreduce.algorithms.base.spec import Quantity
 from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.settings.format_version import with_format
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
-from pushreduce.training.reporting.migrations import evaluation_with_old_keys, migrate_records
+from pushreduce.training.reporting.migrations import migrate_records
 from pushreduce.workloads.workload_spec import Metric
 
 if TYPE_CHECKING:  # That module imports torch.
@@ -173,7 +173,7 @@ class MetricsRecord:
             "shown": dict(shown),
             **({"hosts": [dict(host) for host in hosts]} if hosts else {}),
         }
-        record = self._append(evaluation_with_old_keys(record))
+        record = self._append(record)
         self.flush()
         return record
 

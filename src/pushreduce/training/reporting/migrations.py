@@ -1,17 +1,11 @@
-"""The earlier formats of a run's results: the lines of `metrics.rankN.jsonl`, `summary.json` and TensorBoard's tags.
-
-Stored results are migrated in memory. New runs write the old keys beside the current ones, so that analysis scripts
-keep working. Keys that mention images or top-1 accuracy are written only by runs that classify images.
-"""
+"""Migrates the earlier formats of a run's results in memory: the lines of `metrics.rankN.jsonl`, and `summary.json`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Any
 
 from pushreduce.settings.format_version import Content, Migrations, check_format, migrate, with_format
-from pushreduce.training.settings.migrations import MOVED_IN_FORMAT_2
 
 FORMAT_1_DECLARED: Content = {
     "metrics": [{"name": "top1_percent", "title": "top-1", "unit": "%"}],
@@ -33,17 +27,6 @@ FORMAT_1_DECLARED: Content = {
     "sample_noun": "images",
 }
 """Every run of format 1 classified images and recorded these quantities, whatever its algorithm was."""
-
-OLD_RESULT_COLUMNS = ("iteration_ms_median", "compute_ms_median", "blocked_ms_median", "images_per_second")
-"""The columns that an experiment's `results.csv` has after the current ones."""
-
-OLD_TENSORBOARD_TAGS: Mapping[str, tuple[str, ...]] = {
-    "evaluation/consensus distance, in updates": ("evaluation/workers apart, in updates",),
-    "evaluation/top-1 %, by images": ("accuracy/top-1 %, by images",),
-    "evaluation/top-1 %, by wall-clock ms": ("accuracy/top-1 %, by wall-clock ms",),
-    "samples/true class and prediction": ("predictions/true class and prediction",),
-}
-"""Maps a current tag to its earlier names."""
 
 
 def migrate_records(records: Iterable[Content], source: object) -> Iterator[Content]:
@@ -76,7 +59,7 @@ def migrate_summary(summary: Content, source: object) -> Content:
     return with_format(migrate(summary, version, _SUMMARY_MIGRATIONS))
 
 
-def record_from_format_1(record: Content) -> Content:
+def _record_from_format_1(record: Content) -> Content:
     """Returns one line of a record in format 2. A line that already has that format keeps its values."""
     if record.get("kind") == "step":
         # Format 1 did not time data loading. That time remains part of the iteration's total.
@@ -109,37 +92,5 @@ def _summary_from_format_1(summary: Content) -> Content:
     }
 
 
-_RECORD_MIGRATIONS: Migrations = {1: record_from_format_1}
+_RECORD_MIGRATIONS: Migrations = {1: _record_from_format_1}
 _SUMMARY_MIGRATIONS: Migrations = {1: _summary_from_format_1}
-
-
-def tensorboard_tags(tag: str) -> tuple[str, ...]:
-    """Returns all tags under which the values of `tag` are written."""
-    return (tag, *OLD_TENSORBOARD_TAGS.get(tag, ()))
-
-
-def summary_with_old_keys(summary: Content) -> Content:
-    """Returns a summary, or a row of `results.csv`, with the keys that earlier releases wrote."""
-    if "top1_percent" not in summary or "samples_per_second" not in summary:
-        return summary
-    return {**summary, "images_per_second": summary["samples_per_second"]}
-
-
-def evaluation_with_old_keys(record: Content) -> Content:
-    """Returns the record of an evaluation with the keys that earlier releases wrote."""
-    if "top1_percent" not in record:
-        return record
-    shown = record["shown"]
-    return {
-        **record,
-        "top1_percent_by_rank": record["headline_by_rank"],
-        "steps_per_allreduce": shown.get("steps_per_allreduce", {}),
-        "staleness": shown.get("staleness", {}),
-        "messages_kept_back": shown.get("messages_kept_back", 0),
-    }
-
-
-def hyperparameters_with_old_keys(flat: dict[str, Any]) -> dict[str, Any]:
-    """Returns TensorBoard's hyperparameters ("section.name") with the names that earlier releases used."""
-    moved = {f"{old}.{name}": f"{new}.{name}" for name, old, new in MOVED_IN_FORMAT_2}
-    return {**flat, **{old: flat[new] for old, new in moved.items() if new in flat}}

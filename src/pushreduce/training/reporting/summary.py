@@ -19,12 +19,7 @@ from pushreduce.engine.join_facts import Split
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.format_version import with_format
 from pushreduce.training.reporting.metrics import Record, RunMetadata
-from pushreduce.training.reporting.migrations import (
-    FORMAT_1_DECLARED,
-    migrate_records,
-    migrate_summary,
-    summary_with_old_keys,
-)
+from pushreduce.training.reporting.migrations import FORMAT_1_DECLARED, migrate_records, migrate_summary
 
 PHASES = ("loading", "compute", "local_update", "communication", "blocked")
 """The timed phases of an iteration. The remaining time is the loop's own overhead for recording metrics."""
@@ -94,7 +89,7 @@ def summarise(
     losses = [rank.first_loss for rank in ranks if rank.first_loss is not None]
     summary |= {"first_training_loss": sum(losses) / len(losses) if losses else None, **facts}
     summary["has_learnt"] = _has_learnt(summary) if first.last_evaluation else None
-    return with_format(summary_with_old_keys(summary))
+    return with_format(summary)
 
 
 def _loss_at_start(summary: Summary) -> float | None:

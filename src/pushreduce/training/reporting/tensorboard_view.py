@@ -25,7 +25,6 @@ from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
 from pushreduce.training.reporting.host_shares import STATES, HostShare
 from pushreduce.training.reporting.metrics import Record, RunMetadata
-from pushreduce.training.reporting.migrations import hyperparameters_with_old_keys, tensorboard_tags
 from pushreduce.training.reporting.summary import PHASES
 from pushreduce.workloads.interface import Samples, TextSamples
 
@@ -232,8 +231,7 @@ class TensorBoardView:
             self._writer.add_text(tag, _markdown_table(samples.headings, samples.rows), step)
             return
         grid = _draw_grid(samples.images.detach().float().cpu().numpy(), samples.captions)
-        for written_tag in tensorboard_tags(tag):
-            self._writer.add_image(written_tag, grid, step, dataformats="HWC")
+        self._writer.add_image(tag, grid, step, dataformats="HWC")
 
     def close(self, hparams: Mapping[str, Any], final_metrics: Mapping[str, float | None]) -> None:
         """Writes the hyperparameters and the final metrics to the same TensorBoard run, and closes the file.
@@ -248,7 +246,7 @@ class TensorBoardView:
         metrics = {f"summary/{name}": value for name, value in final_metrics.items() if value is not None}
         # SummaryWriter.add_hparams would create a separate run in a subdirectory.
         assert self._writer.file_writer is not None
-        for summary in hparam_summaries(hyperparameters_with_old_keys(_flat(hparams)), metrics):
+        for summary in hparam_summaries(_flat(hparams), metrics):
             self._writer.file_writer.add_summary(summary)
         self._add(metrics, self._shown["samples"] if self._shown else 0)
         self._writer.close()
@@ -280,8 +278,7 @@ class TensorBoardView:
     def _add(self, values: Mapping[str, float | None], step: int) -> None:
         for tag, value in values.items():
             if value is not None:
-                for written_tag in tensorboard_tags(tag):
-                    self._writer.add_scalar(written_tag, value, step)
+                self._writer.add_scalar(tag, value, step)
 
     def _add_of_each(self, values: Mapping[str, float | None], step: int) -> None:
         """Writes one value of each rank or host. If there are many, scripts can read them, but they get no charts."""

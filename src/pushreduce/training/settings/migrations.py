@@ -13,7 +13,7 @@ from pushreduce.settings.format_version import (
     migrate,
 )
 
-MOVED_IN_FORMAT_2 = (
+_MOVED_IN_FORMAT_2 = (
     ("wire_dtype", "sgp", "wire"),
     ("image_size", "data", "images"),
     ("num_synthetic_samples", "data", "images"),
@@ -32,7 +32,7 @@ def migrate_settings(content: Any, source: object = "the file") -> Any:
     """
     if not isinstance(content, dict):
         return content
-    is_format_1 = any(name in _section(content, old) for name, old, _ in MOVED_IN_FORMAT_2)
+    is_format_1 = any(name in _section(content, old) for name, old, _ in _MOVED_IN_FORMAT_2)
     version = check_format(content, source, unversioned=1 if is_format_1 else 2)
     return migrate({key: value for key, value in content.items() if key != FORMAT_KEY}, version, _MIGRATIONS)
 
@@ -44,7 +44,7 @@ def _section(content: Content, name: str) -> Content:
 
 def _from_format_1(content: Content) -> Content:
     content = {key: dict(value) if isinstance(value, dict) else value for key, value in content.items()}
-    for name, old, new in MOVED_IN_FORMAT_2:
+    for name, old, new in _MOVED_IN_FORMAT_2:
         if name in _section(content, old) and isinstance(content.setdefault(new, {}), dict):
             if name in content[new]:
                 raise FormatError(f"{old}.{name} and {new}.{name} are the same setting: remove {old}.{name}")
