@@ -42,7 +42,8 @@ def assert_contains(actual: Any, expected: Any) -> None:
     """A later release may add keys, but it must keep every stored value."""
     if isinstance(expected, dict):
         for key, value in expected.items():
-            assert_contains(actual[key], value)
+            is_empty = isinstance(value, dict) and not value
+            assert_contains(actual.get(key) if is_empty else actual[key], value)
     elif isinstance(expected, list | tuple):
         for pair in zip(actual, expected, strict=True):
             assert_contains(*pair)

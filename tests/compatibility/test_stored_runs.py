@@ -24,6 +24,12 @@ from pushreduce.training.settings.run import load
 RUNS = [(release, name) for release in RELEASE_NAMES for name in interface_of(release)["runs"]]
 DEPEND_ON_TIMING = {"adpsgd", "easgd", "parameter-server", "preduce", "sgp-overlap", "7f06147-auto"}
 """In these runs the result depends on when messages arrive, which a release is free to change."""
+COMPRESSES_MORE_NOW = "a5a8bcc-lasgd-4bit"
+"""Its release sent uncompressed messages around each evaluation, so the result is now only close to that release's."""
+
+
+def distance(weights: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> float:
+    return sum(float(torch.dist(weights[name], other[name])) for name in other)
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
@@ -40,6 +46,7 @@ def test_a_run_resumes_as_it_did_in_its_own_release(release: str, name: str, run
     folder = runs_of(release) / name
     checkpoints = contents(folder / "checkpoints")
     steps = [each for each in read_records(folder / "metrics.rank0.jsonl") if each["kind"] == "step"]
+    stopped = torch.load(folder / "model.pt")
     assert simulate("--", "--run-dir", folder, "--resume", "--no-trace", "--epochs", 2) == 0
 
     assert "resumed at epoch 1." in (folder / "log.txt").read_text()
@@ -48,9 +55,11 @@ def test_a_run_resumes_as_it_did_in_its_own_release(release: str, name: str, run
     assert resumed[: len(steps)] == steps
     assert [each["step"] for each in resumed] == list(range(1, len(resumed) + 1))
     assert read_summary(folder)["epochs"] >= 2
-    if DEPEND_ON_TIMING.isdisjoint([name, f"{release}-{name}"]):
-        expected = torch.load(folder.with_name(f"{name}-resumed.pt"))
-        torch.testing.assert_close(torch.load(folder / "model.pt"), expected, rtol=1e-3, atol=1e-4)
+    weights, expected = torch.load(folder / "model.pt"), torch.load(folder.with_name(f"{name}-resumed.pt"))
+    if f"{release}-{name}" == COMPRESSES_MORE_NOW:
+        assert distance(weights, expected) < 0.1 * distance(stopped, expected)
+    elif DEPEND_ON_TIMING.isdisjoint([name, f"{release}-{name}"]):
+        torch.testing.assert_close(weights, expected, rtol=1e-3, atol=1e-4)
 
     newest = max((folder / "checkpoints").iterdir())
     written = [
@@ -68,16 +77,11 @@ def test_a_run_of_the_first_release_resumes_on_real_ranks(runs_of, tmp_path: Pat
     """Here the learning rate depends on when a rank hears of the other's samples, so the result is not exact."""
     folder = runs_of("fa42fe1") / "sgp"
     expected = torch.load(folder.with_name("sgp-resumed.pt"))
-
-    def distance() -> float:
-        weights = torch.load(folder / "model.pt")
-        return sum(float(torch.dist(weights[name], expected[name])) for name in expected)
-
-    before = distance()
+    before = distance(torch.load(folder / "model.pt"), expected)
     options = ["--run-dir", str(folder), "--resume", "--epochs", "2", "--emulated-step-seconds", "0"]
     finished = run(2, options, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
     assert finished.exit_code == 0, finished.output
-    assert distance() < 0.3 * before
+    assert distance(torch.load(folder / "model.pt"), expected) < 0.3 * before
 
 
 @pytest.mark.slow

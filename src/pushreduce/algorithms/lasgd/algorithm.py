@@ -214,14 +214,11 @@ class LASGD(WeightAveraging):
     # -- checkpoints -----------------------------------------------------------------------------------------------
 
     def _state(self) -> dict[str, Any]:
-        no_residuals: dict[str, Any] = {} if self.settings.keeps_residual else {"rests": {}}
-        return {**super()._state(), **no_residuals, "centre": self._centre}
+        return {**super()._state(), "centre": self._centre}
 
     def _restore(self, state: dict[str, Any]) -> None:
-        if self.settings.keeps_residual and (compressed := self._fragments[0].compressed) is not None:
-            # A run of release 0.2.0 continues as it began, and sends uncompressed messages around each drain.
-            compressed.full_precision = "bases" in state and "rests" not in state
-            self._keeps_residual = not compressed.full_precision
+        if self._keeps_residual and (compressed := self._fragments[0].compressed) is not None:
+            compressed.full_precision = False
             compressed.unchanged = ()
         kept = self._compressors[0].feedback.residuals if self._keeps_residual else {}
         if state.get("rests", {}).keys() - kept.keys():
