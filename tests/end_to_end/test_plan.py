@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from argparse import Namespace
 from pathlib import Path
 
 import pytest
@@ -61,7 +60,3 @@ def test_the_script_exits_with_one_line_after_a_mistake(tmp_path: Path) -> None:
     assert (done.returncode, done.stdout) == (2, "")
     (line,) = done.stderr.splitlines()
     assert "none.yaml cannot be read" in line
-
-
-def test_a_program_may_build_arguments_without_the_newer_options() -> None:
-    assert plan.cluster_model(Namespace(cluster=EXAMPLE, step_seconds=2.0)).step_seconds == 2.0

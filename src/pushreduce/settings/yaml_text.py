@@ -37,8 +37,8 @@ def parse(text: str) -> Any:
     # This is safe, because _Loader is yaml's SafeLoader with a different table of scalars.
     try:
         return yaml.load(text, Loader=_Loader)
-    except (TypeError, OverflowError) as error:  # For example, "C:\Ufffffff0" is an escape beyond Unicode.
-        raise yaml.YAMLError("a tag or an escape is not valid: remove it, or use single quotes") from error
+    except TypeError as error:  # An example is `!!set [a]`.
+        raise yaml.YAMLError("a tag is not valid: remove it") from error
 
 
 def is_blank(text: str) -> bool:
@@ -106,6 +106,12 @@ class _Loader(yaml.SafeLoader):
                     _refuse(f"{key.value!r} is given twice: keep one", key.start_mark)
                 seen.add(key.value)
         return super().construct_mapping(node, deep)
+
+    def scan_flow_scalar_non_spaces(self, double: bool, start_mark: Any) -> list[str]:
+        try:
+            return super().scan_flow_scalar_non_spaces(double, start_mark)
+        except ValueError:  # For example, "C:\Ufffffff0" is an escape beyond Unicode.
+            _refuse("an escape is not valid: remove it, or use single quotes", start_mark)
 
     def scan_to_next_token(self) -> None:
         """Skips to the next token, also over tabs that are not indentation, as YAML allows.

@@ -55,6 +55,7 @@ from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated import exchange
+from pushreduce.communication.simulated.cluster.encoding import HALF_PRECISION
 from pushreduce.communication.simulated.cluster.gossip import gossip
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import (
@@ -237,7 +238,8 @@ def test_pipesgd_hardly_waits_for_32_workers_whose_steps_vary_by_a_tenth(
 def test_pipesgd_with_low_rank_compression(sent_rank: int) -> None:
     """The matrix is square, as the cost model assumes. Its factors of rank 20 would be larger than it."""
     model, compute = replace(MODEL, link_bits_per_second=8 * 4 * 32 * 32 / 4.0), compute_seconds(4, 0)
-    timeline = pipesgd(model, [4 * 32 * 32], compute, 1, sent_rank)
+    sizes = [4 * 32 * 32]
+    timeline = pipesgd(model, sizes, compute, 1, encoding=encoding_of(f"lowrank:{sent_rank}", sizes))
     build = partial(build_with, PipeSGD, PipeSGDSettings(sent_rank=sent_rank))
     assert_same(timeline, run_implementation(model, compute, build, shape=(32, 32)))
 
@@ -271,12 +273,12 @@ def test_rounded_messages(num_ranks: int) -> None:
     compute, num_bytes, half = compute_seconds(num_ranks, 0), 4 * NUM_PARAMETERS, {"wire_dtype": "bfloat16"}
     for timeline, implementation, settings in (
         (
-            cost_model.lasgd(MODEL, num_bytes, compute, 2, is_rounded=True),
+            cost_model.lasgd(MODEL, num_bytes, compute, 2, encoding=HALF_PRECISION),
             LASGD,
             LASGDSettings(tau_max=2, **half),
         ),
         (
-            weight_averages(MODEL, [num_bytes], compute, 3, 2, is_rounded=True),
+            weight_averages(MODEL, [num_bytes], compute, 3, 2, encoding=HALF_PRECISION),
             LocalSGD,
             LocalSGDSettings(local_steps=3, delay_steps=2, **half),
         ),

@@ -36,12 +36,15 @@ def test_every_setting_is_an_option_without_its_section(capsys: pytest.CaptureFi
 
 def test_values_that_are_given_as_the_defaults_change_nothing() -> None:
     argv = []
-    for name, value in leaves(run_settings()):
+    defaults = run_settings()
+    for name, value in leaves(defaults):
+        if documented_option(defaults, name) != option(name):  # A shared name suits only some algorithms.
+            continue
         if isinstance(value, bool):
             argv += [option(name) if value else option("no_" + name)]
         else:
             argv += [option(name), *map(str, value if isinstance(value, tuple) else [value])]
-    assert parse(argv) == run_settings()
+    assert parse(argv) == defaults
 
 
 @pytest.mark.parametrize(

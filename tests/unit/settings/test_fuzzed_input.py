@@ -281,7 +281,7 @@ def test_a_shard_that_leads_back_to_its_beginning_ends(tmp_path: Path) -> None:
     message = refused(
         lambda: build_workload(replace(of_data, data_dir=str(tmp_path)), own, seed=0, rank=0, size=1)
     )
-    assert "negative size" in str(message)
+    assert "train-0.tar is not a complete tar file" in str(message)
 
 
 def test_a_value_that_is_endless_in_print_is_refused_at_once(tmp_path: Path) -> None:
