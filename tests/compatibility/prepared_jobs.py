@@ -12,12 +12,22 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from stopped_jobs import in_copy_of, in_folder, on_joining_hosts, result_of_script, slow_cluster
+from stopped_jobs import (
+    SLOW_BITS_PER_SECOND,
+    in_copy_of,
+    in_folder,
+    on_joining_hosts,
+    result_of_script,
+    slow_cluster,
+)
 
 PROGRAM = Path(__file__).resolve().with_name("prepared_loop.py")
 EXACT = [f"{case}/{way}" for case in ("allreduce", "forecast", "scaled") for way in ("own", "consensus")]
 """Their weights depend neither on the timing nor on the rounding of compressed messages."""
 NAMES = [*EXACT, "forecast-4bit/own", "auto/own", "auto/consensus", "pace/own", "join/own"]
+LINKS = {"auto-forecast": 1e4, "auto-rounded": 8e4}
+"""The bits per second at which `auto` of b3ebb43 chose a forecast in 3 bits, and all-reduce SGD in 16 bits."""
+NAMES += [f"{case}/{way}" for case in LINKS for way in ("own", "consensus")]
 
 
 def simulate(program: Path, case: str, way: str) -> None:
@@ -25,7 +35,8 @@ def simulate(program: Path, case: str, way: str) -> None:
     if case == "join":
         on_joining_hosts(lambda communicator, index: run(case, way, index, communicator))
     else:
-        slow_cluster(2).run(lambda communicator: run(case, way, communicator.rank, communicator))
+        cluster = slow_cluster(2, LINKS.get(case, SLOW_BITS_PER_SECOND))
+        cluster.run(lambda communicator: run(case, way, communicator.rank, communicator))
 
 
 def resume(program: Path, name: str) -> dict[str, Any]:

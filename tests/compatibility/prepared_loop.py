@@ -17,6 +17,8 @@ CASES = {
     "scaled": {"algorithm": "localsgd", "local_steps": 4, "outer": "scaled"},
     "forecast-4bit": {"algorithm": "pipesgd", "forecast": True, "compression": "4bit:hadamard"},
     "auto": {"algorithm": "auto"},
+    "auto-forecast": {"algorithm": "auto"},
+    "auto-rounded": {"algorithm": "auto"},
     "pace": {"algorithm": "auto", "pace": "own"},
     "join": {"algorithm": "auto", "join": "a,b"},
 }

@@ -1,8 +1,7 @@
 """Lists the public names of a source tree, and checks such a list against the installed package.
 
 A line is "module:name" or "module:Class.member". A function, a method and a class's constructor are followed by their
-parameters, where "=" marks one that has a default. Up to a5a8bcc, a name was public if no part of it started with an
-underscore. Since then, a new name must also be in docs/api.md or docs/extending.md.
+parameters, where "=" marks one that has a default. A name is public if docs/api.md or docs/extending.md lists it.
 """
 
 from __future__ import annotations
@@ -23,11 +22,7 @@ _NOT_OFFERED = {"logger", "T"}
 
 
 def documented_names(tree: Path) -> list[str]:
-    """Returns the lines for the names that a tree's manual lists. The tree must be the one that Python imports.
-
-    The other names of earlier releases are in those releases' own lists. Repeating them would promise their new
-    parameters too.
-    """
+    """Returns the lines for the names that a tree's manual lists. The tree must be the one that Python imports."""
     api, extending = ((tree / "docs" / page).read_text() for page in ("api.md", "extending.md"))
     defined = list_names(tree / "src" / "pushreduce")
 

@@ -29,13 +29,16 @@ from pathlib import Path
 from typing import Any
 
 import ddp_jobs
+import mid_epoch_jobs
 import prepared_jobs
+import ssh_jobs
 import torch
 import torch._dynamo  # Every optimizer imports it, so the forks should inherit it.
 import unchanged_jobs
+from command_flags import flags_of
+from optimizer_program import NUM_RANKS, build, train
 from output_keys import output_keys
 from public_names import documented_names
-from script_flags import flags_of, list_scripts
 from stopped_jobs import (
     LOW_MEMORY,
     PROGRAM,
@@ -48,36 +51,30 @@ from stopped_jobs import (
 from stored import RELEASES, on_private_disks
 
 import pushreduce
+from pushreduce.algorithms import specs
+from pushreduce.cli import main as dispatcher
+from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.simulation.plan_view import CSV_FIELDS
 
-FIRST_RUNS = {
-    "allreduce": "--num-workers 2 -- --algorithm allreduce",
+LINKS = {"slow": 1e4, "medium": 4e4, "fast": 1e5}
+"""The bits per second of the simulated clusters in `NAME.yaml`."""
+DIVIDED_AUTO = "--algorithm auto --global-batch-size 8"
+MORE_RUNS = {
     "lasgd": "--num-workers 2 -- --algorithm lasgd --trace --dtype float64",
-    "lasgd-elastic": "--num-workers 2 -- --algorithm lasgd --elastic-beta 0.5 --optimizer adam --base-lr 0.1",
-    "lasgd-hosts": "--num-workers 4 --ranks-per-host 2 -- --algorithm lasgd --worker host",
     "sgp": "--num-workers 2 -- --algorithm sgp --wire-dtype bfloat16",
-    "sgp-overlap": "--num-workers 2 -- --algorithm sgp --tau 1",
-}
-"""The runs of a release that had only these three algorithms."""
-SLOW_CLUSTER = "num_hosts: 2\nlink_bits_per_second: 1.0e+4\nlatency_seconds: 1.0e-3\nstep_seconds: 0.1\n"
-COMPRESSED_RUNS = {
     "auto": "--num-workers 2 --cluster slow.yaml -- --algorithm auto",
+    **{f"auto-{link}": f"--num-workers 2 --cluster {link}.yaml -- {DIVIDED_AUTO}" for link in LINKS},
     "allreduce-2bit": "--num-workers 2 -- --algorithm allreduce --compression 2bit:hadamard",
     "lasgd-4bit": "--num-workers 2 -- --algorithm lasgd --compression 4bit",
     "sparseloco": "--num-workers 2 -- --algorithm localsgd --local-steps 2 --outer sparseloco --compression topk:0.1",
-}
-"""The further runs of a release that has `auto` and `--compression`."""
-STREAMING_RUNS = {
     "whitened": f"--num-workers 2 -- {WHITENED}",
     "whitened-hosts": f"--num-workers 4 --ranks-per-host 2 -- {WHITENED} --worker host",
     "offload": f"--num-workers 2 -- {WHITENED} --offload",
     "offload-low-memory": f"--num-workers 2 -- {LOW_MEMORY} --offload",
-}
-"""The further runs of a release that has the whitened outer step."""
-FORECAST_RUNS = {
     "forecast": "--num-workers 2 -- --algorithm pipesgd --forecast",
     "scaled": "--num-workers 2 -- --algorithm localsgd --local-steps 4 --outer scaled",
 }
-"""The further runs of a release that has `pushreduce run`, with which the forecast and the scaled outer step came."""
+"""The runs that are stored besides, or in place of, one of each algorithm with its defaults."""
 LORA = (
     "--recipe lora --model ../base --data-dir ../chats.jsonl --lora-rank 2 --base-lr 0.04 --warmup-steps 1 "
     "--checkpoint-every-epochs 1 --algorithm allreduce --compression bfloat16"
@@ -87,8 +84,8 @@ MORE_OPTIMIZERS = {
     "allreduce-rounded": {"algorithm": "allreduce", "wire_dtype": "bfloat16"},
     "lasgd-elastic": {"algorithm": "lasgd", "elastic_beta": 0.5},
     "localsgd-slowmo": {"algorithm": "localsgd", "local_steps": 2, "outer": "slowmo"},
-    "pipesgd-low-rank": {"algorithm": "pipesgd", "sent_rank": 1},
-    "powersgd-feedback": {"algorithm": "powersgd", "matrix_rank": 1, "gradient_rest": "feedback"},
+    "pipesgd-low-rank": {"algorithm": "pipesgd", "compression_rank": 1},
+    "powersgd-feedback": {"algorithm": "powersgd", "compression_rank": 1, "residual": "feedback"},
 }
 """Settings with which an algorithm keeps more state than with its defaults."""
 COMPRESSED_OPTIMIZERS = {
@@ -110,53 +107,37 @@ def main(name: str, tree: Path, skipped: list[str]) -> None:
     assert Path(pushreduce.__file__).is_relative_to(tree), "set PYTHONPATH to the release's src/"
     folder = RELEASES / name
     (folder / "programs").mkdir(parents=True, exist_ok=True)
-    (folder / "names.txt").write_text("".join(f"{line}\n" for line in documented_names(tree)))
     documents = "\n".join(path.read_text() for path in [tree / "README.md", *sorted(tree.glob("docs/*.md"))])
     record_programs(documents, folder / "programs")
     for path in [*tree.glob("examples/*.py"), *tree.glob("tests/end_to_end/trainers/programs/*.py")]:
-        if not path.name.startswith("trl_"):  # Those would download a model.
+        if not path.name.startswith(("trl_", "finetune", "small_gpt")):  # Those need a model or a text.
             (folder / "programs" / path.name).write_text(path.read_text())
     for path in tree.glob("examples/own_algorithm/*.py"):
         shutil.copy(path, folder)
-    runs = dict(FIRST_RUNS)
-    jobs = {}
-    if hasattr(pushreduce, "DistributedOptimizer"):
-        from pushreduce.algorithms import specs
-
-        runs = {each: f"--num-workers 2 -- --algorithm {each}" for each in specs()} | {
-            each: runs[each] for each in RUNS_WITH_OUTPUT_KEYS
-        }
-        optimizers = {each: {"algorithm": each} for each in specs()} | MORE_OPTIMIZERS
-        if hasattr(pushreduce.algorithms, "AUTO"):
-            runs |= COMPRESSED_RUNS
-            optimizers |= COMPRESSED_OPTIMIZERS
-            jobs["private_disks"] = record_private_disks
-        if hasattr(pushreduce, "SharedBatchSampler"):
-            runs |= STREAMING_RUNS
-            jobs["stopped_jobs"] = record_stopped_jobs
-        if hasattr(pushreduce, "DividedBatchSampler"):
-            jobs["mid_epoch_jobs"] = record_mid_epoch_jobs
-        if (tree / "src" / "pushreduce" / "cli" / "run.py").exists():
-            runs |= FORECAST_RUNS
-            optimizers |= FORECAST_OPTIMIZERS
-            jobs["unchanged_jobs"] = record_unchanged_jobs
-            jobs["prepared_jobs"] = record_prepared_jobs
-        if (tree / "src" / "pushreduce" / "cluster" / "ssh").exists():
-            jobs["ddp_jobs"] = record_ddp_jobs
-            jobs["ssh_jobs"] = record_ssh_jobs
-        assert jobs.keys() >= set(skipped), f"only these can be skipped: {list(jobs)}"
-        for archive, record in jobs.items():
-            if archive not in skipped:
-                in_fork(record, tree, folder)
-        record_optimizers(optimizers, folder)
-        shutil.copy(tree / "tests" / "end_to_end" / "toy.py", folder)
+    jobs = {
+        "private_disks": record_private_disks,
+        "stopped_jobs": record_stopped_jobs,
+        "mid_epoch_jobs": record_mid_epoch_jobs,
+        "unchanged_jobs": record_unchanged_jobs,
+        "prepared_jobs": record_prepared_jobs,
+        "ddp_jobs": record_ddp_jobs,
+        "ssh_jobs": record_ssh_jobs,
+    }
+    assert jobs.keys() >= set(skipped), f"only these can be skipped: {list(jobs)}"
+    for archive, record in jobs.items():
+        if archive not in skipped:
+            in_fork(record, tree, folder)
+    optimizers = {each: {"algorithm": each} for each in specs()}
+    record_optimizers(optimizers | MORE_OPTIMIZERS | COMPRESSED_OPTIMIZERS | FORECAST_OPTIMIZERS, folder)
+    runs = {each: f"--num-workers 2 -- --algorithm {each}" for each in specs()} | MORE_RUNS
     runs = {run: options.replace(" -- ", f" -- {SMALL} ") for run, options in runs.items()}
     interface = {
-        "scripts": {command: flags_of(tree, command) for command in list_scripts(tree)},
+        "names": documented_names(tree),
+        "flags": {command: flags_of(command) for command in dispatcher.COMMANDS},
         "documented_options": documented_options(documents),
         "runs": runs,
         "output_keys": record_runs(runs, tree, folder),
-        "table_columns": table_columns(tree),
+        "plan_columns": list(CSV_FIELDS),
     }
     (folder / "interface.json").write_text(json.dumps(interface, indent=1) + "\n")
 
@@ -188,29 +169,19 @@ def documented_options(documents: str) -> list[str]:
     return sorted(each for each in calls if not re.search("--resume|--evaluate|--help", each))
 
 
-def table_columns(tree: Path) -> dict[str, list[str]]:
-    """Returns the columns of the CSV files that scripts/plan and scripts/experiment write for images."""
-    from pushreduce.simulation.plan_view import CSV_FIELDS
-
-    if hasattr(pushreduce, "DistributedOptimizer"):
-        from experiments.harness.experiment import COLUMNS_AFTER, COLUMNS_BEFORE
-
-        columns = [*COLUMNS_BEFORE, "top1_percent", *COLUMNS_AFTER]
-    else:
-        sys.path.append(str(tree / "scripts"))
-        columns = list(runpy.run_path(str(tree / "scripts" / "experiment"))["COLUMNS"])
-    return {"plan.csv": list(CSV_FIELDS), "results.csv": columns}
-
-
 def record_runs(runs: dict[str, str], tree: Path, folder: Path) -> dict[str, Any]:
     """Stores each run after one epoch, and the model that the release itself reaches by resuming it for another."""
     keys = {}
     with tempfile.TemporaryDirectory() as temporary:
         work = Path(temporary)
-        (work / "slow.yaml").write_text(SLOW_CLUSTER)
+        for link, rate in LINKS.items():
+            cluster = (
+                f"num_hosts: 2\nlink_bits_per_second: {rate}\nlatency_seconds: 0.001\nstep_seconds: 0.1\n"
+            )
+            (work / f"{link}.yaml").write_text(cluster)
 
         def simulate(options: str) -> None:
-            in_fork(run_script, [str(tree / "scripts" / "simulate"), *options.split()], work)
+            in_fork(run_command, ["simulate", *options.split()], work)
 
         for name, options in runs.items():
             simulate(f"{options} --run-dir {name}")
@@ -265,8 +236,6 @@ def record_stopped_jobs(tree: Path, folder: Path) -> None:
 
 def record_mid_epoch_jobs(tree: Path, folder: Path) -> None:
     """Does the same for the jobs of `mid_epoch_jobs.py`."""
-    import mid_epoch_jobs  # It imports modules that the first releases lack.
-
     sys.argv = ["src/train.py"]
     with tempfile.TemporaryDirectory() as temporary:
         work = Path(temporary, "work")
@@ -297,8 +266,6 @@ def record_prepared_jobs(tree: Path, folder: Path) -> None:
 
 def record_ssh_jobs(tree: Path, folder: Path) -> None:
     """Does the same for the jobs of `ssh_jobs.py`."""
-    import ssh_jobs  # It imports modules that the first releases lack.
-
     with tempfile.TemporaryDirectory() as temporary:
         work = Path(temporary, "work")
         torch.save(ssh_jobs.start_and_resume(work), work / "resumed.pt")
@@ -333,10 +300,10 @@ def pack(work: Path, tree: Path, target: Path) -> None:
             archive.add(path, path.name, filter=without_owner)
 
 
-def run_script(command: list[str], folder: Path) -> None:
+def run_command(words: list[str], folder: Path) -> None:
     os.chdir(folder)
-    sys.argv = command
-    runpy.run_path(command[0], run_name="__main__")
+    sys.argv = ["pushreduce", *words]
+    dispatcher.main()
 
 
 def without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -360,10 +327,6 @@ def remove_machine_details(run: Path, tree: Path, *, keep_tensorboard: bool) -> 
 
 def record_optimizers(optimizers: dict[str, dict[str, Any]], folder: Path) -> None:
     """Stores each rank's own state and the consensus state, with the models that belong to them."""
-    from optimizer_program import NUM_RANKS, build, train
-
-    from pushreduce.communication.simulated.communicator import SimulatedCluster
-
     stored = {}
     for name, options in optimizers.items():
 

@@ -38,6 +38,7 @@ SOURCE = Path(pushreduce.__file__).parents[1]
 PROGRAM = Path(__file__).with_name("resuming.py")
 STEP_SECONDS = (0.1, 0.27)
 """The virtual step times of the two simulated workers."""
+SLOW_BITS_PER_SECOND = 1e3
 
 SMALL = (
     "--dataset synthetic --image-size 1 --num-synthetic-samples 64 --num-synthetic-classes 2 --model mlp "
@@ -67,11 +68,11 @@ SHARDED_STATES = [f"{case}/{way}" for case in SHARDED_CASES for way in ("own", "
 # -- ways to start ranks -------------------------------------------------------------------------------------------
 
 
-def slow_cluster(num_hosts: int) -> Any:
+def slow_cluster(num_hosts: int, bits_per_second: float = SLOW_BITS_PER_SECOND) -> Any:
     from pushreduce.communication.simulated.cluster.model import ClusterModel
     from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 
-    return simulated_cluster(ClusterModel(num_hosts, 1e3, latency_seconds=1e-3, step_seconds=0.0))
+    return simulated_cluster(ClusterModel(num_hosts, bits_per_second, latency_seconds=1e-3, step_seconds=0.0))
 
 
 def on_joining_hosts(body: Callable[[Any, int], Any]) -> list[Any]:

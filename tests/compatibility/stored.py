@@ -9,12 +9,14 @@ from pathlib import Path
 from typing import Any
 
 RELEASES = Path(__file__).parent / "releases"
-RELEASE_NAMES = ["fa42fe1", "0a30a58", "a5a8bcc", "6c0e95e", "7f06147", "3aec090", "3b9355a"]
+RELEASE_NAMES = ["fa42fe1", "0a30a58", "a5a8bcc", "6c0e95e", "7f06147", "3aec090", "3b9355a", "b3ebb43"]
 """The oldest comes first."""
+PROMISED = RELEASE_NAMES[RELEASE_NAMES.index("b3ebb43") :]
+"""The releases whose manuals must stay true. Of the others, only the stored data must open."""
 
 
 def interface_of(release: str) -> dict[str, Any]:
-    """Returns the scripts with their flags, the documented commands, the stored runs and the output keys."""
+    """Returns the options of the stored runs. A promised release also has its names, flags and output keys."""
     return json.loads((RELEASES / release / "interface.json").read_text())
 
 

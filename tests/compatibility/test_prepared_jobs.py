@@ -6,15 +6,19 @@ from pathlib import Path
 
 import pytest
 import torch
-from prepared_jobs import NAMES, PROGRAM, assert_same_result, resume
-from slow_cases import slow_except
-from stored import RELEASES, unpack
+from prepared_jobs import LINKS, NAMES, PROGRAM, assert_same_result, resume
+from stored import PROMISED, RELEASES, unpack
+
+JOBS = [
+    pytest.param(stored, name, id=f"{stored.parent.name}-{name}")
+    for stored in sorted(RELEASES.glob("*/prepared_jobs.tar.xz"))
+    for name in NAMES
+    if stored.parent.name in PROMISED or name.partition("/")[0] not in LINKS
+]
 
 
-@pytest.mark.parametrize("name", slow_except(NAMES, "forecast/own", "scaled/consensus"))
-@pytest.mark.parametrize(
-    "stored", sorted(RELEASES.glob("*/prepared_jobs.tar.xz")), ids=lambda path: path.parent.name
-)
+@pytest.mark.slow_except("3aec090-forecast/own", "3aec090-scaled/consensus", "b3ebb43-auto*/own")
+@pytest.mark.parametrize(("stored", "name"), JOBS)
 def test_a_prepared_loop_resumes(stored: Path, name: str, tmp_path: Path, monkeypatch) -> None:
     unpack(stored, tmp_path)
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""Every name, script, flag and output key of an earlier release is still offered."""
+"""Every name, flag and output key in the manual of a promised release is still offered."""
 
 from __future__ import annotations
 
@@ -8,23 +8,74 @@ import shutil
 from pathlib import Path
 
 import pytest
+from command_flags import flags_of
 from launch import ROOT, TRAIN, launched, python, run_command
 from output_keys import output_keys
+from public_names import documented_names, problem_of
 from slow_cases import slow_except
 from stopped_jobs import SMALL
-from stored import RELEASE_NAMES, RELEASES, interface_of
+from stored import PROMISED, RELEASE_NAMES, RELEASES, interface_of
 
 from experiments.harness import experiment
 from pushreduce.simulation.plan_view import CSV_FIELDS
 from pushreduce.training.settings import command_line
 
-every_release = pytest.mark.parametrize("release", RELEASE_NAMES)
+DUPLICATES = {
+    "summary.json": {"images_per_second"},
+    "record of kind evaluation": {
+        "top1_percent_by_rank",
+        "steps_per_allreduce",
+        "staleness",
+        "messages_kept_back",
+    },
+    "TensorBoard tags": {
+        "evaluation/workers apart, in updates",
+        "accuracy/top-1 %, by images",
+        "accuracy/top-1 %, by wall-clock ms",
+        "predictions/true class and prediction",
+        "summary/images_per_second",
+    },
+    "TensorBoard hyperparameters": {
+        "sgp.wire_dtype",
+        "data.image_size",
+        "data.num_synthetic_samples",
+        "data.num_synthetic_classes",
+    },
+}
+"""The second names that b3ebb43 wrote for the programs of earlier releases. Its manual does not have them."""
+every_promised_release = pytest.mark.parametrize("release", PROMISED)
+
+
+def test_all_documented_names_are_offered(tmp_path: Path) -> None:
+    """The check runs in a process of its own, because it imports every trainer."""
+    program = Path(__file__).with_name("check_names.py")
+    finished = run_command(python(str(program)), cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
+    assert finished.exit_code == 0, finished.output
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "pushreduce.no_such_module:name",
+        "pushreduce.settings.section:no_such_name",
+        "pushreduce.algorithms.base.progress:Progress.no_such_attribute",
+        "pushreduce.settings.section:option(other_name)",
+        "pushreduce.settings.section:option(name=)",
+        "pushreduce.settings.section:OnlyWith(condition, names, allowed)",
+    ],
+)
+def test_the_check_of_names_notices_a_loss(line: str) -> None:
+    assert problem_of(line)
+
+
+@every_promised_release
+def test_all_flags_are_offered(release: str) -> None:
+    for command, flags in interface_of(release)["flags"].items():
+        assert not set(flags) - set(flags_of(command)), command
 
 
 @pytest.mark.slow
 def test_only_documented_names_are_recorded() -> None:
-    from public_names import documented_names
-
     names = {line.partition("(")[0] for line in documented_names(ROOT)}
     assert {
         "pushreduce:DistributedOptimizer.hosts",
@@ -38,9 +89,7 @@ def test_only_documented_names_are_recorded() -> None:
 
 def test_documented_options_are_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)  # Some commands name settings files of the repository.
-    for options in sorted(
-        {each for name in RELEASE_NAMES for each in interface_of(name)["documented_options"]}
-    ):
+    for options in sorted({each for name in PROMISED for each in interface_of(name)["documented_options"]}):
         if "mine.py" not in options:  # It would stay registered, so the next test gives it a process.
             command_line.parse(options.split())
 
@@ -58,28 +107,30 @@ def test_the_documented_algorithm_in_a_file_trains(plugin: Path, tmp_path: Path)
 
 
 @pytest.mark.parametrize("run", ["lasgd", "sgp"])
-def test_a_new_run_writes_all_earlier_output_keys(run: str, simulate, tmp_path: Path) -> None:
-    assert simulate(*interface_of("fa42fe1")["runs"][run].split(), "--run-dir", tmp_path) == 0
+def test_a_new_run_writes_all_promised_output_keys(run: str, simulate, tmp_path: Path) -> None:
+    assert simulate(*interface_of(PROMISED[0])["runs"][run].split(), "--run-dir", tmp_path) == 0
     written = output_keys(tmp_path)
-    for release in RELEASE_NAMES:
+    for release in PROMISED:
         for output, keys in interface_of(release)["output_keys"][run].items():
-            assert not set(keys) - set(written[output]), f"{output} of {release}"
-    summary = json.loads((tmp_path / "summary.json").read_text())
-    assert summary["images_per_second"] == summary["samples_per_second"] > 0
+            assert not set(keys) - set(written[output]) - DUPLICATES.get(output, set()), (
+                f"{output} of {release}"
+            )
+
+
+@every_promised_release
+def test_a_plan_has_all_promised_columns(release: str) -> None:
+    assert set(interface_of(release)["plan_columns"]) <= set(CSV_FIELDS)
 
 
 @pytest.mark.parametrize("release", slow_except(RELEASE_NAMES, RELEASE_NAMES[0], RELEASE_NAMES[-1]))
-def test_tables_have_all_earlier_columns(release: str, runs_of, tmp_path: Path) -> None:
-    """The experiment's results are made from a run that the release has stored."""
-    columns = interface_of(release)["table_columns"]
-    assert set(columns["plan.csv"]) <= set(CSV_FIELDS)
+def test_a_stored_run_fills_the_table_of_an_experiment(release: str, runs_of, tmp_path: Path) -> None:
     run = experiment.Run(tmp_path, "", "lasgd", 0)
     shutil.copytree(runs_of(release) / "lasgd", run.path)
     shutil.copy(run.path / "settings.yaml", tmp_path)
     experiment.write_results(tmp_path, [run], None)
     (row,) = csv.DictReader((tmp_path / "results.csv").read_text().splitlines())
     commit = json.loads((run.path / "summary.json").read_text())["commit"]
-    empty = [name for name in columns["results.csv"] if not row.get(name)]
+    empty = [name for name, value in row.items() if not value]
     assert empty == (["group"] if commit else ["group", "commit"])
 
 
@@ -87,6 +138,6 @@ def test_every_recorded_release_is_listed() -> None:
     assert sorted(RELEASE_NAMES) == sorted(path.name for path in RELEASES.iterdir())
 
 
-@every_release
+@pytest.mark.parametrize("release", RELEASE_NAMES)
 def test_the_stored_files_are_small(release: str) -> None:
     assert sum(path.stat().st_size for path in (RELEASES / release).rglob("*.*")) < 1_000_000

@@ -1,4 +1,4 @@
-"""The documented programs of earlier releases run unchanged on two real ranks."""
+"""The documented programs of the promised releases run unchanged on two real ranks."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Trains a classifier of handwritten digits in the plain PyTorch loop of one machine.
 
-README.md shows how to start it on several hosts. For hosts that join without restarts, set `PUSHREDUCE_SECRET`
-and run `JOIN=node0,node1 python examples/plain_loop.py` on each.
+examples/README.md shows how to start it on several hosts.
 """
 
 import os
@@ -27,8 +26,8 @@ loader = DataLoader(data, batch_size=32, shuffle=True)
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)).to(device)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * len(loader))
-optimizer = pushreduce.DistributedOptimizer(optimizer, model, "auto", join=os.getenv("JOIN"))
-loader, scheduler = optimizer.prepare(loader, scheduler, epochs=EPOCHS)
+optimizer = pushreduce.DistributedOptimizer(optimizer, model, "auto")
+loader, scheduler = optimizer.prepare(loader, scheduler)
 
 for _ in range(EPOCHS):
     for x, y in loader:
