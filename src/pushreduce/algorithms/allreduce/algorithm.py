@@ -51,6 +51,7 @@ from pushreduce.algorithms.allreduce.control_messages import (
     Vote,
     announces_step,
     batch_sizes,
+    gives_no_mean,
     irregularity,
     is_regular,
     needs_own_gradients,
@@ -212,6 +213,8 @@ class AllReduceSGD(Algorithm):
                 self._statistics.end_step()
         if own.holds_mean and needs_own_gradients(agreed.votes):
             self._take_back_mean(agreed.votes)
+        if own.holds_mean and own.is_weighted and not is_regular(agreed.votes):
+            torch_private.foreach_div_(self._gradients(), self.communicator.size)  # The step adds them up.
         if any(vote.averages for vote in agreed.votes):  # Those ranks will send again in their own step().
             self._discard_round()
             self._step(num_samples)
@@ -265,7 +268,7 @@ class AllReduceSGD(Algorithm):
             with self._timed("blocked_seconds"):
                 yield Wait(messages.done)
             agreed = self._read(messages)
-            if irregularity(agreed.votes) and any(vote.averages for vote in agreed.votes):
+            if gives_no_mean(agreed.votes):
                 self._discard_round()
             elif any(vote.averages for vote in agreed.votes):
                 self._receive_means()  # The other ranks keep these means until their step.
@@ -494,26 +497,36 @@ class AllReduceSGD(Algorithm):
         self._sender.allow_scaling()
 
     def average_gradients(self, samples_of_step: int = 0) -> None:
-        if not self.averages_early:
-            return
+        if self.averages_early and (agreed := self._begin_average(self._vote_of_average(samples_of_step))):
+            if self.copies_buffers and all(vote.averages for vote in agreed.votes):
+                self._statistics.send()
+            self._end_average(agreed)
+
+    def average_parts(self, *, has_failed: bool) -> None:
+        if self.averages_early and (agreed := self._begin_average(Vote(averages=1, has_failed=has_failed))):
+            self._end_average(agreed)
+
+    def _begin_average(self, own: Vote) -> Round | None:
+        """Sends the vote beside the remaining gradients. Returns the round, unless its mean would be the wrong one."""
         self._refuse_unready()
         if not self._sender.fit():
             self.refuse_moved_parameters()
         self._algorithm_group.begin_step(self)
         self._loss_divisor = 0
         try:
-            messages = self._begin_round(self._vote_of_average(samples_of_step), 1)
+            messages = self._begin_round(own, 1)
             self._post_gradients()
             agreed = self._read(messages)
         except RankEndedError:
             # One rank may continue alone after training, for example for a saliency map. A step would still fail.
             self.averages_early = False
-            return
-        if irregularity(agreed.votes):
+            return None
+        if gives_no_mean(agreed.votes):
             self._discard_round()
-            return
-        if self.copies_buffers and all(vote.averages for vote in agreed.votes):
-            self._statistics.send()
+            return None
+        return agreed
+
+    def _end_average(self, agreed: Round) -> None:
         self._place_means(agreed, 1)
         self.is_averaged = True
         self._placed = versions_of(self._gradients())
@@ -560,9 +573,11 @@ class AllReduceSGD(Algorithm):
     def _vote_of_step(self, num_samples: int) -> Vote:
         holds_mean = self.is_averaged and num_samples > 0
         self.is_averaged = False
+        is_weighted = self._loss_divisor == WEIGHTED
         own = Vote(
             steps=1,
-            num_samples=num_samples,
+            num_samples=min(num_samples, 1) if is_weighted else num_samples,
+            is_weighted=is_weighted,
             holds_mean=holds_mean,
             is_edited=holds_mean and self._votes_late and versions_of(self._gradients()) != self._placed,
             changed_buffers=self._when_to_copy_buffers() or self._changed_buffers,
@@ -665,6 +680,8 @@ class AllReduceSGD(Algorithm):
         placed = self._placed_sample
         if now.shape != placed.shape:
             return None
+        if self._loss_divisor == WEIGHTED:  # A rank may skip the step because its own part is not finite.
+            now, placed = now.nan_to_num(0.0, 0.0, 0.0), placed.nan_to_num(0.0, 0.0, 0.0)
         scale = float(now.norm() / placed.norm()) if placed.any() else 1.0
         tolerance = 1e-2  # bfloat16 rounds this coarsely.
         return scale if torch.dist(now, scale * placed) <= tolerance * now.norm() else None

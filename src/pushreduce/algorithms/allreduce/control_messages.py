@@ -30,6 +30,10 @@ class Vote(NamedTuple):
     num_samples: float = 0.0
     """The samples of the rank's step. A rank that averages has some only if it announces that step."""
     holds_mean: float = 0.0
+    is_weighted: float = 0.0
+    """Whether the rank's gradient is a weighted part of one batch. Its `num_samples` is then at most 1."""
+    has_failed: float = 0.0
+    """Whether the backward pass of a rank that averages has raised an error, so that there is to be no mean."""
     sampled_norm: float = 0.0
     sampled_sum: float = 0.0
     """The norm and the sum are samples of the rank's mean. They show whether all ranks have changed it in the same way.
@@ -119,9 +123,20 @@ def irregularity(votes: list[Vote]) -> str:
         return "ranks ran different numbers of backward passes before step()"
     if any(vote.holds_mean for vote in votes) and len(batch_sizes(votes)) > 1:
         return "ranks gave step() different numbers of samples"
+    if any(vote.holds_mean and vote.is_weighted for vote in votes) and not all(
+        vote.holds_mean for vote in votes
+    ):
+        return "only some ranks skipped a step after backward(), or ran a further backward pass"
     if samples_differ(votes):
         return "ranks scaled or changed their gradients in different ways before step()"
     return ""
+
+
+def gives_no_mean(votes: list[Vote]) -> bool:
+    """Returns whether some ranks average in this round, but all must discard the result."""
+    return any(vote.averages for vote in votes) and (
+        bool(irregularity(votes)) or any(vote.has_failed for vote in votes)
+    )
 
 
 def is_regular(votes: list[Vote]) -> bool:

@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from math import prod
 
 import numpy as np
+from numpy.typing import NDArray
 
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.oracles.compressed import CompressedMean, compressed_mean
@@ -112,7 +113,7 @@ class _Wire:
                 f"the replay cannot follow gradients that --compression {compression} has compressed: record the run "
                 "with another format, such as --compression 4bit"
             )
-        self._pieces: list[tuple[Vector, Callable[[Vector, Vector], Vector]]] = [
+        self._pieces: list[tuple[NDArray[np.intp], Callable[[Vector, Vector], Vector]]] = [
             (np.arange(a, b), _RoundedMean(compression, num_workers, b - a).mean)
             for a, b in first.get("rounded", [])
         ]

@@ -60,6 +60,16 @@ class EarlyAverage(ABC):
         """
 
     @abstractmethod
+    def average_parts(self, *, has_failed: bool) -> None:
+        """Averages gradients whose mean is that of one divided batch, and leaves the buffers alone. It is collective.
+
+        The step then has the `loss_divisor` `WEIGHTED`, and takes the mean as it is.
+
+        Args:
+            has_failed: whether this rank's pass has raised an error. All ranks then keep their own gradients.
+        """
+
+    @abstractmethod
     def after_finish(self) -> None:
         """Notes that the caller has put back the gradients that it took out of `.grad` for a `finish()`."""
 

@@ -355,9 +355,8 @@ class DividedMicroBatches(DividedScript):
     def _ensure_gradients(self) -> None:
         """Gives this rank gradients of zero if it has none, unless the ranks have averaged theirs already."""
         worker = self.worker
-        is_averaged = worker.early_average is not None and worker.early_average.is_averaged
         # Clipping and loss scaling must run on all ranks or on none, and skip a rank without gradients.
-        if not (is_averaged or worker.gradients):
+        if not (worker.has_mean_gradient or worker.gradients):
             # `_used` is empty until this rank has had rows.
             for parameter in self._used or worker.parameters:
                 parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None

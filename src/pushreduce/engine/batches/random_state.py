@@ -61,9 +61,9 @@ class Generators:
     def _set(self, state: State) -> None:
         """Puts all generators into a state that `state` has returned, on this rank or another."""
         of_python, of_numpy, *of_torch = state
-        name, keys, *rest = of_numpy
+        name, keys, position, has_gauss, gauss = of_numpy
         random.setstate(of_python)
-        np.random.set_state((name, np.frombuffer(keys, np.uint32), *rest))
+        np.random.set_state((name, np.frombuffer(keys, np.uint32), position, has_gauss, gauss))
         for generator, data in zip(self._of_torch, of_torch, strict=True):
             generator.set_state(torch.frombuffer(bytearray(data), dtype=torch.uint8))
 

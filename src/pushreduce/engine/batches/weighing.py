@@ -99,6 +99,8 @@ class Divisors(NamedTuple):
     """Whether each divisor has always been a multiple of the rows, and not a tensor."""
     terms_per_row: int
     """The number of terms for each row if the script seems to average a separate loss for each sample, or else 0."""
+    last_pass_scale: float = 0.0
+    """The scale of the loss if the rank expects this pass to be its step's last one, and otherwise 0."""
 
 
 class ExactWeights:

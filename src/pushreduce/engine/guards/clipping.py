@@ -1,8 +1,10 @@
 """Defers `clip_grad_norm_` for algorithms that compute the mean gradient only later, inside `step()`.
 
-Under DDP that function clips the mean gradient. Pipe-SGD, PowerSGD and all-reduce SGD in a prepared loop also update
-with a mean gradient. A call on exactly their parameters therefore leaves this rank's gradients unchanged, and sets the
-limit for the mean instead.
+Under DDP that function clips the mean gradient. Pipe-SGD and PowerSGD also update with a mean gradient. A call on
+exactly their parameters therefore leaves this rank's gradients unchanged, and sets the limit for the mean instead.
+
+The same holds for all-reduce SGD in a prepared loop. That usually has the mean by then, but if a rank skips the step,
+the others take theirs with another mean.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from torch.utils.weak import TensorWeakRef
 
 from pushreduce import patches, torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.remedies import remedy
@@ -78,6 +81,8 @@ class DeferredClipping(Guard):
         self._local = rank_local_tensors(algorithm.model)
         self.request: _Request | None = None
         """The call that the next step carries out."""
+        self._is_of_mean = False
+        """Whether `.grad` held the ranks' mean at that call."""
         self._adopted: float | None = None
         self._num_suspected = 0
         self._has_warned = False
@@ -135,7 +140,17 @@ class DeferredClipping(Guard):
         }
 
     def _take(self, request: _Request) -> None:
-        if self.request is not None and self.request.is_outdated():
+        earlier = self.request
+        was_of_mean = self._is_of_mean
+        self.request = request
+        self._is_of_mean = isinstance(self._algorithm, EarlyAverage) and self._algorithm.is_averaged
+        if earlier is None:
+            return
+        if not earlier.is_outdated():
+            request.limit = min(request.limit, earlier.limit)
+        elif (
+            not was_of_mean
+        ):  # All ranks have seen the same norm of a mean, and so have skipped the step together.
             warnings.warn(
                 f"rank {self._algorithm.communicator.rank} did not call step() after clip_grad_norm_, which under this "
                 "algorithm returns each rank's own norm, so the other ranks may have stepped and its scheduler and "
@@ -144,9 +159,6 @@ class DeferredClipping(Guard):
                 + ". If it only accumulates gradients, the earlier clip has no effect: clip after the last backward()",
                 stacklevel=4,
             )
-        elif self.request is not None:
-            request.limit = min(request.limit, self.request.limit)
-        self.request = request
 
 
 def _gradients_of(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:

@@ -30,7 +30,6 @@ class AverageInBackward(Guard):
         coordinator = worker.coordinator
         if coordinator.communicator.size == 1:
             return
-        self._can_wait = coordinator.communicator.can_wait_in_backward
         if early.averages_early:
             calls = early.before_accumulating, self._after_gradient, self._after_backward
             self._hooks = [BackwardHook(worker.parameters, algorithm.number, *calls), self._watch_frozen()]
@@ -74,12 +73,12 @@ class AverageInBackward(Guard):
             return
         if worker.weight_of_pass is not None:
             self._early.after_accumulating(index, worker.weight_of_pass)
-        elif self._can_wait and worker.syncs_after_backward:
+        elif worker.averages_after_backward and worker.syncs_after_backward:
             self._early.after_accumulating(index, 1.0)
 
     def _after_backward(self) -> None:
         worker = self._worker
-        if not (self._can_wait and worker.syncs_after_backward):
+        if not (worker.averages_after_backward and worker.syncs_after_backward):
             return
         if worker.is_in_consensus and worker.coordinator.communicator.rank > 0:
             warnings.warn(  # Rank 0 may be computing a saliency map alone.

@@ -52,6 +52,8 @@ class ScriptWorker(Worker):
         self.is_superseded = False
         self.has_stepped = False
         self.passes = BackwardCounter()
+        self.is_averaged_by_loop = False
+        """Whether a divided loop decides which backward passes average, because it must weigh them first."""
         self.weight_of_pass: float | None = None
         """The weight with which the present backward pass sends its gradients, inside `sending`."""
         self.loaded: LoadedState | None = None
@@ -89,11 +91,16 @@ class ScriptWorker(Worker):
     def syncs_after_backward(self) -> bool:
         return not self._is_accumulating and self.conventions.requires_gradient_sync()
 
+    @property
+    def averages_after_backward(self) -> bool:
+        """Whether autograd's hooks may average the gradients by themselves, if the algorithm can."""
+        return self.coordinator.communicator.can_wait_in_backward and not self.is_averaged_by_loop
+
     @contextmanager
     def sending(self, weight: float) -> Iterator[None]:
         """Returns the context of a step's last pass, which starts to average `weight` times the gradients.
 
-        It is for a caller that keeps its passes inside `no_sync()`. That caller must then multiply the gradients by
+        It is for a caller whose passes do not average by themselves. That caller must then multiply the gradients by
         `weight`, and average them. Under other algorithms than all-reduce SGD, the context does nothing.
         """
         self.weight_of_pass = weight

@@ -51,7 +51,6 @@ class GuardedWorker(ScriptWorker):
         optimizer: torch.optim.Optimizer,
         build: Callable[[list[nn.Parameter]], Algorithm],
     ) -> None:
-        self._averages_in_step = False
         self.has_sampler = False
         self.has_dropped_step = False
         """Whether the last step was dropped, because the other ranks had lost it in a restart."""
@@ -123,9 +122,7 @@ class GuardedWorker(ScriptWorker):
         is_like_ddp = False
         self._averaging = None
         if early is not None:
-            if self._averages_in_step:
-                early.averages_early = False
-            is_like_ddp = early.averages_early and self.coordinator.communicator.can_wait_in_backward
+            is_like_ddp = early.averages_early and self.averages_after_backward
             # The method is looked up at each call, because a benchmark wraps it in a timer.
             self._averaging = AverageInBackward(self, early, lambda: self.average_gradients())
         self._clipping = None if is_like_ddp or self.drift is None else DeferredClipping(self.algorithm)
@@ -138,9 +135,9 @@ class GuardedWorker(ScriptWorker):
         guards = self._averaging, *self._of_weights, self._clipping, self.updates
         return [guard for guard in guards if guard is not None]
 
-    def average_in_step(self) -> None:
-        """Keeps `backward()` from averaging the gradients, because the ranks' weights differ. All ranks call it."""
-        self._averages_in_step = True
+    def leave_averaging_to_loop(self) -> None:
+        """Keeps `backward()` from averaging by itself, because the ranks' weights differ. All ranks call it."""
+        self.is_averaged_by_loop = True
         if self.early_average is not None:
             for guard in self._guards:
                 if guard not in self._of_weights:
@@ -226,7 +223,15 @@ class GuardedWorker(ScriptWorker):
 
     def average_gradients(self, samples_of_step: int = 0) -> None:
         """Averages the gradients now, if the algorithm can and has not done so yet. See `EarlyAverage`."""
-        if self.early_average is not None and self.early_average.averages_early:
+        if not self.is_averaged_by_loop:
+            self._average(lambda early: early.average_gradients(samples_of_step))
+
+    def average_parts(self, *, has_failed: bool) -> None:
+        """Averages the gradients that a divided loop has weighed, if the algorithm can. See `EarlyAverage`."""
+        self._average(lambda early: early.average_parts(has_failed=has_failed))
+
+    def _average(self, average: Callable[[EarlyAverage], None]) -> None:
+        if self.can_average:
             follow_optimizer(self, in_step=True)
         early = self.early_average
         if early is not None and early.averages_early and not early.is_averaged and not self.is_in_consensus:
@@ -234,7 +239,17 @@ class GuardedWorker(ScriptWorker):
                 self._restart_if_needed()
                 self.conventions.apply_to(early)
                 with self.coordinator.stepping(self.algorithm, "backward()"), torch.no_grad():
-                    early.average_gradients(samples_of_step)
+                    average(early)
+
+    @property
+    def can_average(self) -> bool:
+        """Whether the algorithm can average the gradients before the step."""
+        return self.early_average is not None and self.early_average.averages_early
+
+    @property
+    def has_mean_gradient(self) -> bool:
+        """Whether `.grad` holds the mean over the ranks."""
+        return self.early_average is not None and self.early_average.is_averaged
 
     def keeping_books(self) -> AbstractContextManager[None]:
         """Returns a context whose time counts as pushreduce's own. A GPU goes on computing in that time."""

@@ -145,8 +145,7 @@ class DividedStep:
     @property
     def has_mean_gradient(self) -> bool:
         """Whether `.grad` holds the gradient of the whole step after `accumulating`, which needs all-reduce SGD."""
-        early_average = self.divider.worker.early_average
-        return early_average is not None and early_average.is_averaged
+        return self.divider.worker.has_mean_gradient
 
     def note_hooks(self, *, between_passes: Sequence[str], before_update: Sequence[str]) -> None:
         """Reports those of the script's hooks that see other gradients than on one machine. Call it after a step.

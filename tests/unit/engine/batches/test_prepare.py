@@ -1,7 +1,9 @@
 """`prepare` among fixed ranks: the kinds of losses and loaders, skipped steps, and what it refuses."""
 
+import math
 import warnings
 from collections import deque
+from contextlib import nullcontext
 from itertools import chain, islice
 
 import pytest
@@ -234,6 +236,86 @@ def test_a_rank_that_skips_the_end_of_a_scaled_step_keeps_its_earlier_gradients(
     assert_like_one_process(loop)
 
 
+@pytest.mark.parametrize("accumulation", [1, 2])
+def test_the_last_pass_gives_the_gradient_of_the_whole_batch(accumulation):
+    def loop(script):
+        script.norms = []
+        for index, rows in enumerate(script.loader):
+            cross_entropy(script.forward(rows), MASKED[rows]).backward()
+            if (index + 1) % accumulation == 0:
+                # Only a first step shows how many passes the script accumulates.
+                if accumulation == 1 or index > 1:
+                    nn.utils.clip_grad_value_(script.model.parameters(), 0.05)
+                    script.norms.append(nn.utils.clip_grad_norm_(script.model.parameters(), 0.1).item())
+                script.step()
+
+    loop(alone := Script(None))
+    for script in assert_like_one_process(loop):
+        assert script.norms == pytest.approx(alone.norms, abs=1e-10)
+
+
+def test_gradients_leave_before_the_last_pass_ends():
+    def loop(script):
+        stats, script.have_sent = script.optimizer.algorithm.stats, []
+        for rows in script.loader:
+            before = stats.messages
+            inputs = INPUTS[rows].requires_grad_()
+            hidden = inputs.sin()  # Its gradient is computed after those of all parameters.
+            inputs.register_hook(lambda _, before=before: script.have_sent.append(stats.messages > before))
+            cross_entropy(script.model(hidden), LABELS[rows]).backward()
+            script.step()
+
+    assert [script.have_sent for script in run(loop)] == [[True] * 6] * 2
+
+
+def test_an_overflow_in_one_part_skips_the_step_as_on_one_machine():
+    def loop(script):
+        scaler = torch.amp.GradScaler("cpu")
+        for rows in script.loader:
+            script.optimizer.zero_grad()
+            logits = script.forward(rows)
+            logits.register_hook(lambda gradient, rows=rows: gradient / (rows != 32)[:, None])
+            scaler.scale(cross_entropy(logits, LABELS[rows])).backward()
+            scaler.unscale_(script.optimizer)
+            nn.utils.clip_grad_norm_(script.model.parameters(), 0.3)
+            scaler.step(script.optimizer)
+            scaler.update()
+
+    with warnings.catch_warnings(action="error"):
+        assert_like_one_process(loop)
+
+
+@pytest.mark.parametrize("how", ["not finite", "error", "further pass"])
+def test_a_mean_that_one_rank_gives_up_leaves_the_others_their_own_gradients(how):
+    """The result must be that of a loop whose passes never average."""
+
+    def fail(_):
+        raise MemoryError
+
+    def train(script, context):
+        for index, rows in enumerate(script.loader):
+            now = how if (script.rank, index) == (1, 2) else ""
+            script.optimizer.zero_grad()
+            logits = script.forward(rows) * (math.nan if now == "not finite" else 1.0)
+            if now == "error":
+                logits.register_hook(fail)
+            loss = cross_entropy(logits, LABELS[rows])
+            try:
+                with context():
+                    loss.backward()
+                    if now == "further pass":
+                        cross_entropy(script.model(-INPUTS[rows]), LABELS[rows]).backward()
+            except MemoryError:
+                continue
+            if loss.isfinite():
+                nn.utils.clip_grad_norm_(script.model.parameters(), 0.1)
+                script.step()
+
+    expected, _ = run(lambda script: train(script, script.optimizer.no_sync))
+    for script in run(lambda script: train(script, nullcontext)):
+        torch.testing.assert_close(script.model.state_dict(), expected.model.state_dict(), rtol=0, atol=1e-10)
+
+
 def test_a_script_that_reads_ahead_keeps_its_weights_and_its_count():
     scripts = assert_like_one_process(lambda script: script.train(reading_ahead(script.loader, 2)))
     assert scripts[0].optimizer.global_samples == len(ROWS)
@@ -382,10 +464,14 @@ def shift_stream(_):
     get_worker_info().dataset.shift = 5
 
 
+def collate_halves(rows):
+    return torch.tensor(rows) // 2
+
+
 def test_a_stream_is_read_with_the_attributes_that_are_set_after_prepare():
     def loop(script):
         script.loader.worker_init_fn = shift_stream
-        script.loader.collate_fn = lambda rows: torch.tensor(rows) // 2
+        script.loader.collate_fn = collate_halves
         script.train()
 
     assert_like_one_process(loop, lambda: DataLoader(ShiftableStream(), 16, num_workers=1))

@@ -69,7 +69,8 @@ class DividedLoop(DividedScript):
 
     1. Iterating over the loader calls `begin_iteration`, in which the ranks agree on the order of the data.
     2. The loader calls `split` for each batch, perhaps far ahead of the script.
-    3. `loss.backward()` calls `run_backward`, which finds the weight of this rank's gradient.
+    3. `loss.backward()` calls `run_backward`, which finds the weight of this rank's gradient. In a step's last
+       pass, all-reduce SGD also averages the gradients.
     4. `optimizer.step()` calls `take_step` and then `after_step`.
 
     If the script skips a step that other ranks take, `SkippedSteps` calls `optimizer.step()` in its place. During that
@@ -114,7 +115,7 @@ class DividedLoop(DividedScript):
         """The workers of optimizers that have trained before this loop, and are taken to have no part in it."""
         self._others_wait_in_call = False
         """Whether other ranks take part in this step while they wait in a collective call."""
-        worker.average_in_step()  # `backward()` must not average gradients that have yet to be weighed.
+        worker.leave_averaging_to_loop()  # `backward()` must not average gradients that have yet to be weighed.
         self.has_loader = has_loader
         self._events = events = LoopEvents(worker)
         self._passes = passes = DividedBackwardPasses(worker, events, is_strict=is_strict)
@@ -279,6 +280,7 @@ class DividedLoop(DividedScript):
         self.iterations.note_training()  # A step shows that the script trains on this loader's iteration.
         if self.skipped.missed is None:
             own_samples, weight, told = self._announce_step(num_samples, is_usable=is_usable)
+            self._passes.note_step(weight)
         else:
             # The script has skipped this step, but earlier batches of it may have left gradients that count.
             weight = self._passes.weight
@@ -303,8 +305,10 @@ class DividedLoop(DividedScript):
             # estimated from the script's samples instead, which may span several batches or be tokens.
             self._rows_of_step = own_samples / self._samples_per_row
         if self.is_exact and self.ranks.size > 1:
-            # The gradients are multiplied by `weight`, and `WEIGHTED` makes the algorithm only add them up.
-            self.step(own_samples, loss_divisor=WEIGHTED, weight=weight)
+            # Own gradients are multiplied by `weight`, and `WEIGHTED` makes the algorithm only add them up.
+            self.step(
+                own_samples, loss_divisor=WEIGHTED, weight=1.0 if self.worker.has_mean_gradient else weight
+            )
         else:
             self.step(own_samples)
 
@@ -336,7 +340,7 @@ class DividedLoop(DividedScript):
         own = self._describe_step(given, is_usable=is_usable)
         place = self._events.tell(Event.STEP, list(own))
         # The script's own count overrides a weight that the backward passes have only guessed from the rows.
-        knows_weight = passes.weight > 0 and (passes.has_divisors or given is None)
+        knows_weight = passes.weight > 0 and (passes.has_divisors or passes.was_averaged or given is None)
         is_first_of_epoch = epoch is not None and not epoch.has_step
         # A script that counts its own steps lags by those that were taken in its place. It therefore still
         # steps when the other ranks have left their loops and wait in a collective call, such as `finish()`.

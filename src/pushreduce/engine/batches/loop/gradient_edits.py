@@ -1,7 +1,7 @@
 """Warns if a script edits its gradients in a way that gives another result than on one machine.
 
-Between `backward()` and `step()`, `.grad` comes only from this rank's local batch. Clipping it is therefore not the
-same as clipping the whole batch's gradient. `clip_grad_norm_` over all parameters is safe in its default norm, because
+Unless `backward()` has averaged it, `.grad` comes only from this rank's local batch. Clipping it is then not the same
+as clipping the whole batch's gradient. `clip_grad_norm_` over all parameters is safe in its default norm, because
 pushreduce defers it to the step.
 """
 
@@ -13,7 +13,7 @@ import warnings
 import torch
 from torch import nn
 
-from pushreduce.engine.worker import Worker
+from pushreduce.engine.guards.worker import GuardedWorker
 
 _ROUNDING = 0.02
 """The amount by which rounding in bfloat16 may change the binary logarithm of a norm."""
@@ -22,7 +22,7 @@ _ROUNDING = 0.02
 class GradientEdits:
     """Detects that a script has edited its gradients, by comparing their norms after `backward()` and in `step()`."""
 
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: GuardedWorker) -> None:
         self._worker = worker
         self._norms: dict[nn.Parameter, torch.Tensor] = {}
         self._has_called = False
@@ -33,13 +33,13 @@ class GradientEdits:
     def after_pass(self, step: int) -> None:
         """Records the gradients' norms after a backward pass of the steps 0, 1, 3, 7, 15 and so on.
 
-        It records none if each rank updates its own model from its own gradient, as in local SGD.
+        It records none if each rank updates its own model from its own gradient, as in local SGD, or if `.grad`
+        holds the gradient of the whole batch.
         """
         self._has_called = False
         is_checked = (step + 1).bit_count() == 1  # The check waits for the GPU, so it runs ever less often.
-        self._norms = (
-            self._read_norms() if is_checked and self._worker.algorithm.replicas_are_identical else {}
-        )
+        is_part = self._worker.algorithm.replicas_are_identical and not self._worker.has_mean_gradient
+        self._norms = self._read_norms() if is_checked and is_part else {}
 
     def at_call(self) -> None:
         """Notes a collective call, after which a new factor is accepted, because the ranks may have agreed on it."""

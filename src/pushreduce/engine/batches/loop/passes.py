@@ -13,7 +13,8 @@ import math
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
+from statistics import median_high
 
 import torch
 from torch import nn
@@ -33,12 +34,16 @@ from pushreduce.engine.batches.weighing import (
     local_weights,
     weighing_terms,
 )
+from pushreduce.engine.guards.unfreezing import follow_optimizer
+from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.worker import Worker
 
 _MAX_AHEAD = 1024
 """The largest number of batches that a script is assumed to read ahead."""
 _NUM_RECENT_LOCAL_BATCHES = 64
 """The number of local batches among which the script's is sought, if a loader's workers draw ahead."""
+_NUM_RECENT_STEPS = 3
+"""The number of steps whose median number of backward passes predicts which pass is a step's last."""
 _MAX_COPIED_BYTES = 1 << 28
 """The memory that a second set of gradients may take, so that a backward pass can run before its weight is known.
 
@@ -142,10 +147,22 @@ class DividedBackwardPasses(BackwardPasses):
     For example, a rank has 50 % of the tokens of a step's first batch, and 25 % of the second. The first backward pass
     sets `weight` to 0.5 and leaves its gradient as it is. The second adds its gradient times 0.25 / 0.5. The step then
     multiplies the sum by 0.5.
+
+    A script does not announce a step's last pass, but its recent steps predict it. If all ranks expect a pass to be the
+    last, all-reduce SGD averages the gradients during that pass, and `.grad` then holds the gradient of the whole
+    batch. Should another pass follow, each rank returns to its own gradient.
     """
 
-    def __init__(self, worker: Worker, events: LoopEvents, *, is_strict: bool) -> None:
+    _worker: GuardedWorker
+
+    def __init__(self, worker: GuardedWorker, events: LoopEvents, *, is_strict: bool) -> None:
         super().__init__(worker, is_strict=is_strict)
+        self._recent_counts: deque[int] = deque(maxlen=_NUM_RECENT_STEPS)
+        """The number of backward passes in each of the script's recent steps."""
+        self._were_weights_final = False
+        """Whether the script's last step has kept the weights of its passes, instead of counting its own samples."""
+        self._is_last_everywhere = False
+        """Whether all ranks run the present pass at the same loss scale, and expect it to be their step's last."""
         self._events = events
         self._exact = ExactWeights()
         self._divisors_by_rank: dict[int, Divisors] = {}
@@ -173,25 +190,37 @@ class DividedBackwardPasses(BackwardPasses):
         """The factor by which the step must multiply `.grad`. It is 0 until a backward pass has been weighed."""
         self.has_divisors = False
         """Whether the weights have come from the loss itself."""
+        self.was_averaged = False
+        """Whether the ranks have averaged the gradients in a pass of this step, which has made its weights final."""
+
+    def note_step(self, weight: float) -> None:
+        """Learns from a step that the script takes with this weight which passes of the coming steps can average."""
+        if self.count:
+            self._recent_counts.append(self.count)
+            self._were_weights_final = weight == self.weight
 
     def run_exactly(self, loss: torch.Tensor | None, run: RunBackward, catch_up: Callable[[], None]) -> None:
         """Runs a backward pass with the weights that this rank's local batch has in the whole batch.
 
         If possible, the backward pass runs first and its gradients are weighed afterwards, which hides the link's
-        latency.
+        latency. A step's last pass instead waits for its weights, so that it can hide the transfer of the gradients.
 
         Args:
             catch_up: Takes the steps that the other ranks have taken without this one.
         """
+        if (early := self._worker.early_average) is not None:
+            early.before_accumulating()  # Autograd's hook would come too late, when the gradients are set aside.
         terms = self._read(loss)
         divisors = self._exact.describe(terms, self.local_batch.num_rows)
+        may_average = loss is not None and self._may_average(divisors)
+        divisors = divisors._replace(last_pass_scale=self.loss_scale if may_average else 0.0)
         place = self._events.tell(Event.BACKWARD, list(divisors))
         is_large = (
             sum(gradient.numel() * gradient.itemsize for gradient in self._worker.gradients)
             > _MAX_COPIED_BYTES
         )
         # After the backward pass, the gradients of several terms or ranks are added up, and cannot be weighed apart.
-        needs_weights_first = len(terms) > 1 or is_large or self.mixes_gradients
+        needs_weights_first = len(terms) > 1 or is_large or self.mixes_gradients or may_average
         # Otherwise the others' divisors arrive during the backward pass, whose gradients are kept out of `.grad` until
         # then.
         gradients = None if needs_weights_first else gradients_of_pass(self._worker.parameters, run)
@@ -205,8 +234,46 @@ class DividedBackwardPasses(BackwardPasses):
         if gradients is not None:
             add_gradients(gradients, weights[0])
             return
-        with earlier_model.in_place() if earlier_model else nullcontext():
+        with ExitStack() as stack:
+            if self._is_last_everywhere:
+                stack.enter_context(self._averaging())
+            if earlier_model is not None:
+                stack.enter_context(earlier_model.in_place())
             self._run_with(weights, terms, loss, run)
+
+    def _may_average(self, own: Divisors) -> bool:
+        """Returns whether the coming pass is expected to be the step's last, and to have its final weights."""
+        worker = self._worker
+        # A loaded state restarts the algorithm in the step.
+        if not (worker.can_average and worker.syncs_after_backward) or worker.loaded is not None:
+            return False
+        if not self._recent_counts:
+            return self.count == 0 and all(own.are_counts)
+        # The count runs on if all ranks skip a step, as they do after an overflow.
+        return self._were_weights_final and (self.count + 1) % median_high(self._recent_counts) == 0
+
+    @contextmanager
+    def _averaging(self) -> Iterator[None]:
+        """Returns the context of a pass during which all ranks average their weighted gradients."""
+        factor = self.weight * self._worker.algorithm.communicator.size
+        try:
+            with self._worker.sending(factor):
+                yield
+        except Exception:  # The script may catch it and go on, while the other ranks wait for this one.
+            self._average(factor, has_failed=True)
+            raise
+        self._average(factor, has_failed=False)
+
+    def _average(self, factor: float, *, has_failed: bool) -> None:
+        """Scales the gradients so that all ranks have the same `weight`, and averages them."""
+        worker = self._worker
+        follow_optimizer(worker, in_step=True)  # Parameters that were just unfrozen must be scaled too.
+        if factor != 1.0 and worker.gradients:
+            with torch.no_grad():
+                torch_private.foreach_mul_(worker.gradients, factor)
+        self.weight = 1 / worker.algorithm.communicator.size
+        worker.average_parts(has_failed=has_failed)
+        self.was_averaged |= worker.has_mean_gradient
 
     def _weights(self, place: LoopPosition, terms: Sequence[Term], own: Divisors) -> list[float]:
         """Waits for the other ranks' divisors, and returns each term's weight divided by `weight`.
@@ -228,7 +295,11 @@ class DividedBackwardPasses(BackwardPasses):
         if not continues_batch:
             self._divisors_by_rank = {}
         self._own_values = own.values
-        self._divisors_by_rank |= {rank: Divisors(*values) for rank, values in told.items()}
+        of_this_pass = {rank: Divisors(*values) for rank, values in told.items()}
+        self._divisors_by_rank |= of_this_pass
+        scales = [of_rank.last_pass_scale for of_rank in (own, *of_this_pass.values())]
+        num_ranks = self._worker.algorithm.communicator.size
+        self._is_last_everywhere = own.last_pass_scale > 0 and scales.count(own.last_pass_scale) == num_ranks
         others = self._divisors_by_rank.values()
         # If `local_batch` may be a later one than the script holds, the batch is assumed to be a divided one.
         local_batch = self.local_batch if self.knows_local_batch else self.local_batch._replace(num_copies=1)
