@@ -75,7 +75,9 @@ class WireSettings(SharedSection):
 
     def check(self) -> None:
         compression = self.chosen_compression
-        if (compression.is_auto or compression.is_factored) and not self.SENDS_BUCKETS:
+        # The bare section of a run belongs to no algorithm. The run also checks its algorithm's own settings.
+        has_buckets = self.SENDS_BUCKETS or type(self) is WireSettings
+        if (compression.is_auto or compression.is_factored) and not has_buckets:
             raise SettingsError(
                 f"--compression {compression.name} works only with all-reduce SGD: choose that algorithm, or another "
                 "format such as --compression 4bit"
