@@ -144,9 +144,9 @@ sys.path.insert(0, {str(PACKAGE.parent)!r})
 import pushreduce.training.reporting.curves
 import pushreduce.training.reporting.summary
 import pushreduce.training.reporting.metrics
-sys.argv = ["compare", "--help"]
+sys.argv = ["pushreduce", "compare", "--help"]
 try:
-    runpy.run_path({str(PACKAGE.parents[1] / "scripts" / "compare")!r}, run_name="__main__")
+    runpy.run_module("pushreduce", run_name="__main__")
 except SystemExit as ending:
     assert ending.code == 0
 heavy = {{"torch", "torchvision", "mpi4py", "horovod"}} & set(sys.modules)
