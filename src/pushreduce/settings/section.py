@@ -53,8 +53,8 @@ class Alias(NamedTuple):
     shared: SharedName
     setting: str
     """The name of the field, under which a settings file has the value."""
-    hides_setting: bool = True
-    """Whether the shared name is the only option and keyword. It is False if the field has a paper's name."""
+    hides_setting: bool = False
+    """Whether the shared name is the only option and keyword. Otherwise the field has its own too."""
     note: str = ""
     """A sentence that the help of the shared name adds about a field that is not hidden."""
 

@@ -16,5 +16,5 @@ class ADPSGDSettings(Section):
     exchange_steps: int = 1
     """A worker waits for the exchange with its partner after this many steps."""
 
-    ALIASES = (Alias(STALENESS, "exchange_steps"),)
+    ALIASES = (Alias(STALENESS, "exchange_steps", hides_setting=True),)
     INTERVALS: ClassVar[dict[str, str]] = {"exchange_steps": "[0, inf)"}

@@ -38,7 +38,6 @@ class LASGDSettings(WireSettings):
         Alias(
             STALENESS,
             "tau_max",
-            hides_setting=False,
             note="It must be at least 1, because --tau-max 0 means that a worker never waits.",
         ),
     )

@@ -68,7 +68,10 @@ class LocalSGDSettings(WireSettings):
     --outer-momentum that auto has for such a link.
     """
 
-    ALIASES = (Alias(STALENESS, "delay_steps"), Alias(ALLREDUCE_WARMUP_STEPS, "averaged_steps"))
+    ALIASES = (
+        Alias(STALENESS, "delay_steps", hides_setting=True),
+        Alias(ALLREDUCE_WARMUP_STEPS, "averaged_steps", hides_setting=True),
+    )
     INTERVALS: ClassVar[dict[str, str]] = {
         "local_steps": "[1, inf)",
         "averaged_steps": "[0, inf)",

@@ -23,7 +23,7 @@ class ParameterServerSettings(Section):
     is no bound.
     """
 
-    ALIASES = (Alias(STALENESS, "push_steps"),)
+    ALIASES = (Alias(STALENESS, "push_steps", hides_setting=True),)
     INTERVALS: ClassVar[dict[str, str]] = {
         "servers": "[1, inf)",
         "push_steps": "[0, inf)",

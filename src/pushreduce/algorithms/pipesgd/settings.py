@@ -44,7 +44,10 @@ class PipeSGDSettings(WireSettings):
     # field, and so not a setting.
     _rank_origin: InitVar[str] = field(default=_GIVEN, kw_only=True)
 
-    ALIASES = (Alias(STALENESS, "pipeline_steps"), Alias(COMPRESSION_RANK, "sent_rank"))
+    ALIASES = (
+        Alias(STALENESS, "pipeline_steps", hides_setting=True),
+        Alias(COMPRESSION_RANK, "sent_rank", hides_setting=True),
+    )
     FORMER_DEFAULTS: ClassVar[dict[str, object]] = {
         **WireSettings.FORMER_DEFAULTS,
         "damped_rank": _DAMPED_RANK,

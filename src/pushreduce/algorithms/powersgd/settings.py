@@ -22,5 +22,8 @@ class PowerSGDSettings(Section):
     feedback, in which each worker adds its residual to its next gradient, so that little is sent.
     """
 
-    ALIASES = (Alias(COMPRESSION_RANK, "matrix_rank"), Alias(RESIDUAL, "gradient_rest"))
+    ALIASES = (
+        Alias(COMPRESSION_RANK, "matrix_rank", hides_setting=True),
+        Alias(RESIDUAL, "gradient_rest", hides_setting=True),
+    )
     INTERVALS: ClassVar[dict[str, str]] = {"matrix_rank": "[1, inf)"}

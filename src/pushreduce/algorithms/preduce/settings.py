@@ -18,5 +18,5 @@ class PReduceSettings(Section):
     group_steps: int = 1
     """A worker waits for its group after this many steps."""
 
-    ALIASES = (Alias(STALENESS, "group_steps"),)
+    ALIASES = (Alias(STALENESS, "group_steps", hides_setting=True),)
     INTERVALS: ClassVar[dict[str, str]] = {"group_size": "[2, inf)", "group_steps": "[0, inf)"}

@@ -49,7 +49,7 @@ class SGPSettings(WireSettings):
     it. Unlike the order of the paper's equations, this does not depend on when a message arrives.
     """
 
-    ALIASES = (Alias(STALENESS, "tau", hides_setting=False), Alias(ALLREDUCE_WARMUP_STEPS, "average_rounds"))
+    ALIASES = (Alias(STALENESS, "tau"), Alias(ALLREDUCE_WARMUP_STEPS, "average_rounds", hides_setting=True))
     INTERVALS: ClassVar[dict[str, str]] = {
         "tau": "[0, inf)",
         "num_peers": "[1, 2]",
