@@ -22,4 +22,7 @@ JOBS = [
 def test_a_prepared_loop_resumes(stored: Path, name: str, tmp_path: Path, monkeypatch) -> None:
     unpack(stored, tmp_path)
     monkeypatch.chdir(tmp_path)
-    assert_same_result(name, resume(stored.with_name(PROGRAM.name), name), torch.load("resumed.pt")[name])
+    result, expected = resume(stored.with_name(PROGRAM.name), name), torch.load("resumed.pt")[name]
+    assert_same_result(name, result, expected)
+    if stored.parent.name in PROMISED and name.startswith("auto"):  # It continues with its stored choice.
+        torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=0.004)
