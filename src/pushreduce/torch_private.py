@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -138,6 +139,42 @@ def has_communication_hook(wrapper: Any) -> bool:
     return bool(wrapper._delay_all_reduce_params or wrapper._get_ddp_logging_data().get("comm_hook"))
 
 
+def has_registered(wrapper: Any, hook: Callable[..., Any]) -> bool:
+    """Returns whether the script has given such a wrapper this communication hook."""
+    return any(registered is hook for registered, _ in wrapper._comm_hooks)
+
+
+def add_communication_hook(wrapper: Any, state: Any, hook: Callable[..., Any]) -> None:
+    """Gives such a wrapper's reducer a hook. Unlike with `register_comm_hook`, the wrapper itself does not know it."""
+    torch._C._distributed_c10d._register_comm_hook(wrapper.reducer, state, hook)
+
+
+def has_default_buckets(wrapper: Any) -> bool:
+    """Returns whether the script has left the size of such a wrapper's buckets to torch."""
+    return bool(wrapper.bucket_bytes_cap_default)
+
+
+def resize_buckets(wrapper: Any, num_bytes: int) -> None:
+    """Gives such a wrapper a new reducer with smaller buckets. It must have no hook, and have run no forward pass."""
+    remove_reducer_hooks(wrapper)
+    wrapper.bucket_bytes_cap = num_bytes
+    wrapper.bucket_bytes_cap_default = False
+    if (
+        config := getattr(wrapper, "_bucket_config", None)
+    ) is not None:  # Older versions read only the above.
+        first_bytes = min(config.first_bucket_bytes_cap, num_bytes)
+        wrapper._bucket_config = replace(
+            config, bucket_bytes_cap=num_bytes, first_bucket_bytes_cap=first_bytes
+        )
+    # DDP builds a new reducer when it is unpickled, and keeps all attributes that the state does not name.
+    nn.parallel.DistributedDataParallel.__setstate__(wrapper, {"process_group": wrapper.process_group})
+
+
+def leaves_out_joined_ranks(wrapper: Any) -> bool:
+    """Returns whether such a wrapper has entered `join(divide_by_initial_world_size=False)`."""
+    return is_joining(wrapper) and not wrapper._divide_by_initial_world_size
+
+
 def is_joining(wrapper: Any) -> bool:
     """Returns whether such a wrapper has entered `join()`."""
     return bool(wrapper._join_config.enable)
@@ -202,6 +239,18 @@ def cpu_supports(dtype: torch.dtype) -> bool:
 def default_store() -> Any:
     """Returns the store of the default process group."""
     return torch.distributed.distributed_c10d._get_default_store()
+
+
+def store_of(group: Any) -> Any:
+    """Returns the store in which the ranks of a process group have met."""
+    _, store = torch.distributed.distributed_c10d._world.pg_map[group]
+    return store
+
+
+def timeout_of(group: Any, device: torch.device) -> timedelta:
+    """Returns the timeout of a process group's calls on a device, or torch's default if its backend shows none."""
+    options = getattr(group._get_backend(device), "options", None)
+    return getattr(options, "_timeout", torch.distributed.constants.default_pg_timeout)
 
 
 def backends_by_group() -> dict[Any, str]:

@@ -8,7 +8,7 @@ from torch.utils.checkpoint import checkpoint
 import pushreduce
 from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.integrations.ddp import timing
+from pushreduce.integrations.ddp import torch_group
 
 pushreduce.init(backend="torch", process_group=False)
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
@@ -18,7 +18,7 @@ stopwatch.clock = types.SimpleNamespace(now=lambda: clock.now)
 
 
 def timed_backward(roots, *arguments, backward=torch.autograd.backward, **keywords):
-    with timing.timing_wait(roots):
+    with torch_group.timing_wait(roots):
         backward(roots, *arguments, **keywords)
 
 

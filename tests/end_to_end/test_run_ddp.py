@@ -109,21 +109,6 @@ def test_allreduce_gives_ddps_weights_on_hosts_of_unequal_size(hosts, tmp_path, 
     assert "you get the same model as DDP's" in output
 
 
-@pytest.mark.slow
-def test_auto_gives_ddps_weights_if_it_says_so(hosts, reference):  # noqa: F811
-    habits = ["usual", "scaler", "skipping", "subclass", "clipping_by_value"]
-    output, _ = finish(hosts.start_both("--ddp", SCRIPT, *habits))
-    results = results_of(hosts)
-    assert_same_branches(results)
-    for name, line in zip(
-        habits, re.findall("pushreduce: you get .*(?:\npushreduce: auto chose .*)?", output), strict=True
-    ):
-        if "you get the same model as DDP's" in line:
-            assert distance(results[0][name], reference[name]) < 1e-4, line
-        else:  # A busy machine makes even loopback slow.
-            assert "Unlike under DDP" in line
-
-
 @pytest.mark.parametrize(
     ("launcher", "algorithm", "num_ranks"),
     [

@@ -68,7 +68,7 @@ def test_habits_that_rely_on_ddps_rules_keep_its_model_under_a_forecast(hosts, t
 
 
 @pytest.mark.slow
-def test_all_reduce_behind_a_passive_wrapper_evaluates_with_ddps_statistics(hosts, tmp_path):  # noqa: F811
+def test_all_reduce_through_the_hook_evaluates_with_ddps_statistics(hosts, tmp_path):  # noqa: F811
     expected = under_torchrun(tmp_path, ["evaluating"])["evaluating"]
     finish(hosts.start_both("--ddp", *EXACT, "--setting", "compression=none", SCRIPT, "evaluating"))
     first, second = (results["evaluating"] for results in results_of(hosts))

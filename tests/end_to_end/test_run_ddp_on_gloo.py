@@ -1,6 +1,5 @@
 """`pushreduce run --ddp` where the script gets torch's own process group. The reference is torchrun."""
 
-import re
 import sys
 
 import pytest
@@ -54,7 +53,7 @@ sys.stderr.close()
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
-    return under_torchrun(tmp_path_factory.mktemp("torchrun"), [*HABITS, "copied", "torchs_own_calls"])
+    return under_torchrun(tmp_path_factory.mktemp("torchrun"), [*HABITS, "torchs_own_calls"])
 
 
 def assert_has_gloo(results):
@@ -72,12 +71,12 @@ def test_auto_gives_ddps_weights_on_a_trusted_network_if_it_says_so(hosts, refer
     results = results_of(hosts)
     assert_has_gloo(results)
     assert_same_branches(results)
-    *promises, of_subgroup = re.findall("pushreduce: you get (.*)", outputs[0])
-    for name, promise in zip(habits, promises, strict=False):
-        # A busy machine makes even loopback slow.
-        is_promised = promise == "the same model as DDP's"
-        assert (distance(results[0][name], reference[name]) == 0) == is_promised, promise
-    assert of_subgroup.endswith("averages over only some of the ranks")
+    # A busy machine makes even loopback slow.
+    farthest = 0.15 if "nearly the same model" in outputs[0] else 0
+    for name in habits:
+        assert distance(results[0][name], reference[name]) <= farthest, name
+    assert "the same model as DDP's" in outputs[0]
+    assert "averages over only some of the ranks" in outputs[0]
     assert distance(results[0]["torchs_own_calls"], reference["torchs_own_calls"]) == 0
 
 

@@ -16,7 +16,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.progress import DeviceTimer
 from pushreduce.communication.interface.communicator import Communicator
 
-Cause = Literal["link", "calls", "bookkeeping", "set_up", "evaluation", "divided_evaluation"]
+Cause = Literal["link", "calls", "arithmetic", "bookkeeping", "set_up", "evaluation", "divided_evaluation"]
 """The fields of `Totals` to which a caller can book time."""
 
 
@@ -124,8 +124,8 @@ class Stopwatch:
             yield
 
     @contextmanager
-    def waiting(self, cause: Literal["link", "calls"], device: torch.device) -> Iterator[None]:
-        """Books a collective call. On a GPU, it counts only the time for which that has no other work."""
+    def waiting(self, cause: Literal["link", "calls", "arithmetic"], device: torch.device) -> Iterator[None]:
+        """Books a collective call or its encoding. On a GPU, it counts only the time without other work."""
         # The events in a CUDA graph cannot be timed.
         if self._num_absorbing or (device.type == "cuda" and torch.cuda.is_current_stream_capturing()):
             yield

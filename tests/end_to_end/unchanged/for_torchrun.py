@@ -5,6 +5,7 @@ Each habit trains a model of its own. Every rank saves what it has seen in `rank
 
 import copy
 import os
+import pickle
 import signal
 import sys
 import time
@@ -213,6 +214,7 @@ def copied():
     model = DistributedDataParallel(new_model())
     result = train(model, adamw(model))
     assert weights_of(copy.deepcopy(model)).equal(result["end"])
+    assert b"pushreduce" not in pickle.dumps(model)
     return result
 
 
@@ -242,6 +244,49 @@ def hook():
     model = DistributedDataParallel(new_model())
     model.register_comm_hook(None, fp16_compress_hook)
     return train(model, adamw(model))
+
+
+def late_hook():
+    """Registers a hook after some steps. That hook halves the mean, so the weights show that it has run."""
+
+    def halving(_, bucket):
+        bucket.buffer().div_(2)
+        return allreduce_hook(None, bucket)
+
+    model = DistributedDataParallel(new_model())
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    first_stage = train(model, optimizer)
+    model.register_comm_hook(None, halving)
+    return train(model, optimizer) | {"start": first_stage["start"]}
+
+
+def public_hook():
+    """Is the only habit that knows pushreduce. It also notes on which addresses this process listens."""
+    import psutil
+
+    from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
+
+    def listening():
+        connections = psutil.Process().net_connections()
+        return [each.laddr.ip for each in connections if each.status == psutil.CONN_LISTEN]
+
+    before = listening()
+    model = DistributedDataParallel(new_model())
+    model.register_comm_hook(CompressionState(bits=4), compression_hook)
+    return train(model, adamw(model)) | {"new_listeners": len(listening()) - len(before)}
+
+
+def validating_first(**options):
+    """Begins with a pass in inference mode, and notes the number of its buckets. It has 0.5 MB of gradients."""
+    model = DistributedDataParallel(new_model(*(nn.Linear(64, 64) for _ in range(32))), **options)
+    with torch.inference_mode():
+        model(torch.ones(1, 16))
+    result = train(model, torch.optim.SGD(model.parameters(), 0.05))
+    return result | {"num_buckets": len(model.reducer._get_zeros_like_grad_buckets())}
+
+
+def own_bucket_size():
+    return validating_first(bucket_cap_mb=25)
 
 
 def lbfgs():
@@ -291,6 +336,19 @@ def uneven():
     return {"start": start, "end": weights_of(model)}
 
 
+def uneven_by_active_ranks():
+    """Its mean counts only the ranks that still have batches. Unlike Adam, SGD shows the difference."""
+    model = DistributedDataParallel(new_model())
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    start = train(model, optimizer)["start"]
+    with model.join(divide_by_initial_world_size=False):
+        for batch in batches(5 + NUM_STEPS * RANK):
+            optimizer.zero_grad()
+            loss_of(model, batch).backward()
+            optimizer.step()
+    return {"start": start, "end": weights_of(model)}
+
+
 def contrastive(sent=lambda features: features):
     model = DistributedDataParallel(new_model())
     optimizer = adamw(model)
@@ -309,11 +367,13 @@ def contrastive_without_gradient():
 
 def without_optimizer():
     model = DistributedDataParallel(new_model())
-    for batch in batches(3):
+    start = weights_of(model)
+    for batch in batches():
         model.zero_grad()
         loss_of(model, batch).backward()
         for each in model.parameters():
             each.data -= 0.01 * each.grad
+    return {"start": start, "end": weights_of(model)}
 
 
 def frozen_base():
@@ -411,6 +471,11 @@ def uneven_without_join():
         optimizer.zero_grad()
         loss_of(model, batch).backward()
         optimizer.step()
+
+
+def uneven_before_barrier():
+    uneven_without_join()
+    dist.barrier()
 
 
 def wide():

@@ -207,6 +207,13 @@ def _is_loopback(address: str) -> bool:
     return ipaddress.ip_address(address).is_loopback
 
 
+def host_of(store: dist.Store) -> str | None:
+    """Returns the name or address of the host that serves a store, or None if no host does."""
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return store.host if isinstance(store, dist.TCPStore) else None
+
+
 def open_store(job: Launch, timeout_seconds: float) -> tuple[dist.Store, str | None]:
     """Returns the job's store, and the name or address of the host that serves it, if a host does.
 
@@ -214,10 +221,8 @@ def open_store(job: Launch, timeout_seconds: float) -> tuple[dist.Store, str | N
         StartupError: if the store's place is unknown, or the store cannot be reached in time.
     """
     if dist.is_initialized() and (dist.get_rank(), dist.get_world_size()) == (job.rank, job.num_ranks):
-        shared = inner = torch_private.default_store()
-        while isinstance(inner, dist.PrefixStore):
-            inner = inner.underlying_store
-        return shared, inner.host if isinstance(inner, dist.TCPStore) else None
+        shared = torch_private.default_store()
+        return shared, host_of(shared)
     place = store_address(job, os.environ)
     if place is None:
         return dist.FileStore(str(_file_of_this_job(job)), job.num_ranks), None

@@ -15,6 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -41,6 +42,8 @@ while_waiting: Callable[[], object] | None = None
 """A hook that is called between the polls of every wait. It may end the rank."""
 waited_seconds = 0.0
 """The time that this process has spent in `wait_until`."""
+raises_failures = ContextVar("raises_failures", default=False)
+"""Whether this thread works for a script's own process group, and so has no job to end if a connection breaks."""
 
 
 def notify() -> None:
@@ -70,6 +73,8 @@ def ending_job_on_failure(peer: str) -> Iterator[None]:
         with exit_gate.passing():
             yield
     except RuntimeError as error:
+        if raises_failures.get():
+            raise
         if has_agent():
             client().stop_if_peer_is_lost()
         else:  # The peer or the watchdog usually knows the cause, and ends the job first.

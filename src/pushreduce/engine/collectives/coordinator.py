@@ -72,6 +72,8 @@ class Position(NamedTuple):
     num_drains: int = 0
     steps: dict[int, int] = {}  # noqa: RUF012  # it is never changed in place
     """The number of steps and gradient averages begun since the last drain, by algorithm number."""
+    num_rounds: int = 0
+    """The number of backward passes whose gradients the rank has given to a communication hook."""
 
     def is_ahead_of(self, other: Position) -> bool:
         """Returns whether this rank has begun a step that the other has not."""
@@ -321,6 +323,35 @@ class Coordinator:
                 if (algorithm := self._to_assist()) is not None:
                     algorithm.assist()
 
+    # -- the rounds of communication hooks -------------------------------------------------------------------------
+
+    def count_round(self) -> None:
+        """Notes that a hook has all buckets of a backward pass."""
+        self._position = self._position._replace(num_rounds=self._position.num_rounds + 1)
+
+    def wait_in_round(self, is_done: Callable[[], bool]) -> None:
+        """Waits for an average of the latest round. Unlike a call, that costs no message.
+
+        Raises:
+            CoordinationError: If another rank has ended, or waits in a call, without having sent its gradients.
+        """
+        rank = self.communicator.rank
+        try:
+            self.communicator.wait_until(lambda: is_done() or bool(self._call_before_round()))
+        except RankEndedError as error:
+            raise left_alone(rank, f"backward(){call_site()}", "another rank has ended") from error
+        if call := self._call_before_round():
+            raise left_alone(rank, f"backward(){call_site()}", call)
+
+    def _call_before_round(self) -> str:
+        """Says which rank waits for this one in a call that it has made before the latest round, or returns ""."""
+        own = self._position
+        for rank, status in self._channel.statuses().items():
+            position = status.position
+            if status.call and position.num_calls > own.num_calls and position.num_rounds < own.num_rounds:
+                return f"rank {rank} waits in {status.call}"
+        return ""
+
     # -- calls -----------------------------------------------------------------------------------------------------
 
     @property
@@ -502,7 +533,7 @@ class Coordinator:
         self.communicator.wait_until(gathering.done)
         defers = may_defer and self._is_ahead(gathering, own)
         self._activity = None
-        self._position = Position(self._position.num_calls, self._position.num_drains + 1)
+        self._position = self._position._replace(num_drains=self._position.num_drains + 1, steps={})
         reports = self.communicator.allgather({number: member.report() for number, member in drained.items()})
         for number in sorted(drained):
             most_steps = max(header.steps.get(number, 0) for header in self._headers(gathering))

@@ -1,17 +1,22 @@
-"""What `pushreduce run --ddp` does inside a script that was written for torchrun.
+"""The communication hook for DDP, and what `pushreduce run --ddp` does inside a script that was written for torchrun.
 
-The script starts as real DDP, on torch's own process group or on pushreduce's. An algorithm may take over when an
-optimizer steps parameters of a DDP wrapper: the wrapper stops sending, and that optimizer's `step` runs the algorithm.
-Whatever no algorithm can take over, or make faster, stays with DDP.
+The script runs as real DDP, on torch's own process group or on pushreduce's. By default, its wrappers get the hook. An
+algorithm that the user names takes over instead, when an optimizer steps parameters of a wrapper: the wrapper stops
+sending, and that optimizer's `step` runs the algorithm. Whatever neither can take over stays with DDP.
 
 | Module | Subject |
 | --- | --- |
+| `compression_hook` | The public hook and its state, which also work without `run` |
+| `bucket_averager` | Averages the buckets of a hook |
 | `request` | The variables with which `run` starts a rank |
 | `hooks` | The replaced functions, which are installed when the script imports torch |
 | `connection` | Turns `init_process_group` into the connection of the ranks |
 | `torch_group` | Starts gloo or NCCL for the script, where the ranks are connected directly |
-| `timing` | Times DDP's wait on that group |
+| `own_groups`, `messages` | The script's groups where the ranks are not connected directly |
 | `wrappers` | Builds the script's DDP wrappers, and makes them passive |
+| `default_hook` | Gives those wrappers the hook |
+| `job_link` | Connects a hook through the job |
+| `promises` | Says which model the user gets |
 | `training` | Decides what happens in each call of an optimizer's `step` |
 | `optimizer` | The algorithm behind one of the script's optimizers |
 | `overflows` | Makes all ranks skip a step if the gradient of one is not finite |

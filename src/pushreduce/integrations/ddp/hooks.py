@@ -3,7 +3,7 @@
 The rest of pushreduce is imported only when they are called.
 
 Most replacements pass the call on to this rank's `Training`. It follows the script's DDP wrappers and
-optimizers, and lets one of pushreduce's algorithms take over the averaging from DDP.
+optimizers, and gives the wrappers a communication hook or lets an algorithm take over the averaging from DDP.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class _Hooks:
             "torch.distributed:init_process_group": self._init_process_group,
             "torch.distributed:destroy_process_group": self._destroy_process_group,
             "torch.nn.parallel:DistributedDataParallel.__init__": self._new_wrapper,
+            "torch.nn.parallel:DistributedDataParallel._lazy_init": self._first_forward,
             "torch.optim:Optimizer.__init__": self._new_optimizer,
             "torch.optim:Optimizer.load_state_dict": self._load_state_dict,
             "torch.autograd:backward": self._backward,
@@ -56,6 +57,7 @@ class _Hooks:
             is_reexported = target.startswith("torch.distributed:")
             # With its own layer, a replacement coexists with pushreduce's other ones of the same function.
             patches.install(target, replacement, in_all_modules=is_reexported, layer="ddp")
+        patches.install("torch.distributed:_register_comm_hook", self._register_hook, in_all_modules=False)
         # The script may keep a reference to this function long before an algorithm takes over.
         patches.install("torch.nn.utils:clip_grad_norm_", _clip)
         self._checkpoints.watch()
@@ -75,6 +77,16 @@ class _Hooks:
     def _new_wrapper(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
         """Constructs a DDP wrapper, which is the first argument, and records it for a later takeover."""
         self._training().build_wrapper(original, *arguments, **keywords)
+
+    def _first_forward(self, original: Callable[..., None], wrapper: Any) -> None:
+        """Completes a DDP wrapper in its first forward pass, after which DDP adds no hook of its own."""
+        original(wrapper)
+        self._training().before_first_forward(wrapper)
+
+    def _register_hook(self, original: Callable[..., None], reducer: Any, state: Any, hook: Any) -> None:
+        """Registers a script's communication hook, even if the reducer has pushreduce's. It takes only one."""
+        if not self._training().default_hooks.give_way(reducer, state, hook):
+            original(reducer, state, hook)
 
     def _new_optimizer(
         self, original: Callable[..., None], optimizer: Optimizer, *arguments: Any, **keywords: Any

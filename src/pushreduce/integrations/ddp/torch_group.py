@@ -11,8 +11,8 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -20,7 +20,7 @@ import psutil
 import torch
 import torch.distributed as dist
 
-from pushreduce import patches
+from pushreduce import patches, torch_private
 from pushreduce.communication.interface.agent_messages import Stopped
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.devices import nccl
@@ -164,3 +164,25 @@ def _watch_calls(coordinator: Coordinator) -> None:
     patches.after_import(
         _FUNCTIONAL, partial(watch_gathers, _FUNCTIONAL, dict.fromkeys(patches.FUNCTIONAL_GATHERS, 0))
     )
+
+
+@contextmanager
+def timing_wait(roots: object) -> Iterator[None]:
+    """Returns a context for a backward pass, at whose end DDP's wait for the gradients is booked to the link.
+
+    Args:
+        roots: The tensor or the tensors from which the pass starts.
+    """
+    root = next(iter(roots), None) if isinstance(roots, list | tuple) else roots
+    if not (isinstance(root, torch.Tensor) and root.requires_grad):
+        yield
+        return
+    stopwatch = coordinator_of(process.own_communicator()).stopwatch
+    with ExitStack() as waiting:
+
+        def before_wait() -> None:
+            waiting.enter_context(stopwatch.waiting("link", root.device))
+
+        # DDP waits in a callback that it adds later in the pass, and that therefore runs after this one.
+        with root.register_hook(lambda _: torch_private.at_end_of_backward_pass(before_wait)):
+            yield

@@ -1,7 +1,7 @@
-"""Decides what happens when a script under `--ddp` steps an optimizer, and tells the user what to expect.
+"""Follows the wrappers and optimizers of a script under `--ddp`, and tells the user what to expect.
 
-An algorithm replaces DDP's all-reduce, and may overlap its messages with computation. `auto` is the automatic choice of
-an algorithm, and `ALL_REDUCE` is the choice that does the same as DDP.
+Under `auto` and all-reduce SGD, DDP goes on averaging through a communication hook, and optimizers are only watched.
+Any other algorithm replaces DDP's all-reduce, and runs in an optimizer's `step`.
 
 If an algorithm `holds_shared_weights`, all ranks have the same weights between any two steps. Otherwise each
 rank computes with its own.
@@ -13,16 +13,15 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import Enum, auto
-from functools import cache
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from pushreduce.algorithms import SELF_CHOOSING
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import is_local
 from pushreduce.algorithms.auto.explanation import COMPARED_FEATURES, same_as, unlike_ddp
 from pushreduce.algorithms.base.initial_model import keeping
@@ -31,7 +30,6 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import agent
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.communication.runtime.job import own_code
 from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards.ddp import PassiveDDP
@@ -44,10 +42,12 @@ from pushreduce.engine.utilisation import UtilisationMeter
 from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.ddp import connection, resumption, torch_group, wrappers
 from pushreduce.integrations.ddp.checkpoints import Checkpoints
+from pushreduce.integrations.ddp.default_hook import DefaultHooks
 from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
+from pushreduce.integrations.ddp.own_calls import OwnCalls
+from pushreduce.integrations.ddp.promises import say_ddp_averages, say_once
 from pushreduce.integrations.ddp.request import RankRequest
 from pushreduce.integrations.ddp.resumption import ResumePoint
-from pushreduce.integrations.ddp.timing import timing_wait
 
 _STEP_OF_CHECK = 3
 """The optimizer step at which it is checked how the script trains, which is evident by then."""
@@ -64,8 +64,12 @@ _ALONE = (
     "model: give it the options that it needs under torchrun, such as Lightning's num_nodes, or remove --ddp if it "
     "has a Trainer for one GPU"
 )
+_OWN_REDUCTIONS = (
+    "warning: the script itself all-reduces as many values in a step as the model has weights, and no algorithm can "
+    "hide that: remove that call if it averages the gradients, which DDP does too"
+)
 _DDPS = "DDP's"
-_DDP_REMEDY = f"leave all to DDP with {ALL_REDUCE.options}"
+_DDP_REMEDY = "remove --algorithm and --setting, so that DDP goes on averaging"
 
 
 class _Caller(Enum):
@@ -96,7 +100,7 @@ class _Call(NamedTuple):
 
 
 class Training:
-    """Tracks one rank's DDP wrappers and optimizers, and hands each optimizer over to an algorithm when it can.
+    """Tracks one rank's DDP wrappers and optimizers, and gives them the hook or the algorithm that is wanted.
 
     Each of the script's optimizers is in one of two states:
 
@@ -104,18 +108,22 @@ class Training:
     - Attached: an `AttachedOptimizer` runs an algorithm in `step`. The DDP wrappers of its parameters become
       `PassiveDDP`, and send nothing. Nothing leads back.
 
-    An optimizer becomes attached when it steps parameters of a wrapper that the script has called, unless there is an
-    obstacle, such as a communication hook. All ranks decide alike, because DDP already needs them to
-    use their wrappers in the same order.
+    If the user has asked for such an algorithm, an optimizer becomes attached when it steps parameters of a wrapper
+    that the script has called, unless there is an obstacle, such as a communication hook. All ranks decide alike,
+    because DDP already needs them to use their wrappers in the same order.
     """
 
     def __init__(self, request: RankRequest, checkpoints: Checkpoints) -> None:
         self._request = request
         self._checkpoints = checkpoints
         self.wrappers = wrappers.Wrappers()
+        self.default_hooks = DefaultHooks(request)
         self._attached: dict[Optimizer, AttachedOptimizer] = {}
         self._meters: WeakKeyDictionary[Optimizer, SpeedMeter] = WeakKeyDictionary()
         """The meter of each optimizer whose gradients are averaged over all ranks."""
+        self._metered_bits: WeakKeyDictionary[Optimizer, list[int | None]] = WeakKeyDictionary()
+        """The widths of the hooks for which each meter has begun to measure."""
+        self._own_calls: WeakKeyDictionary[Optimizer, OwnCalls] = WeakKeyDictionary()
         self._utilisation = UtilisationMeter(request.size)
         self._resume_points = WeakIdKeyDictionary()
         """The `ResumePoint` of each optimizer that has loaded a state."""
@@ -146,6 +154,15 @@ class Training:
         self.wrappers.build(drain, original, wrapper, *arguments, **keywords)
 
     @uncompiled
+    def before_first_forward(self, wrapper: DistributedDataParallel) -> None:
+        """Gives a wrapper its communication hook, if one is wanted."""
+        if self.default_hooks.are_wanted and process.is_initialised():
+            # The script may have copied or loaded the wrapper instead of building it.
+            is_built = wrapper in self.wrappers
+            trained = self.wrappers.trained_in([wrapper]) if is_built else wrappers.trainable_in(wrapper)
+            self.default_hooks.add_to(wrapper, trained)
+
+    @uncompiled
     def step(self, plain: Callable[..., Any], optimizer: Optimizer, *arguments: Any, **keywords: Any) -> Any:
         """Handles a call of an optimizer's `step`: it runs the algorithm if there is one, and otherwise `plain`.
 
@@ -165,14 +182,17 @@ class Training:
             if optimizer in self._attached or self._attach(optimizer, call):
                 return self._step_algorithm(optimizer, call)
         # The optimizer stays plain, so it relies on the wrappers that average its parameters' gradients.
-        if _is_any_passive(self.wrappers.around(parameters_of(optimizer))):
+        ddp_wrappers = self.wrappers.around(parameters_of(optimizer))
+        if _is_any_passive(ddp_wrappers):
             raise UsageError(
                 f"an algorithm trains this model already, but cannot run its {type(optimizer).__name__}: {_DDP_REMEDY}"
             )
         with self._called_by(_Caller.PLAIN_OPTIMIZER):
             result = plain(optimizer, *arguments, **keywords)
         if self._caller is _Caller.SCRIPT and optimizer in self._meters:
-            self._measure_plain_step(optimizer)
+            self._measure_plain_step(optimizer, ddp_wrappers)
+            if self.default_hooks.are_on(ddp_wrappers):
+                self._watch_own_reductions(optimizer)
         return result
 
     @contextmanager
@@ -185,8 +205,14 @@ class Training:
         finally:
             self._caller = outer
 
-    def _measure_plain_step(self, optimizer: Optimizer) -> None:
+    def _measure_plain_step(
+        self, optimizer: Optimizer, ddp_wrappers: Sequence[DistributedDataParallel]
+    ) -> None:
         meter = self._meters[optimizer]
+        bits = self.default_hooks.settled_bits(ddp_wrappers)
+        if None not in bits and bits != self._metered_bits.get(optimizer):
+            self._metered_bits[optimizer] = bits
+            meter.begin_choice()
         meter.clock.end_step(waits_for_gpu=False)
         meter.after_step()
         self._utilisation.speed_up = meter.speed_up
@@ -245,13 +271,13 @@ class Training:
         self._count_pass()
         if self.wrappers.are_passive or not torch_group.is_default():
             return plain(tensors, *arguments, **keywords)
-        with timing_wait(tensors):
+        with torch_group.timing_wait(tensors):
             return plain(tensors, *arguments, **keywords)
 
     def _count_pass(self) -> None:
         """Counts a backward pass, and checks a script that has made many of them without an optimizer step."""
         self._num_passes += 1
-        if self._num_steps or self._request.size == 1:
+        if self._num_steps or self._request.size == 1 or self.default_hooks.have_seen_wrapper:
             return
         if not self.wrappers:
             if self._num_passes == _PASS_OF_CHECK:
@@ -261,7 +287,7 @@ class Training:
             if len(self._first_sums) != len(sums):
                 self._first_sums = sums
             elif sums != self._first_sums:
-                _say_ddp_averages("the script updates its weights without an optimizer of torch's")
+                say_ddp_averages("the script updates its weights without an optimizer of torch's")
 
     def after_loading(self, optimizer: Optimizer) -> None:
         """Handles the script's call of an optimizer's `load_state_dict`.
@@ -295,16 +321,13 @@ class Training:
         self._has_stepped_wrapper = True
         if all(map(wrappers.spans_all_ranks, ddp_wrappers)):
             self._meter_of(optimizer)
-        if (self._request.algorithm, self._request.settings) == (ALL_REDUCE.algorithm, ALL_REDUCE.settings):
-            _say_once(f"you get {same_as(_DDPS)}, because DDP itself averages the gradients")
+        if self.default_hooks.are_wanted:
             return False
         # Each entry is a reason why the averaging must stay with DDP, or "".
-        obstacles = [*map(wrappers.obstacle_in, ddp_wrappers), _obstacle_in(optimizer, call)]
+        obstacles = [*map(wrappers.obstacle_to_algorithm, ddp_wrappers), _obstacle_in(optimizer, call)]
         if obstacle := next(filter(None, obstacles), ""):
             if not _is_any_passive(ddp_wrappers):  # Otherwise `step` raises an error.
-                _say_ddp_averages(obstacle)
-                if (meter := self._meters.get(optimizer)) and not meter.clock.num_steps:
-                    meter.begin_choice()
+                say_ddp_averages(obstacle)
             return False
         meter = self._meter_of(optimizer)
         for wrapper in ddp_wrappers:
@@ -322,7 +345,7 @@ class Training:
             shutdown.run_first_at_exit(self._finish_at_exit)
         self._attached[optimizer] = attached
         if self._request.algorithm not in SELF_CHOOSING:  # The others print their own line.
-            _say_once(_what_you_get(self._request.algorithm, attached))
+            say_once(_what_you_get(self._request.algorithm, attached))
         return True
 
     def _compare_resume_points(self, optimizer: Optimizer) -> None:
@@ -339,10 +362,10 @@ class Training:
 
     def _check_use_of_ddp(self) -> None:
         """Tells the user if the script does not train through DDP."""
-        if self._request.size == 1 or self._has_stepped_wrapper:
+        if self._request.size == 1 or self._has_stepped_wrapper or self.default_hooks.have_seen_wrapper:
             return
         if connection.has_made_calls():
-            _say_ddp_averages("no optimizer steps the parameters of a DDP wrapper that the script calls")
+            say_ddp_averages("no optimizer steps the parameters of a DDP wrapper that the script calls")
         else:
             say_above_bars(f"pushreduce: warning: so far, {_ALONE}")
             self._watch_for_training_alone()
@@ -369,16 +392,22 @@ class Training:
         # dealt with when the optimizer was attached, so this warns only of a script that may do so unnoticed.
         may_compare = calls.gathering_streak >= _MIN_STREAK and not attached.compares_features
         if may_compare and not attached.algorithm.holds_shared_weights:
-            _say_once(
+            say_once(
                 "warning: the script gathers a matrix from all ranks in every step, but each rank computes with its "
                 "own weights. That is harmless for metrics. If the loss compares the ranks' features, it may learn "
                 f"nothing: then {_DDP_REMEDY}"
             )
         if calls.reducing_streak >= _MIN_STREAK and self.wrappers.are_passive:
-            _say_once(
-                "warning: the script itself all-reduces as many values in a step as the model has weights, and no "
-                "algorithm can hide that: remove that call if it averages the gradients, which DDP does too"
-            )
+            say_once(_OWN_REDUCTIONS)
+
+    def _watch_own_reductions(self, optimizer: Optimizer) -> None:
+        """Warns if the script all-reduces a model's worth of values in step after step, beside a hook."""
+        if optimizer not in self._own_calls:
+            self._own_calls[optimizer] = OwnCalls(coordinator_of(process.own_communicator()))
+        calls = self._own_calls[optimizer]
+        calls.count_step(self.wrappers.num_weights)
+        if calls.reducing_streak >= _MIN_STREAK:
+            say_once(_OWN_REDUCTIONS)
 
     # -- the end ---------------------------------------------------------------------------------------------------
 
@@ -406,7 +435,7 @@ class Training:
                 stack.enter_context(attached.as_in_training())
             distances = [attached.finish_and_measure(sample) for attached, sample in samples.items()]
         if not all(attached.algorithm.holds_shared_weights for attached in running):
-            _say_once(
+            say_once(
                 "during training, rank 0 evaluates and saves its own weights. After the last step, their distance from "
                 f"the ranks' shared weights was {max(distances):.1%} of how far the shared weights have moved"
             )
@@ -448,9 +477,8 @@ def _what_you_get(name: str, attached: AttachedOptimizer) -> str:
             f"{COMPARED_FEATURES}: remove --algorithm and --setting, so that auto chooses"
         )
     # An algorithm that `forecasts` applies the same mean gradients on all ranks, and each rank computes with
-    # its forecast of the result. All-reduce gets here only with settings, as DDP itself runs the plain one.
-    is_near = algorithm.forecasts or name == ALL_REDUCE.algorithm
-    model = f"nearly {same_as(_DDPS)}" if is_near else f"a different model from {_DDPS}"
+    # its forecast of the result.
+    model = f"nearly {same_as(_DDPS)}" if algorithm.forecasts else f"a different model from {_DDPS}"
     return f"with {name}, you get {model}. {unlike_ddp(has_equal_weights=algorithm.holds_shared_weights)}"
 
 
@@ -480,15 +508,3 @@ def _set_aside(optimizer: Optimizer) -> Iterator[dict[str, Any]]:
         yield removed
     finally:
         attributes.update(removed)
-
-
-def _say_ddp_averages(cause: str) -> None:
-    model = same_as("torchrun's") if own_code.differing_modules else "the same model as under torchrun"
-    _say_once(f"you get {model}, but no further communication is overlapped, because {cause}")
-
-
-@cache
-def _say_once(line: str) -> None:
-    """Prints a line on rank 0. The cache keeps the same line from being printed again."""
-    if process.rank() == 0:
-        say_above_bars(f"pushreduce: {line}")

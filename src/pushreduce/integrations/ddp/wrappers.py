@@ -44,6 +44,9 @@ class Wrappers:
     def __len__(self) -> int:
         return len(self._trained)
 
+    def __contains__(self, wrapper: DistributedDataParallel) -> bool:
+        return wrapper in self._trained
+
     def build(
         self,
         drain: Callable[[], None],
@@ -67,11 +70,7 @@ class Wrappers:
         if has_all_ranks:
             given.arguments["init_sync"] = False
         original(*given.args, **given.kwargs)
-        self._trained[wrapper] = [
-            tensor
-            for tensor in shared_tensors(wrapper.module)
-            if isinstance(tensor, nn.Parameter) and tensor.requires_grad
-        ]
+        self._trained[wrapper] = trainable_in(wrapper)
         # A hook has made the new wrapper passive if an algorithm synchronises its model already.
         if isinstance(wrapper, PassiveDDP):
             wrapper.reducer = _IdleReducer()  # type: ignore[assignment]
@@ -89,6 +88,11 @@ class Wrappers:
         """Whether no wrapper sends anything."""
         return all(isinstance(wrapper, PassiveDDP) for wrapper in self._trained)
 
+    @property
+    def num_weights(self) -> int:
+        """The number of values that all wrappers average."""
+        return sum(weight.numel() for trained in self._trained.values() for weight in trained)
+
     def around(self, parameters: Iterable[torch.Tensor]) -> list[DistributedDataParallel]:
         """Returns the wrappers that average any of these parameters, in the order of their creation."""
         wanted = set(parameters)
@@ -103,6 +107,12 @@ class Wrappers:
         return [parameter for wrapper in wrappers for parameter in self._trained[wrapper]]
 
 
+def trainable_in(wrapper: DistributedDataParallel) -> list[nn.Parameter]:
+    """Returns the parameters that DDP would average if it built the wrapper now."""
+    shared = shared_tensors(wrapper.module)
+    return [tensor for tensor in shared if isinstance(tensor, nn.Parameter) and tensor.requires_grad]
+
+
 def has_averaged(wrapper: DistributedDataParallel) -> bool:
     """Returns whether the script has called the wrapper. DDP averages nothing if only the inner module is called."""
     return isinstance(wrapper, PassiveDDP) or torch_private.has_run_forward(wrapper)
@@ -113,17 +123,22 @@ def spans_all_ranks(wrapper: DistributedDataParallel) -> bool:
     return dist.get_world_size(wrapper.process_group) == process.size()
 
 
-def obstacle_in(wrapper: DistributedDataParallel) -> str:
+def obstacle_to_hook(wrapper: DistributedDataParallel) -> str:
     """Returns why only DDP itself can average this wrapper's gradients, or ""."""
-    if isinstance(wrapper, PassiveDDP):
-        return ""
     if not spans_all_ranks(wrapper):
         return "the script's DDP wrapper averages over only some of the ranks"
     if torch_private.has_communication_hook(wrapper):
         return "the script has given DDP a communication hook"
-    if torch_private.is_joining(wrapper):
-        return "the script uses DDP's join() for uneven inputs"
     return ""
+
+
+def obstacle_to_algorithm(wrapper: DistributedDataParallel) -> str:
+    """Returns why no algorithm can take over from this wrapper, or ""."""
+    if isinstance(wrapper, PassiveDDP):
+        return ""
+    if obstacle := obstacle_to_hook(wrapper):
+        return obstacle
+    return "the script uses DDP's join() for uneven inputs" if torch_private.is_joining(wrapper) else ""
 
 
 def make_passive(wrapper: DistributedDataParallel) -> None:

@@ -1,0 +1,152 @@
+"""The communication hook that any DDP script can register, also under plain torchrun."""
+
+# DDP compares a hook's annotations with its own classes, so they must not become strings here.
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
+
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime import launch
+from pushreduce.communication.torch_distributed.group_averaging import GlooAveraging, GroupAveraging
+from pushreduce.compression.setting import WIDTHS, compression_named, compression_of_width
+from pushreduce.engine.collectives.group_calls import GroupCalls
+from pushreduce.engine.uncompiled import uncompiled
+from pushreduce.integrations.ddp.bucket_averager import BucketAverager, HookLink
+
+_EXACT_BITS, _ROUNDED_BITS = WIDTHS[:2]
+
+
+class CompressionState:
+    """The settings of `compression_hook` for one model, and what the compression has left out so far.
+
+    It can be pickled and copied. Its residuals differ between the ranks, so only the rank that has saved them takes
+    them back. Any other rank starts without residuals, which loses one step's rounding errors.
+
+    Args:
+        bits: The bits in which a gradient's values travel: 32, 16, 8, 4, 3 or 2. With "auto", the hook times the steps
+            and takes the most bits that do not slow them, and rank 0 prints its choice. 32 bits give DDP's own result.
+        process_group: The group that the DDP wrapper was given, if that is not the default one. It is not pickled, so
+            set this attribute again after loading.
+
+    Raises:
+        ValueError: If `bits` is none of those values.
+    """
+
+    def __init__(
+        self, bits: int | Literal["auto"] = "auto", process_group: dist.ProcessGroup | None = None
+    ) -> None:
+        if bits != "auto" and bits not in WIDTHS:
+            raise UsageError(f'bits is {bits!r}: give "auto" or one of {", ".join(map(str, WIDTHS))}')
+        self._bits = bits
+        self.process_group = process_group
+        self._has_lost_group = False
+        """Whether the state had a process group before it was pickled."""
+        self._averager: BucketAverager | None = None
+        self._loaded = _state_without_residuals()
+        """The state from which the averager will start."""
+        self._position: list[int] = []
+        """This process's global rank and the size of its group, once the hook has run."""
+
+    @property
+    def bits(self) -> int | Literal["auto"]:
+        """The bits that were given to the constructor."""
+        return self._bits
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this rank's residuals as plain data. As in an optimizer's state, the tensors are not copies."""
+        if self._averager is None:
+            return self._loaded
+        return {"position": self._position, **self._averager.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Takes the residuals from a result of `state_dict` if they are this rank's, and otherwise clears its own.
+
+        It does not communicate, and may be called before the hook has run.
+
+        Raises:
+            ValueError: If `state` is no such result. If it is that of another model, `backward()` may raise the error.
+        """
+        if state.keys() != _state_without_residuals().keys():
+            raise UsageError(
+                f"the state has the keys {sorted(state)}: pass a result of CompressionState.state_dict()"
+            )
+        if self._averager is None:
+            self._loaded = {**state, "residuals": {i: each.clone() for i, each in state["residuals"].items()}}
+        else:
+            own = state if state["position"] == self._position else _state_without_residuals()
+            self._averager.load_state_dict({"shapes": own["shapes"], "residuals": own["residuals"]})
+
+    def __getstate__(self) -> dict[str, Any]:
+        has_group = self._has_lost_group or self.process_group not in (None, dist.group.WORLD)
+        return {"bits": self._bits, "has_group": has_group, "state": self.state_dict()}
+
+    def __setstate__(self, pickled: dict[str, Any]) -> None:
+        CompressionState.__init__(self, pickled["bits"])
+        self._has_lost_group = pickled["has_group"]
+        self._loaded = pickled["state"]
+
+    @uncompiled
+    def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+        if self._averager is None:
+            self._averager = self._new_averager(bucket.buffer().device)
+            self.load_state_dict(self._loaded)
+            self._loaded = _state_without_residuals()
+        return self._averager.average(bucket)
+
+    def _new_averager(self, device: torch.device) -> BucketAverager:
+        if self.process_group is None and self._has_lost_group:
+            raise UsageError(
+                "this CompressionState was pickled without its process group: set its attribute process_group"
+            )
+        group = self.process_group or dist.group.WORLD
+        assert group is not None
+        self._position = [dist.get_rank(), group.size()]
+        bits = self._bits if group.size() > 1 else _EXACT_BITS
+        compression = compression_named(bits) if bits == "auto" else compression_of_width(bits)
+        # Like DDP's own 16-bit hooks, this one then needs no memory beyond the buckets.
+        return BucketAverager(_link_for(group, device), compression, has_residuals=bits != _ROUNDED_BITS)
+
+
+def compression_hook(state: CompressionState, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    """Averages a bucket of gradients in the bits of `state`, while the backward pass goes on.
+
+    When `backward()` returns, `.grad` holds the same mean on all ranks. Register the hook on every rank:
+
+        model.register_comm_hook(pushreduce.CompressionState(bits="auto"), pushreduce.compression_hook)
+
+    Raises:
+        ValueError: If `state` is no `CompressionState`, or DDP uses torch.compile's "python_reducer".
+    """
+    if not isinstance(state, CompressionState):
+        raise UsageError(f"the state of compression_hook is {state!r}: pass a pushreduce.CompressionState()")
+    if isinstance(bucket, tuple):
+        raise UsageError(
+            'compression_hook needs the buckets that "python_reducer" lacks: set torch._dynamo.config.optimize_ddp to '
+            '"ddp_optimizer", or remove the hook'
+        )
+    return state._average(bucket)
+
+
+def _state_without_residuals() -> dict[str, Any]:
+    return {"position": [], "shapes": [], "residuals": {}}
+
+
+def _link_for(group: dist.ProcessGroup, device: torch.device) -> HookLink:
+    """Returns the link through a running job of pushreduce if there is one, and otherwise beside the group.
+
+    Raises:
+        UsageError: If the job's link cannot serve the group, and no other may be opened.
+    """
+    is_our_group = isinstance(group, GroupCalls)
+    if (is_our_group or launch.is_under_ddp()) and group.size() == dist.get_world_size():
+        # Under plain torchrun, a script does not pay for the import of the engine.
+        from pushreduce.integrations.ddp.job_link import JobLink
+
+        return JobLink(group)
+    if is_our_group:
+        raise UsageError(
+            "on pushreduce's process group, compression_hook averages only over all ranks: remove the hook, or give "
+            "the script torch's own group with --trusted-network"
+        )
+    return HookLink(group, GroupAveraging(group, beside=GlooAveraging(group, device)))

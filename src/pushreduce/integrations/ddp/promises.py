@@ -1,0 +1,35 @@
+"""The lines that tell the user of `--ddp` which model to expect."""
+
+from __future__ import annotations
+
+from functools import cache
+
+from pushreduce.algorithms.auto.explanation import same_as
+from pushreduce.communication.runtime.job import own_code
+from pushreduce.engine import process
+from pushreduce.engine.notices import say_above_bars
+
+DDPS_MODEL = "the same model as DDP's"
+
+
+def with_exceptions(sentence: str) -> str:
+    """Returns a sentence that promises `DDPS_MODEL`, with the exception that applies if the hosts' modules differ."""
+    return sentence.replace(DDPS_MODEL, same_as("DDP's"))
+
+
+def say_ddp_averages(cause: str) -> None:
+    """Says that the job is left as it would be under torchrun, and why."""
+    model = same_as("torchrun's") if own_code.differing_modules else "the same model as under torchrun"
+    say_once(f"you get {model}, but no further communication is overlapped, because {cause}")
+
+
+def say(line: str) -> None:
+    """Prints a line on rank 0."""
+    if process.rank() == 0:
+        say_above_bars(f"pushreduce: {line}")
+
+
+@cache
+def say_once(line: str) -> None:
+    """Works like `say`. The cache keeps the same line from being printed again."""
+    say(line)

@@ -1,0 +1,306 @@
+"""A script for torchrun that registers pushreduce's communication hook, in the scenarios that its arguments name.
+
+Each scenario trains the same model with plain DDP and with the hook. Every rank saves the results in `rank<N>.pt`.
+"""
+
+import copy
+import io
+import signal
+import sys
+import threading
+from contextlib import nullcontext
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+
+from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
+
+NUM_STEPS = 8
+SMALL_BUCKETS = {"bucket_cap_mb": 0.01}
+WITHOUT_HOOK = None
+
+
+class Model(nn.Module):
+    """Has a convolution in channels_last, matrices, a scalar, and a layer in another dtype."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.convolution = nn.Conv2d(8, 16, 3).to(memory_format=torch.channels_last)
+        self.hidden = nn.ModuleList(nn.Linear(64, 64) for _ in range(3))
+        self.gain = nn.Parameter(torch.tensor(1.0))
+        self.head = nn.Linear(64, 16, dtype=torch.float64)
+
+    def forward(self, images):
+        values = self.convolution(images).flatten(1)
+        for layer in self.hidden:
+            values = self.run(layer, values).tanh()
+        return self.head(self.gain * values.double())
+
+    def run(self, layer, values):
+        return layer(values)
+
+
+def wrapped(model, bits, **options):
+    wrapper = DistributedDataParallel(model, **options)
+    if bits is not WITHOUT_HOOK:
+        wrapper.state = CompressionState(bits, options.get("process_group"))
+        wrapper.register_comm_hook(wrapper.state, compression_hook)
+    return wrapper
+
+
+def losses(wrapper, count=NUM_STEPS, context=nullcontext):
+    generator = torch.Generator().manual_seed(dist.get_rank())
+    for _ in range(count):
+        images = torch.randn(16, 8, 4, 4, generator=generator)
+        with context():
+            yield (wrapper(images) - images[:, 0].flatten(1)).square().mean()
+
+
+def flat(tensors):
+    return torch.cat([each.detach().to_dense().flatten().double() for each in tensors if each is not None])
+
+
+def train(wrapper, steps=None):
+    optimizer = torch.optim.SGD(wrapper.parameters(), 0.1)
+    start = flat(wrapper.parameters())
+    for loss in steps or losses(wrapper):
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+    gradients = flat(each.grad for each in wrapper.parameters())
+    return {"start": start, "end": flat(wrapper.parameters()), "gradients": gradients}
+
+
+def compared(run, widths=(32, 4)):
+    return {bits: run(bits) for bits in (WITHOUT_HOOK, *widths)}
+
+
+def widths():
+    return compared(lambda bits: train(wrapped(Model(), bits, **SMALL_BUCKETS)), ("auto", 32, 16, 8, 4, 3, 2))
+
+
+def bucket_views():
+    return compared(lambda bits: train(wrapped(Model(), bits, gradient_as_bucket_view=True, **SMALL_BUCKETS)))
+
+
+def under_autocast():
+    """Also runs the backward pass under autocast, which must not reach the hook's arithmetic."""
+
+    def run(bits):
+        wrapper = wrapped(Model(), bits, **SMALL_BUCKETS)
+        return train(wrapper, losses(wrapper, context=lambda: torch.autocast("cpu")))
+
+    return compared(run)
+
+
+class Checkpointed(Model):
+    def run(self, layer, values):
+        return checkpoint(layer, values, use_reentrant=True)
+
+
+def joining():
+    """The ranks have unequal numbers of batches, and a backward pass has further passes inside it."""
+
+    def run(bits):
+        wrapper = wrapped(Checkpointed(), bits, **SMALL_BUCKETS)
+        with wrapper.join():
+            result = train(wrapper, losses(wrapper, NUM_STEPS + 3 * dist.get_rank()))
+        return {"start": result["start"], "end": flat(wrapper.parameters())}
+
+    return compared(run, ("auto", 32, 4))
+
+
+def static_graph():
+    """DDP marks no bucket of the first pass as the last, and later skips the last one inside a checkpoint's pass."""
+
+    class Unfinished(Checkpointed):
+        def forward(self, images):
+            values = images.flatten(1)[:, :64].requires_grad_()
+            for layer in self.hidden:
+                values = self.run(layer, values).tanh()
+            return self.head(values.double())
+
+    options = {"static_graph": True, "skip_all_reduce_unused_params": True, **SMALL_BUCKETS}
+    return compared(lambda bits: train(wrapped(Unfinished(), bits, **options)))
+
+
+def skipped_last_bucket():
+    def run(bits):
+        model = nn.Sequential(Model())
+        model.unused = nn.Parameter(torch.ones(64, 64))  # The first parameter is in the last bucket.
+        options = {"find_unused_parameters": True, "skip_all_reduce_unused_params": True}
+        return train(wrapped(model, bits, **options, **SMALL_BUCKETS))
+
+    return compared(run)
+
+
+def sparse():
+    class WithEmbedding(Model):
+        def __init__(self):
+            super().__init__()
+            self.embedding = nn.Embedding(50, 16, sparse=True)
+
+        def forward(self, images):
+            return super().forward(images) + self.embedding(images[:, 0, 0, 0].abs().mul(10).long())
+
+    return compared(lambda bits: train(wrapped(WithEmbedding(), bits)))
+
+
+def compiled():
+    def run(bits):
+        torch.compiler.reset()
+        return train(torch.compile(wrapped(Model(), bits, **SMALL_BUCKETS), backend="aot_eager"))
+
+    return compared(run)
+
+
+def subgroup():
+    """All ranks but the first train together. That one trains alone."""
+    groups = [dist.new_group([0]), dist.new_group(range(1, dist.get_world_size()))]
+    own = groups[min(dist.get_rank(), 1)]
+    return compared(lambda bits: train(wrapped(Model(), bits, process_group=own)))
+
+
+def without_gloo():
+    """The hook connects as it does beside NCCL, which leaves it the tensors in host memory."""
+    from pushreduce.communication.torch_distributed import group_averaging
+
+    backends_of = group_averaging.backends_of
+    group_averaging.backends_of = lambda group: {"cuda": "nccl"}
+    results = compared(lambda bits: train(wrapped(Model(), bits, **SMALL_BUCKETS)), ("auto", 4))
+    group_averaging.backends_of = backends_of
+    return results
+
+
+def overflow():
+    """The last rank overflows once, in a layer of the last bucket only."""
+
+    def run(bits):
+        wrapper = wrapped(Model(), bits, **SMALL_BUCKETS)
+        scales = []
+        is_last = dist.get_rank() == dist.get_world_size() - 1
+        wrapper.module.convolution.weight.register_hook(
+            lambda gradient: gradient * torch.inf if is_last and len(scales) == 3 else gradient
+        )
+        optimizer = torch.optim.SGD(wrapper.parameters(), 0.1)
+        scaler = torch.amp.GradScaler("cpu", init_scale=1024)
+        start = flat(wrapper.parameters())
+        for loss in losses(wrapper):
+            optimizer.zero_grad()
+            scaler.scale(loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            scales.append(scaler.get_scale())
+        return {"start": start, "end": flat(wrapper.parameters()), "scales": scales}
+
+    return compared(run, (32, 16, 8, 4))
+
+
+def unused_in_turns():
+    """Returns how far a layer's summed gradients and mean residual are from DDP's sum. No rank uses it in odd steps."""
+
+    class Alternating(nn.ModuleList):
+        def forward(self, step):
+            return sum(layer(torch.eye(64)) for layer in self[: 2 - step % 2])
+
+    def run(bits):
+        wrapper = wrapped(Alternating(nn.Linear(64, 64, bias=False) for _ in range(2)), bits, **options)
+        generator = torch.Generator().manual_seed(dist.get_rank())
+        total = torch.zeros(64, 64)
+        for step in range(NUM_STEPS):
+            wrapper.zero_grad()
+            wrapper(step).mul(torch.randn(64, 64, generator=generator)).sum().backward()
+            gradient = wrapper.module[1].weight.grad
+            assert (gradient is None) == bool(step % 2)
+            total += 0 if gradient is None else gradient
+        return wrapper, total
+
+    options = {"find_unused_parameters": True}
+    _, expected = run(WITHOUT_HOOK)
+    wrapper, total = run(8)
+    residual = wrapper.state.state_dict()["residuals"][1].clone()
+    dist.all_reduce(residual)
+    return float((total + residual / dist.get_world_size() - expected).abs().max())
+
+
+def saving():
+    """Returns the gradients of one pass after each way of saving the state. Rank 0's state is also given to all."""
+    first = wrapped(Model(), 8, **SMALL_BUCKETS)
+    train(first)
+    torch.save(first.state.state_dict(), file := io.BytesIO())
+    of_rank_0 = [first.state]
+    dist.broadcast_object_list(of_rank_0, 0)
+
+    def loaded(state):
+        file.seek(0)
+        state.load_state_dict(torch.load(file))
+        return state
+
+    def after_one_pass(state):
+        wrapper = DistributedDataParallel(Model())
+        wrapper.register_comm_hook(state, compression_hook)
+        return train(wrapper, losses(wrapper, 1))["gradients"]
+
+    running = wrapped(Model(), 8)
+    train(running)
+    running.state.load_state_dict(of_rank_0[0].state_dict())
+    other_model = DistributedDataParallel(nn.Linear(4, 4))
+    other_model.register_comm_hook(copy.deepcopy(first.state), compression_hook)
+    error = ""
+    try:
+        other_model(torch.ones(4)).sum().backward()
+    except (ValueError, RuntimeError) as raised:
+        error = str(raised)
+    return {
+        "new": after_one_pass(CompressionState(8)),
+        "loaded": after_one_pass(loaded(CompressionState(8))),
+        "copied": after_one_pass(copy.deepcopy(first).state),
+        "residuals after loading rank 0's": flat(running.state.state_dict()["residuals"].values()),
+        "error": error,
+    }
+
+
+def machinery():
+    """Returns what the hook has left in this process."""
+    before = signal.getsignal(signal.SIGTERM), sys.excepthook
+    wrapper = wrapped(Model(), 4)
+    train(wrapper)
+    return {
+        "has_same_handlers": before == (signal.getsignal(signal.SIGTERM), sys.excepthook),
+        "threads": sorted({thread.name for thread in threading.enumerate()}),
+        "has_engine": "pushreduce.engine.process" in sys.modules,
+    }
+
+
+def failing():
+    """Returns the error of rank 0, which takes a step more than the others, in a group with a short timeout."""
+    group = dist.new_group()
+    wrapper = wrapped(Model(), 4, process_group=group)
+    train(wrapper)
+    for lane in wrapper.state._averager._link.averaging._beside._lanes:
+        lane.timeout = timedelta(seconds=0.1)
+    error = ""
+    try:
+        train(wrapper, losses(wrapper, int(dist.get_rank() == 0)))
+    except RuntimeError as raised:
+        error = str(raised)
+    dist.barrier()
+    return error
+
+
+def leaving():
+    """The other ranks exit while rank 0 waits for their gradients."""
+    wrapper = wrapped(Model(), 4)
+    train(wrapper, losses(wrapper, NUM_STEPS + (dist.get_rank() == 0)))
+
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    results = {name: globals()[name]() for name in sys.argv[1:]}
+    torch.save(results, f"rank{dist.get_rank()}.pt")
+    dist.destroy_process_group()
