@@ -46,12 +46,7 @@ current_autograd_node = torch._C._current_autograd_node
 
 def set_versions(tensors: Sequence[torch.Tensor], versions: Sequence[int]) -> None:
     """Sets the results of `version_of`."""
-    set_counter: Any = torch._C._autograd._unsafe_set_version_counter
-    if torch.__version__ >= "2.7":  # Torch compares this as a version, not as text.
-        set_counter(tensors, versions)
-        return
-    for tensor, version in zip(tensors, versions, strict=True):
-        set_counter(tensor, version)
+    torch._C._autograd._unsafe_set_version_counter(tensors, versions)
 
 
 def version_of(tensor: torch.Tensor | None) -> int:

@@ -85,7 +85,7 @@ def test_the_hook_compresses_on_mpi(tmp_path, reference):
     ("habit", "exit_code", "text"),
     [
         ("by_hand_too", 0, "warning: the script itself all-reduces as many values in a step"),
-        ("uneven_without_join", 2, "another rank has ended"),
+        ("uneven_without_join", 2, "but another rank has ended"),
         ("uneven_before_barrier", 2, "but rank 0 waits in dist.barrier() at for_torchrun.py"),
     ],
 )
