@@ -6,6 +6,7 @@ below are imported on first use, so `import pushreduce` is fast and does not sta
 - `init`, `rank`, `size`, `local_rank` and `local_size` start the ranks and identify this process.
 - `DistributedOptimizer` wraps a torch optimizer and synchronises the model with the algorithm that you choose.
   Its `prepare` gives each rank its part of one machine's batches.
+- `CompressionState` and `compression_hook` compress the gradients of any DDP script, also under plain torchrun.
 - `mark_loss` says how a loss was reduced, if a message asks for that.
 - `DividedBatchSampler` and `SharedBatchSampler` divide or assign the batches of a loader that is not prepared.
 - `host_mesh` returns the device mesh over which the ranks of a host can shard a model with FSDP2.
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
         time_and_traffic,
     )
     from pushreduce.engine.sampler import SharedBatchSampler
+    from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
     from pushreduce.integrations.horovod_style import (
         Average,
         Max,
@@ -70,6 +72,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Average",
+    "CompressionState",
     "DistributedOptimizer",
     "DividedBatchSampler",
     "Max",
@@ -85,6 +88,7 @@ __all__ = [
     "broadcast_object",
     "broadcast_optimizer_state",
     "broadcast_parameters",
+    "compression_hook",
     "host_mesh",
     "init",
     "local_rank",
@@ -96,16 +100,32 @@ __all__ = [
     "time_and_traffic",
 ]
 
+_MODULES = {
+    "CompressionState": "integrations.ddp.compression_hook",
+    "DistributedOptimizer": "engine.optimizer",
+    "DividedBatchSampler": "engine.divided_sampler",
+    "SharedBatchSampler": "engine.sampler",
+    "compression_hook": "integrations.ddp.compression_hook",
+    "host_mesh": "engine.process",
+    "init": "engine.process",
+    "local_rank": "engine.process",
+    "local_size": "engine.process",
+    "mark_loss": "engine.batches.loss_terms",
+    "mean": "engine.process",
+    "rank": "engine.process",
+    "size": "engine.process",
+    "time_and_traffic": "engine.process",
+}
+"""The module of each name that is not one of Horovod's calls. A name imports only its own module."""
+
 
 def __getattr__(name: str) -> Any:
     if name == "integrations":  # Scripts reach its modules as attributes, without importing them.
         return import_module(f"pushreduce.{name}")
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    in_engine = "process", "optimizer", "sampler", "divided_sampler", "batches.loss_terms"
-    paths = *(f"engine.{module}" for module in in_engine), "integrations.horovod_style"
-    modules = (import_module(f"pushreduce.{path}") for path in paths)
-    value = next(getattr(module, name) for module in modules if hasattr(module, name))
+    module = _MODULES.get(name, "integrations.horovod_style")
+    value = getattr(import_module(f"pushreduce.{module}"), name)
     globals()[name] = value
     return value
 
