@@ -7,5 +7,5 @@ results, test_equals_ddp, test_passes_its_own_checks = comparison.tests_of(
     "lora_on_a_stream",
     "ranks_end_with_one_adapter",
     "accelerate_saves_and_loads_during_training",
-    "auto_resumes_with_its_choice_on_a_faster_link",
+    "auto_resumes_with_a_stored_choice",
 )

@@ -390,13 +390,15 @@ def test_a_state_of_hosts_resumes_when_other_ranks_lead_them():
     assert SimulatedCluster(4, ranks_per_host=3).run(second_part) == [36] * 4
 
 
-def test_without_enough_shared_memory_auto_keeps_ranks_as_workers_and_says_why(monkeypatch):
+def test_without_enough_shared_memory_streaming_keeps_ranks_as_workers_and_says_why(monkeypatch):
     monkeypatch.setattr(SimulatedHost, "obstacle_to_averages", HostMemory.obstacle_to_averages)
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=100))
 
     def body(communicator):
         model = network()
-        return Chooser(communicator, model, torch.optim.SGD(model.parameters()), pace="own").choose(1.0)
+        return Chooser(communicator, model, torch.optim.SGD(model.parameters()), pace="own").choose(
+            "streaming", [1.0] * communicator.size
+        )
 
     choice = SimulatedCluster(4, ranks_per_host=2).run(body)[0]
     assert "worker" not in choice.candidate.settings

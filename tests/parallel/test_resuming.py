@@ -7,17 +7,18 @@ import copy
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+from choices_of_auto import CHOICES
 from resumed_runs import ISOLOCO, LASGD, PIPESGD, Run, adam, every_candidate
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
 
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, CANDIDATES, Candidate
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate
 from pushreduce.algorithms.auto.choice import Choice
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.resuming import distributed_checkpoint, plain_optimizer
+from pushreduce.engine.timed_choice import TimedChoice
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "error:.*(restored|called directly)")
 AUTO = Candidate("auto", {})
@@ -108,11 +109,10 @@ def test_each_ranks_own_state_resumes_exactly(candidate, tmp_path):
     SimulatedCluster(2).run(body)
 
 
-@pytest.mark.parametrize(("chosen", "later"), [(ISOLOCO, ALL_REDUCE), (ALL_REDUCE, PIPESGD)])
-def test_auto_returns_to_its_choice(chosen, later, tmp_path, monkeypatch):
-    monkeypatch.setattr(AutomaticChoice, "_choose", lambda _: Choice(chosen, ""))
-    saved = write(AUTO, tmp_path, {})
-    monkeypatch.setattr(AutomaticChoice, "_choose", lambda _: Choice(later, ""))
+@pytest.mark.parametrize("chosen", [ISOLOCO, ALL_REDUCE])
+def test_auto_returns_to_a_stored_choice(chosen, tmp_path, monkeypatch):
+    monkeypatch.setattr(TimedChoice, "_choose", lambda _: Choice(chosen, ""))
+    saved = write(Candidate("streaming", {}), tmp_path, {})
 
     def body(communicator):
         expected = Run(communicator, chosen).wrap().load(saved).train().end()
@@ -160,7 +160,7 @@ def test_a_lost_momentum_is_reported(cause, tmp_path):
         first = Run(communicator, ISOLOCO).wrap().train()
         first.end()
         saved = first.save()
-        run = Run(communicator, CANDIDATES["slow adam"][0] if cause == "other outer" else ISOLOCO)
+        run = Run(communicator, CHOICES["slow adam"][0] if cause == "other outer" else ISOLOCO)
         if cause == "before init":
             with plain_optimizer.without_parts():
                 run.load(saved)

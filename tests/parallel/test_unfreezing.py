@@ -191,25 +191,27 @@ def test_one_of_two_optimizers_gains_a_group(is_list):
     assert first == second
 
 
-def test_auto_chooses_again_for_the_larger_model_and_resumes_with_that_choice(monkeypatch):
-    choose, link = Chooser.choose, Link(0.0, defaultdict(float, none=0.003))
-    monkeypatch.setattr(Chooser, "choose", lambda self, _, *others, **__: choose(self, 1.0, *others))
+def test_streaming_chooses_again_for_the_larger_model_and_resumes_with_that_choice(monkeypatch):
+    choose, link = Chooser.choose, Link(0.0, defaultdict(lambda: 0.1))
+    monkeypatch.setattr(
+        Chooser, "choose", lambda self, name, _, others: choose(self, name, [1.0, 1.0], others)
+    )
     monkeypatch.setattr("pushreduce.algorithms.auto.choice.measure_arithmetic", lambda *_: 0.0)
-    monkeypatch.setattr("pushreduce.algorithms.auto.choice.measure_link", lambda *_: link)
+    monkeypatch.setattr("pushreduce.algorithms.auto.choice.measure_link", lambda *_, **__: link)
 
     def wrap(communicator):
         model = network().requires_grad_(False)
         model[3][0].bias.requires_grad_()
         return model, DistributedOptimizer(
-            torch.optim.AdamW(model.parameters()), model, "auto", communicator=communicator
+            torch.optim.AdamW(model.parameters()), model, "streaming", communicator=communicator
         )
 
     def body(communicator):
         model, optimizer = wrap(communicator)
         train(model, optimizer, range(6))
-        assert optimizer.name == "allreduce"
+        assert optimizer.algorithm.settings.local_steps == 4
         train(model.requires_grad_(), optimizer, range(8))
-        assert optimizer.name == "localsgd"
+        assert optimizer.algorithm.settings.local_steps > 4
         optimizer.finish()
         saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
         train(model, optimizer, range(3))

@@ -71,7 +71,7 @@ register(pipesgd.SPEC)
 register(powersgd.SPEC)
 register(easgd.SPEC)
 register(parameter_server.SPEC)
-BUILT_IN = (*_SPECS, AUTO)
+BUILT_IN = (*_SPECS, *SELF_CHOOSING)
 
 
 def meant_by(name: str, settings: Mapping[str, Any], *, needs_local_steps: bool = False) -> str:
@@ -83,6 +83,16 @@ def meant_by(name: str, settings: Mapping[str, Any], *, needs_local_steps: bool 
     """
     has_setting = settings.get("pace") == "own" or settings.get("outer") == "whitened"
     return STREAMING if name == AUTO and (needs_local_steps or has_setting) else name
+
+
+def problem_with_forecast(name: str, settings: Mapping[str, Any], *, needs_local_steps: bool = False) -> str:
+    """Returns a refusal if `name` is `forecast` but comes with a request for local steps, or "". See `meant_by`."""
+    if name != FORECAST or meant_by(AUTO, settings, needs_local_steps=needs_local_steps) == AUTO:
+        return ""
+    return (
+        "hosts that join, a sharded model, an own pace and the whitened outer step all need local steps, which "
+        f"{FORECAST} does not take: choose the algorithm {STREAMING}"
+    )
 
 
 def register_named_by_user(word: str) -> str:
@@ -98,7 +108,7 @@ def register_named_by_user(word: str) -> str:
         register(found)
         _FILES[found.name] = word
         return found.name
-    choices = [*names(), AUTO]
+    choices = [*names(), *SELF_CHOOSING]
     name: str = meant_name(word, choices)
     if name not in choices:
         raise SettingsError(
@@ -146,7 +156,7 @@ def problem_with_sharding(name: str, settings: Any) -> str:
     allows = spec(name).allows_sharding
     if allows is None:
         others = ", ".join(other.name for other in _SPECS.values() if other.allows_sharding)
-        return f"{name} cannot train a model that FSDP shards: choose {others} or {AUTO}"
+        return f"{name} cannot train a model that FSDP shards: choose {others} or {STREAMING}"
     if settings is not None and not allows(settings):
         return "no rank of a sharded model has whole gradients to average: remove --allreduce-warmup-steps"
     return ""

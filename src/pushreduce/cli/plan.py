@@ -17,9 +17,9 @@ command prints tables of iteration time, exposed communication, arithmetic, accu
 (SGD-AR), and a recommendation with its reason. It writes the tables as .md and .csv files next to the plot. The exit
 code is 2 after a mistake in the options or the file.
 
-Quality is not predicted. The plan recommends what `--algorithm auto` would choose: all-reduce SGD, or a setting that
-has been validated on a suite of tasks. The accuracies in the tables are from experiments on small images, and help to
-decide what else is worth a trial.
+Quality is not predicted. The plan recommends all-reduce SGD, or else the setting that `--algorithm streaming` would
+choose, which has been validated on a suite of tasks. The accuracies in the tables are from experiments on small images,
+and help to decide what else is worth a trial.
 """
 
 from __future__ import annotations
@@ -72,9 +72,9 @@ class _Options(Section):
     max_workers: int = MAX_RANKS
     """The largest number of ranks to predict."""
     optimizer: Literal["sgd", "adam", "adamw", "muon"] = "sgd"
-    """The optimizer. It has no effect, because auto's choice is the same for all of these."""
+    """The optimizer. It has no effect, because the recommendation is the same for all of these."""
     learning_rate: float = 1e-3
-    """The learning rate. It has no effect, because auto's choice is the same for all rates."""
+    """The learning rate. It has no effect, because the recommendation is the same for all rates."""
     shards: Literal["iid", "dirichlet"] = "iid"
     """Whether the workers' data are IID, or non-IID with few classes each."""
     tolerance: float = field(default=TOLERANCE, metadata={"metavar": "POINTS"})
@@ -93,7 +93,7 @@ class _Options(Section):
 
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
-    parser = Parser("pushreduce plan", description=__doc__, allow_abbrev=True)
+    parser = Parser("pushreduce plan", description=__doc__)
     parser.add_argument(
         "--cluster",
         type=Path,

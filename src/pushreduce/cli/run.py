@@ -108,9 +108,10 @@ def build_parser() -> Parser:
     )
     parser.add_argument(
         "--algorithm",
-        choices=[algorithms.AUTO, *algorithms.names()],
+        choices=[*algorithms.SELF_CHOOSING, *algorithms.names()],
         metavar="NAME",
-        help="The algorithm of an unchanged script. (default: auto)",
+        help="The algorithm of an unchanged script. auto averages the gradients in as many bits as the link has time "
+        "for. forecast and streaming are faster on the slowest links, but change the training. (default: auto)",
     )
     parser.add_argument(
         "--setting",
@@ -377,8 +378,8 @@ def _settings_of(arguments: argparse.Namespace) -> dict[str, Any]:
         from pushreduce.engine.keywords import check_automatic, settings_of
 
         try:
-            if algorithm == algorithms.AUTO:
-                check_automatic(settings, "process")
+            if algorithm in algorithms.SELF_CHOOSING:
+                check_automatic(algorithm, settings, "process")
             else:
                 settings_of(algorithm, settings)
         except ValueError as error:

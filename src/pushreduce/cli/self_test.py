@@ -3,7 +3,7 @@
     pushreduce self-test                    simulates four ranks on one device, and needs neither MPI nor Horovod
     mpirun -np 2 pushreduce self-test       uses real ranks with one device each, which tests the backend too
 
-Without a launcher, it also trains a DDP script and a Trainer under `pushreduce run`, and checks and times auto's
+Without a launcher, it also trains a DDP script and a Trainer under `pushreduce run`, and checks and times streaming's
 settings, offloading, torch.compile, FSDP2 and join.
 The command runs under horovodrun and torchrun too. It prints one line for each check, and a summary for a bug report.
 The exit code is 0 if no check fails, 1 if one does, and 2 if an option is wrong or the device is missing.

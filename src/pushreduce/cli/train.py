@@ -42,7 +42,7 @@ def main(argv: list[str] | None = None) -> None:
         compared = _to_compare(request)
         # The run may be on other hosts only. It is enough if one rank knows that hosts are its workers.
         saved = request.read_saved_run()
-        needs_hosts = settings.algorithm == algorithms.AUTO or settings.training.fsdp
+        needs_hosts = settings.chooses_settings or settings.training.fsdp
         if needs_hosts or (saved is not None and saved.load().worker == "host"):
             settings = replace(settings, worker="host")
         if settings.join is not None:  # This saves the user the wait for the model and the data.

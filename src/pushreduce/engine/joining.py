@@ -15,9 +15,12 @@ from pushreduce.engine.guards.worker import GuardedWorker, workers_of
 
 def settings_for(algorithm: str, given: dict[str, Any]) -> dict[str, Any]:
     """Returns the keywords of the algorithm."""
-    if algorithm not in (algorithms.AUTO, "localsgd") or given.get("pace", "own") != "own":
+    if (
+        algorithm not in (algorithms.AUTO, algorithms.STREAMING, "localsgd")
+        or given.get("pace", "own") != "own"
+    ):
         raise UsageError(
-            'hosts can join only Local SGD at their own pace: pass algorithm="auto", and no pace'
+            'hosts can join only Local SGD at their own pace: pass algorithm="streaming", and no pace'
         )
     return given | {"pace": "own"}
 

@@ -52,11 +52,14 @@ def settings_of(algorithm: str, given: dict[str, Any]) -> Any:
     return made
 
 
-def check_automatic(given: dict[str, Any], worker: str) -> None:
-    """Raises SettingsError if `algorithm="auto"` comes with arguments that only a named algorithm can have."""
+def check_automatic(algorithm: str, given: dict[str, Any], worker: str, *, is_sharded: bool = False) -> None:
+    """Raises SettingsError if `auto`, `forecast` or `streaming` comes with arguments that it cannot have."""
+    if problem := algorithms.problem_with_forecast(algorithm, given, needs_local_steps=is_sharded):
+        raise SettingsError(problem)
     if others := sorted(given.keys() - algorithms.SETTINGS_OF_AUTO):
         raise SettingsError(
-            f'algorithm="auto" chooses its own settings: remove {listed(others, "and")}, or name an algorithm'
+            f'algorithm="{algorithm}" chooses its own settings: remove {listed(others, "and")}, or name another '
+            "algorithm"
         )
     if given.get("pace", "equal") not in ("equal", "own"):
         raise SettingsError(f'pace is {given["pace"]!r}: pass "equal" or "own"')
@@ -65,14 +68,16 @@ def check_automatic(given: dict[str, Any], worker: str) -> None:
             f'outer is {given["outer"]!r}: pass "{SCALED}" or "{WHITENED}", or algorithm="localsgd"'
         )
     if worker not in ("process", "host"):
-        raise SettingsError(f'worker is {worker!r}: remove it, because algorithm="auto" chooses the workers')
+        raise SettingsError(
+            f'worker is {worker!r}: remove it, because algorithm="{algorithm}" chooses the workers'
+        )
 
 
 def check_division(given: dict[str, Any], divides: bool, is_sharded: bool, *, has_own_choice: bool) -> None:
     """Raises SettingsError if the keywords do not suit `divide_batches`.
 
     Args:
-        has_own_choice: whether `auto` or `join` decides on the pace.
+        has_own_choice: whether `streaming` or `join` decides on the pace.
     """
     if not divides and given.get("only_worker") is not None:
         raise SettingsError("only_worker has no effect unless the ranks divide each batch: remove it")
@@ -146,7 +151,7 @@ def _keywords(spec: AlgorithmSpec) -> set[str]:
 
 def _refuse(name: str, spec: AlgorithmSpec) -> NoReturn:
     if name == "pace":
-        raise SettingsError(f'{spec.name} has no setting pace: pass algorithm="auto", or remove it')
+        raise SettingsError(f'{spec.name} has no setting pace: pass algorithm="streaming", or remove it')
     if owners := [
         other_spec.name for other_spec in algorithms.specs().values() if name in _keywords(other_spec)
     ]:

@@ -20,6 +20,8 @@ from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce import algorithms, torch_private
+from pushreduce.algorithms.auto.candidates import SCALED
+from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.local_update import clear_gradients, with_copied_gradients
 from pushreduce.algorithms.base.rank_local import keep_unmatched_local, unsaved_buffers
@@ -29,7 +31,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices.assigned_gpu import refuse_accidental_sharing
 from pushreduce.engine import joining, process, trainers
-from pushreduce.engine.automatic_choice import AutomaticChoice, Takeover
+from pushreduce.engine.automatic_choice import AutomaticChoice, JoiningChoice, Takeover
 from pushreduce.engine.batches.script import ScriptBatches
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards.parameters import layout_of
@@ -45,6 +47,8 @@ from pushreduce.engine.membership.report import HostState
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import STATE_KEY, StateKeeper, is_own, keeping_own, outline_of, split
 from pushreduce.engine.sharding import is_sharded
+from pushreduce.engine.synchronous_choice import SynchronousChoice
+from pushreduce.engine.timed_choice import TimedChoice
 from pushreduce.engine.uncompiled import uncompiled, uncompiled_context
 from pushreduce.engine.worker import build_algorithm
 
@@ -80,12 +84,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
             under DDP, each rank keeps its own copy of any other tensor that it trains.
         model: The model whose trainable parameters are synchronised. Do not wrap it in DDP. It may be sharded
             with `fully_shard` over `host_mesh()`, which makes each host one worker.
-        algorithm: The name of the algorithm, as for `pushreduce train --algorithm`. "auto" measures the link and
-            the first steps, and prints which algorithm and settings it has chosen.
+        algorithm: The name of the algorithm, as for `pushreduce train --algorithm`. "auto" is all-reduce SGD in as
+            many bits as the link has time for. "forecast" and "streaming" hide the time of slower links, but change the
+            training. They measure the link and the first steps, and print the settings that they have chosen.
         samples_per_step: The number of samples that a step counts as if `step` is not given `num_samples`. With the
             default of 1, progress is counted in steps.
         worker: With "process", every rank is a worker of the algorithm. With "host", the ranks of a host form one
-            worker, which requires `init(worker="host")`. "auto" makes this choice itself.
+            worker, which requires `init(worker="host")`. "streaming" makes this choice itself.
         seed: The seed for the algorithm's random choices. It must be the same on all ranks.
         max_grad_norm: If it is given, the gradient is clipped to this L2 norm before each update. Algorithms that
             average gradients clip the mean gradient, and the others clip this rank's gradient.
@@ -93,8 +98,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             a gradient ends all ranks with an error.
         communicator: The ranks that train together. If it is None, all ranks that `init()` connected take part.
         join: The hosts of a job whose hosts come and go, such as "node0,node1,node2". Each host is started by itself,
-            at any time, with the job's secret in `PUSHREDUCE_SECRET`. It needs `algorithm="auto"`, and implies
-            `pace="own"`. The ranks, and so all collective calls, are then those of this host.
+            at any time, with the job's secret in `PUSHREDUCE_SECRET`. It needs `algorithm="streaming"`, and
+            implies `pace="own"`. The ranks, and so all collective calls, are then those of this host.
         divide_batches: Announces a `DividedBatchSampler`, or with `join` a `SharedBatchSampler` whose batches the
             hosts divide. `prepare` does not need it.
         **settings: The algorithm's settings, named like its command-line flags, with underscores. Several algorithms
@@ -104,8 +109,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             `allreduce_warmup_steps` is the number of initial steps that average over all workers. `residual` ("late" or
             "feedback") says whether the part of a gradient that compression leaves out is applied one step late or is
             added to the next gradient. A setting that the chosen algorithm does not have is an error.
-            With `pace="own"`, which "auto" and "localsgd" accept, a fast rank takes more steps instead of waiting.
-            "auto" also accepts `outer="whitened"`, whose local steps move farther and suit pre-training.
+            With `pace="own"`, which "streaming" and "localsgd" accept, a fast rank takes more steps instead of waiting.
+            "streaming" also accepts `outer="whitened"`, whose local steps move farther and suit pre-training. With
+            either of these, with `join` or with a sharded model, "auto" means "streaming".
 
     Raises:
         ValueError: On all ranks, if a setting is invalid, if the arguments or models differ between ranks, if the
@@ -147,7 +153,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             join = join if isinstance(join, str) else ",".join(map(str, join))
             settings = build_on_all(ranks, lambda: joining.settings_for(algorithm, settings))
             joining.close_earlier_in_notebook(coordinator)
-        is_automatic = algorithm == algorithms.AUTO
+        is_automatic = algorithm in algorithms.SELF_CHOOSING
 
         def check_arguments() -> tuple[bytes, bool, Any, tuple[Any, ...]]:
             """Checks the arguments, and returns what the ranks compare."""
@@ -158,9 +164,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if samples_per_step < 1:
                 raise ValueError(f"samples_per_step is {samples_per_step}: it must be at least 1")
             if is_automatic:
-                check_automatic(settings, worker)
+                check_automatic(algorithm, settings, worker, is_sharded=is_sharded(model))
             elif settings.get("measure_link") and join is None:
-                raise ValueError('measure_link has no effect without join: pass algorithm="auto" instead')
+                raise ValueError(
+                    'measure_link has no effect without join: pass algorithm="streaming" instead'
+                )
             refuse_unsupported_sharding(coordinator, model, wrapped)
             check_division(
                 settings, divide_batches, is_sharded(model), has_own_choice=is_automatic or join is not None
@@ -201,19 +209,17 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.samples_per_step = samples_per_step
         self.name = algorithm
         """The name of the running algorithm."""
-        self._automatic = automatic = (
-            AutomaticChoice(
-                ranks,
-                model,
-                wrapped,
-                **agreed_settings,
-                joins=join is not None,
-                divides_batches=divide_batches,
-                takeover=self._takeover,
-            )
-            if is_automatic
-            else None
-        )
+        automatic: AutomaticChoice | None = None
+        if is_automatic:
+            job = self._takeover.job if self._takeover else Job() if divide_batches else None
+            name = algorithms.meant_by(algorithm, settings, needs_local_steps=is_sharded(model))
+            if join is not None:
+                automatic = JoiningChoice(ranks, model, wrapped, settings.get("outer", SCALED))
+            elif name == algorithms.AUTO:
+                automatic = SynchronousChoice(ranks, model, wrapped, job)
+            else:
+                automatic = TimedChoice(name, ranks, model, wrapped, job, **agreed_settings)
+        self._automatic = automatic
         self.leave_trainers_consensus: Callable[[], None] = lambda: None
         """Leaves the `consensus()` that a trainer has entered for a script's hooks, which may go on training."""
         self.trainer_unscales = False
@@ -537,7 +543,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Loads a saved state. It does not communicate, but every rank must load one.
 
         You may load the model before or after this call, because the algorithm restarts only at the next step. With
-        `algorithm="auto"`, the call is collective if the state holds a choice that this optimizer has not made yet.
+        "auto", "forecast" or "streaming", the call is collective if the state holds other settings than those in use.
 
         Args:
             state_dict: The result of `state_dict()`, or the state of a plain optimizer like the wrapped one.

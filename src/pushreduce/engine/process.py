@@ -212,7 +212,7 @@ def mean[N: (float, torch.Tensor)](value: N, *, communicator: Communicator | Non
 def time_and_traffic() -> Costs:
     """Returns the seconds and the bytes that this process has spent in each phase of the job. It does not communicate.
 
-    The phases are "start_up" (from the start of the process to the first `step()`), "measurement" (by `auto`),
+    The phases are "start_up" (from the start of the process to the first `step()`), "measurement" (of the link),
     "resume", "training", "drains" (`finish()` and the entry to `consensus()`) and "evaluation" (inside `consensus()`).
     The bytes are all that the process has sent over TCP, or in a job on several hosts, those to the other hosts.
 

@@ -1,4 +1,4 @@
-"""Times steps that leave the model unchanged, so that `auto` can choose before training."""
+"""Times steps that leave the model unchanged, so that `forecast` and `streaming` can choose before training."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from statistics import fmean
 import torch
 from torch import nn
 
+from pushreduce.algorithms.auto.choice import Choice, Chooser
 from pushreduce.algorithms.auto.memory import MemoryWatch
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.devices.gpus import synchronise
 from pushreduce.engine.sharding import is_sharded
 
-LONG_PASS_SECONDS = 1.0
+_LONG_PASS_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
@@ -72,7 +73,7 @@ class TrialSteps:
             A long pass dominates the step, and a CPU needs no update to show its peak memory.
             """
             # The ranks that share a model must make equally many passes, whatever their clocks say.
-            return device.type == "cpu" and pass_seconds > LONG_PASS_SECONDS and not is_sharded(model)
+            return device.type == "cpu" and pass_seconds > _LONG_PASS_SECONDS and not is_sharded(model)
 
         def time_first_step() -> float:
             return self.passes_per_step * seconds if is_long(seconds := time_pass()) else 0.0
@@ -95,3 +96,29 @@ class TrialSteps:
         model.zero_grad()
         optimizer.state.clear()
         return seconds_by_rank
+
+
+def choose_by_trial(
+    name: str,
+    chooser: Chooser,
+    communicator: Communicator,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    trial: TrialSteps,
+    whole: TrialSteps | None = None,
+) -> Choice:
+    """Makes the choice of `name` before training. It is collective, and the optimizer cannot be used afterwards.
+
+    Args:
+        whole: Steps on a whole batch of the chooser's job, if those of `trial` have a part of one. They show how much
+            time a smaller part saves.
+    """
+    if communicator.size == 1:
+        return chooser.choose(name, seconds_by_rank=[0.0])
+    job = (communicator, model, optimizer)
+    seconds = trial.watched_by(chooser.memory).seconds_by_rank(*job, partial(chooser.settles_choice, name))
+    if whole is not None and chooser.job is not None:
+        chooser.job = chooser.job._replace(whole_seconds=whole.seconds_by_rank(*job, lambda _: True))
+    chooser.measure(has_trained=True)
+    communicator.explain_slow_link()
+    return chooser.choose(name, seconds)

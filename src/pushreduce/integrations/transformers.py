@@ -63,7 +63,7 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
         algorithm: The name of the algorithm, as for `pushreduce train --algorithm`.
         **settings: Further keyword arguments for `DistributedOptimizer`, such as `staleness=5`. With
             `divide_batches=True`, the ranks train like one process whose `gradient_accumulation_steps` is multiplied by
-            the number of ranks, and faster ranks compute more of each step's micro-batches. `algorithm="auto"` with
+            the number of ranks, and faster ranks compute more of each step's micro-batches. "streaming" with
             `pace="own"` does the same, unless your script shards the data.
 
     Raises:
@@ -92,10 +92,10 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     previous: DistributedOptimizer | None = None  # The wrapper that `create_optimizer` has made last.
 
     num_ranks = trainer.accelerator.num_processes
-    is_auto_at_own_pace = algorithm == algorithms.AUTO and settings.get("pace") == "own"
+    is_streaming_at_own_pace = algorithm in algorithms.SELF_CHOOSING and settings.get("pace") == "own"
     # `join` lets hosts come and go. Trainers do not support it, so `train()` raises an error for it later.
     can_divide = trainer.accelerator not in with_own_data and settings.get("join") is None
-    divides = can_divide and (is_told_to_divide or is_auto_at_own_pace)
+    divides = can_divide and (is_told_to_divide or is_streaming_at_own_pace)
 
     def wrap(optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
         """Returns the `DistributedOptimizer` around the trainer's plain optimizer."""

@@ -20,9 +20,9 @@ from pushreduce.simulation.planning import (
     BYTES_PER_ELEMENT,
     Prediction,
     baseline,
-    choice_of_auto,
     num_draws_of,
     predict,
+    recommended_candidate,
     variant_of,
 )
 
@@ -48,7 +48,7 @@ def report_plan(
         compressions: see `predict`.
     """
     predictions = []
-    choices = {count: choice_of_auto(model, parameter_bytes, count) for count in counts}
+    choices = {count: recommended_candidate(model, parameter_bytes, count) for count in counts}
     chosen = [candidate for candidate in dict.fromkeys(choices.values()) if candidate is not ALL_REDUCE]
     shown = chosen or _SLOW_LINK_CANDIDATES[:1]
     work = sum(num_ranks * num_draws_of(num_ranks) for num_ranks in counts)
@@ -136,9 +136,9 @@ def paragraph_about(candidate: Candidate, first: int, chosen: Prediction, refere
     if candidate in _SLOW_LINK_CANDIDATES:
         caution = " Local steps give a different model from DDP's, so compare the loss of a short run."
     return (
-        f"{ranks}: use --algorithm {algorithms.AUTO}, or {chosen.variant.options}. With {last} ranks, that setting is "
-        f"predicted to be {chosen.speed_up:.2f} times as fast, because it waits {waiting(chosen)} per iteration where "
-        f"{name} waits {waiting(reference)}.{caution}"
+        f"{ranks}: use --algorithm {algorithms.STREAMING}, or {chosen.variant.options}. With {last} ranks, that "
+        f"setting is predicted to be {chosen.speed_up:.2f} times as fast, because it waits {waiting(chosen)} per "
+        f"iteration where {name} waits {waiting(reference)}.{caution}"
     )
 
 

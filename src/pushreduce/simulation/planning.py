@@ -1,8 +1,8 @@
 """Predicts the iteration time of every algorithm on a cluster, for different numbers of ranks.
 
 This module lists the variants to compare and propagates the uncertainty of the cluster model
-(`communication/simulated/cluster/model.py`) through each algorithm's `cost_model.py`. It also asks
-`--algorithm auto` what it would choose on that cluster. `plan_view.py` presents the predictions.
+(`communication/simulated/cluster/model.py`) through each algorithm's `cost_model.py`. It also compares
+all-reduce SGD with the settings of `--algorithm streaming`. `plan_view.py` presents the predictions.
 """
 
 from __future__ import annotations
@@ -91,22 +91,22 @@ def baseline() -> Variant:
 
 @cache
 def variant_of(candidate: Candidate) -> Variant:
-    """Returns the variant of one of auto's candidates."""
+    """Returns the variant of all-reduce SGD, or of a setting that `streaming` may choose."""
     if candidate is ALL_REDUCE:
         return baseline()
     spec = algorithms.spec(candidate.algorithm)
     assert spec.settings is not None
     assert spec.cost_model_of_settings is not None
     title = _TITLES.get(candidate.settings.get("outer", ""), spec.title)
-    name = f"auto: {title}({candidate.period}), {candidate.compression.removesuffix(':hadamard')}"
+    name = f"streaming: {title}({candidate.period}), {candidate.compression.removesuffix(':hadamard')}"
     if candidate.staleness > 1 and is_lean(candidate.settings):
         name += f", staleness {candidate.staleness}"
     settings = dataclass_from_values(spec.settings, candidate.settings)
     return algorithms.load(spec.cost_model_of_settings)(name, candidate.options, settings)
 
 
-def choice_of_auto(model: ClusterModel, parameter_bytes: Sequence[int], num_ranks: int) -> Candidate:
-    """Returns what auto chooses if it measures the times of this cluster model."""
+def recommended_candidate(model: ClusterModel, parameter_bytes: Sequence[int], num_ranks: int) -> Candidate:
+    """Returns the choice of `streaming` on this cluster model, or all-reduce SGD if that should finish sooner."""
     from pushreduce.algorithms.auto.measurement import Link
     from pushreduce.algorithms.auto.options import decide  # Importing torch takes seconds.
 

@@ -37,7 +37,7 @@ def without_too_small_batch(settings: Settings, num_ranks: int) -> tuple[Setting
         or "global_batch_size" not in adaptable
     ):
         return settings, ""
-    is_baseline = settings.algorithm == algorithms.AUTO or algorithms.spec(settings.algorithm).is_baseline
+    is_baseline = settings.chooses_settings or algorithms.spec(settings.algorithm).is_baseline
     follows_shares = any(getattr(settings.of_algorithm, name, False) for name in ("is_lean", "forecast"))
     if is_baseline or follows_shares:  # These can leave ranks idle.
         return settings, ""

@@ -180,7 +180,7 @@ def _origin_of_rate(run: Run) -> str:
 
 
 def _worker_warnings(run: Run) -> list[str]:
-    """Returns a warning if the settings are a choice of `auto` for fewer workers, as after a resume on more hosts."""
+    """Returns a warning if the settings were chosen for fewer workers, as after a resume on more hosts."""
     settings = run.settings
     if (own := settings.of_algorithm) is None:
         return []

@@ -17,7 +17,7 @@ from pushreduce.training.loop import TrainingLoop
 logger = logging.getLogger(__name__)
 
 _NUM_TRIAL_STEPS = 9
-"""One warms up, and the others cover two periods of `auto`'s usual choice."""
+"""One warms up, and the others cover two periods of `streaming`'s usual choice."""
 
 
 def show_pretrained(loop: TrainingLoop) -> None:

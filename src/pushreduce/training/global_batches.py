@@ -13,12 +13,15 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
+from torch import nn
 
+from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.shares import fewest_rows, has_batch_statistics
-from pushreduce.engine.batches.divided import DividedBatches
+from pushreduce.engine.batches.divided import DividedBatches, differences_of_layers
 from pushreduce.engine.batches.queued import rows_per_unit, units_per_step
 from pushreduce.engine.worker import Worker
+from pushreduce.training.settings.run import Settings
 from pushreduce.training.shared_data import SharedOrder
 from pushreduce.workloads.batches import Request
 from pushreduce.workloads.interface import WholeStream, Workload
@@ -268,6 +271,15 @@ class DividedOrder(PartsOrder):
         self._origin = self._order.resume(place["order"])
         self._samples_at_origin = place["samples"]
         return 0 if is_own else round(fmean(place["samples"] for place in places) - place["samples"])
+
+
+def job_of(settings: Settings, workload: Workload, model: nn.Module) -> Job | None:
+    """Returns the job whose batches the ranks divide, or None if each takes batches of its own."""
+    batch_size = settings.optimizer.global_batch_size
+    if batch_size is None or settings.wants_own_pace:
+        return None
+    num_steps = settings.training.epochs * workload.num_train_samples / batch_size
+    return Job(batch_size, num_steps=max(num_steps, 1.0), differences=differences_of_layers(model))
 
 
 def whole_stream_in(workload: Workload, batch_size: int) -> WholeStream:

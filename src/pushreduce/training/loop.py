@@ -18,20 +18,20 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, NoReturn, TypeVar, cast
+from typing import NamedTuple, NoReturn, TypeVar, cast
 
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import SCALED
 from pushreduce.algorithms.base.progress import phase
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import JoinError
-from pushreduce.engine.switching import expect_noisier_gradients, share_state
+from pushreduce.engine.speed.fastest_host import FastestHostWatch
+from pushreduce.engine.speed.widths import report_width
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
-from pushreduce.training.global_batches import StepPlan
+from pushreduce.training.global_batches import StepPlan, job_of
 from pushreduce.training.joining import LiveHosts
 from pushreduce.training.memory import out_of_memory
 from pushreduce.training.reporting.host_shares import HostShares
@@ -45,10 +45,6 @@ from pushreduce.training.run import Run
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
-
-if TYPE_CHECKING:
-    from pushreduce.algorithms.auto.choice import Choice
-    from pushreduce.engine.reviewer import Reviewer
 
 logger = logging.getLogger(__name__)
 
@@ -91,8 +87,8 @@ class TrainingLoop(Run):
         self.clock = communicator.clock
         self.stop_signal = stop_signal
         self._clock_started = 0.0
-        self._reviewer: Reviewer | None = None
-        self._first_choice: Choice | None = None
+        self._job = job_of(settings, workload, model)
+        self._fastest_host: FastestHostWatch | None = None
         if settings.resume:
             with self.account.during("resume"):
                 self.resumed_from_samples = self._restore_run_state()
@@ -134,7 +130,7 @@ class TrainingLoop(Run):
         try:
             with self.explaining_failures():
                 while not self.milestones.ended:
-                    self._choose_again_if_due()
+                    self._leave_to_fastest_if_due()
                     self._train_until_drained()
                     progress = self.algorithm.progress
                     is_timed = progress.stop_requested and self._withdraw_timed_stop()
@@ -203,39 +199,34 @@ class TrainingLoop(Run):
         self.record.close()
         return steps
 
-    def review_with(self, reviewer: Reviewer, first_choice: Choice) -> None:
-        """Lets `auto` choose again during the run."""
-        self._reviewer = reviewer
-        self._first_choice = first_choice
+    def watch_fastest_host(self) -> None:
+        """Lets the fastest host train alone if the divided steps prove to be slower, as `auto` promises."""
+        self._fastest_host = FastestHostWatch()
 
-    def _choose_again_if_due(self) -> None:
-        """Lets `auto` review its choice, and replaces the algorithm if it makes a new one.
-
-        All ranks call it while the algorithm is drained.
-        """
+    def _leave_to_fastest_if_due(self) -> None:
+        """Replaces the algorithm if the run has lost time to its fastest host. All ranks call it after a drain."""
         order = self.divided_order
-        if self._reviewer is None or self._first_choice is None or order is None:
+        step = self._fastest_host.losing_step if self._fastest_host else None
+        if step is None or order is None or self._job is None:
             return
         # A run of a named algorithm does not import the code that chooses.
-        from pushreduce.training.automatic_choice import choose_again
+        from pushreduce.algorithms.auto.choice import choose_fastest_host
 
-        if (choice := choose_again(self._reviewer, self._first_choice, self.algorithm, order.shares)) is None:
+        self._fastest_host = None
+        rest = self._job._replace(num_steps=max(self._job.num_steps - self.num_steps, 1))
+        choice = choose_fastest_host(
+            self.communicator, self.model, self.optimizer, self._worker.parameters, rest, step
+        )
+        if choice is None:
             return
-        were_identical = self.algorithm.replicas_are_identical
         with self.account.during("measurement"):
             order.draw_equally_far()
             self._replace_algorithm(choice.candidate.options)
-            if self.algorithm.replicas_are_identical and not were_identical:
-                share_state(self.communicator, self.model, self.optimizer)
-        if were_identical and choice.candidate.settings.get("outer") == SCALED:
-            expect_noisier_gradients(self.model, self.optimizer, self.algorithm, order.shares.recent_shares)
         self._watch_algorithm()
         if self.view:
             self.view.follow(self.settings)
         if self.communicator.rank == 0:
             logger.info("from step %d on, %s", self.num_steps + 1, choice.reason)
-            if choice.warning:
-                logger.warning("%s", choice.warning)
 
     def _drain(self) -> None:
         self._worker.finish()
@@ -243,12 +234,12 @@ class TrainingLoop(Run):
             self.divided_order.shares.settle()
 
     def _train_until_drained(self) -> None:
-        """Takes steps until a milestone, a review or a stop request, and then completes all communication."""
+        """Takes steps until a milestone, a change of algorithm or a stop request, and then drains the algorithm."""
         progress = self.algorithm.progress
         step_started = time.monotonic()
         self._own = None
         with self._counting_wall_time():
-            while not progress.stop_requested and self._has_step_left() and not self._is_review_due():
+            while not progress.stop_requested and self._has_step_left() and not self._is_fastest_host_due():
                 step_started = time.monotonic()
                 self._step()
                 if self._must_stop() or self._is_checkpoint_overdue():
@@ -263,8 +254,8 @@ class TrainingLoop(Run):
             self._drain_seconds = time.monotonic() - step_started
             self._abort_if_diverged()
 
-    def _is_review_due(self) -> bool:
-        return self._reviewer is not None and self._reviewer.is_due
+    def _is_fastest_host_due(self) -> bool:
+        return self._fastest_host is not None and self._fastest_host.losing_step is not None
 
     def _has_step_left(self) -> bool:
         """Returns whether this rank takes another step before the next milestone."""
@@ -360,9 +351,9 @@ class TrainingLoop(Run):
         self._times.end_step(partial(self._add_times, facts, part))
         if self.parts is not None:
             self.parts.end_step()
-        if self._reviewer is not None and self.divided_order is not None:
-            shares = self.divided_order.shares
-            self._reviewer.add(shares.recent_step if shares.follow_speeds else None, 1, self.num_steps)
+        report_width(self.algorithm, self._job, partial(logger.info, "%s"))
+        if self._fastest_host is not None and self.divided_order is not None:
+            self._fastest_host.add_step(self.algorithm, self.divided_order.shares)
         self._losses.add(loss, facts)
         if self._losses.are_due:
             self._losses.fetch()

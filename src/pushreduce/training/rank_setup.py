@@ -142,7 +142,8 @@ def run_rank(
     batch_size = workload.batch_size_per_rank
     settings = replace(settings, data=replace(settings.data, batch_size_per_rank=batch_size))
     choice = None
-    if settings.algorithm == algorithms.AUTO:
+    is_auto = settings.meant_algorithm == algorithms.AUTO
+    if settings.chooses_settings:
         # A run of a named algorithm does not import the code that chooses.
         from pushreduce.training.automatic_choice import choose_algorithm
 
@@ -186,12 +187,10 @@ def run_rank(
         )
         at_end.callback(loop.checkpoints.close)
         if choice is not None:
-            from pushreduce.engine.reviewer import Reviewer
-
             if loop.divided_order is not None:
                 loop.divided_order.shares.begin_with(choice.seconds_by_rank)
-                if reviewer := Reviewer.of(choice):
-                    loop.review_with(reviewer, choice)
+                if is_auto:
+                    loop.watch_fastest_host()
             if loop.copy_policy is not None:
                 loop.copy_policy.link = choice.link
         environments = communicator.allgather(environment)

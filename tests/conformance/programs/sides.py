@@ -5,7 +5,7 @@ Both sides run in the same processes, because importing a trainer takes longer t
 - A scenario marked `@compared` takes a `Side`, and returns results that must be equal on both sides up to rounding.
 - A scenario marked `@only_pushreduce` takes the pushreduce side, and makes its own assertions.
 
-With `--settings-of-auto`, the compared scenarios run under each setting that `auto` can choose on a slow link.
+With `--settings-of-auto`, the compared scenarios run under each setting that `streaming` can choose on a slow link.
 """
 
 from __future__ import annotations
@@ -13,19 +13,14 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from collections import defaultdict
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from unittest import mock
 
 import torch
 import torch.distributed as dist
 from choices_of_auto import CHOICES, WHITENED
 
 import pushreduce
-from pushreduce.algorithms.auto import choice
-from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.communication.runtime import backend
 from pushreduce.communication.runtime.launch import this_launch
 
@@ -62,14 +57,6 @@ def supported(names):
     """Returns the names without those of the algorithms that this job's backend refuses."""
     with_locks = ("adpsgd", "easgd", "parameter-server", "preduce")
     return [name for name in names if backend.name() == "mpi" or name not in with_locks]
-
-
-@contextmanager
-def link_for_auto(*, is_slow):
-    """Gives `auto` a link without delay, or one on which only compressed averages are fast, whatever a step takes."""
-    link = Link(0.0, defaultdict(float, none=1e3 * is_slow))
-    with mock.patch.multiple(choice, measure_link=lambda *_: link, measure_arithmetic=lambda *_: 0.0):
-        yield
 
 
 def gather(value):

@@ -19,7 +19,6 @@ from sides import (
     assert_same_on_all_ranks,
     compared,
     gather,
-    link_for_auto,
     main,
     only_pushreduce,
     weights,
@@ -277,18 +276,16 @@ def compression_reaches_the_algorithm(side):
 
 
 @only_pushreduce
-def auto_resumes_with_its_choice_on_a_faster_link(side):
-    with link_for_auto(is_slow=True):
-        trainer = make_trainer(side, settings={"algorithm": "auto"}, max_epochs=2, gradient_clip_val=1.0)
-        trainer.fit(module := Classifier(), *loaders())
+def auto_resumes_with_a_stored_choice(side):
+    trainer = make_trainer(side, settings={"algorithm": "streaming"}, max_epochs=2, gradient_clip_val=1.0)
+    trainer.fit(module := Classifier(), *loaders())
     assert trainer.optimizers[0].name == "localsgd"
     assert_same_on_all_ranks(module)
     path = trainer.checkpoint_callback.best_model_path
     torch.testing.assert_close(torch.load(path, weights_only=False)["state_dict"], weights(module))
     for start, expected in ((path, "localsgd"), (None, "allreduce")):
-        with link_for_auto(is_slow=False):
-            trainer = make_trainer(side, settings={"algorithm": "auto"}, enable_checkpointing=False)
-            trainer.fit(module := Classifier(), *loaders(), ckpt_path=start)
+        trainer = make_trainer(side, settings={"algorithm": "auto"}, enable_checkpointing=False)
+        trainer.fit(module := Classifier(), *loaders(), ckpt_path=start)
         assert (trainer.optimizers[0].name, trainer.current_epoch) == (expected, 3)
         assert_same_on_all_ranks(module)
 

@@ -241,21 +241,20 @@ def logging_does_not_change_training(side):
 
 
 @only_pushreduce
-def auto_resumes_with_its_choice_on_a_faster_link(side):
-    def train(name, *, is_slow, start=None):
+def auto_resumes_with_a_stored_choice(side):
+    def train(name, algorithm, start=None):
         options = {"max_steps": 16, "save_steps": 8, "gradient_accumulation_steps": 2, "warmup_steps": 7}
-        with sides.link_for_auto(is_slow=is_slow):
-            trainer = hf.trainer_of(side.folder / name, "auto", hf.llama(), **options)
-            trainer.train(resume_from_checkpoint=start)
+        trainer = hf.trainer_of(side.folder / name, algorithm, hf.llama(), **options)
+        trainer.train(resume_from_checkpoint=start)
         assert_same_on_all_ranks(trainer.model)
         trainer.accelerator.wait_for_everyone()  # Rank 0 writes the checkpoint.
         saved = side.folder / name / "checkpoint-16"
         assert_equal(load_file(saved / "model.safetensors"), weights(trainer.model))
         return trainer.optimizer.optimizer.name
 
-    assert train("slow", is_slow=True) == "localsgd"
-    assert train("resumed", is_slow=False, start=str(side.folder / "slow" / "checkpoint-8")) == "localsgd"
-    assert train("fast", is_slow=False) == "allreduce"
+    assert train("slow", "streaming") == "localsgd"
+    assert train("resumed", "auto", start=str(side.folder / "slow" / "checkpoint-8")) == "localsgd"
+    assert train("fast", "auto") == "allreduce"
 
 
 @only_pushreduce

@@ -396,7 +396,9 @@ def refusals():
     class OwnAdam(torch.optim.Adam):
         pass
 
-    refused("sgp cannot train a model that FSDP shards: choose lasgd, localsgd or auto", new_model(), "sgp")
+    refused(
+        "sgp cannot train a model that FSDP shards: choose lasgd, localsgd or streaming", new_model(), "sgp"
+    )
     refused("whole gradients", new_model(), "localsgd", allreduce_warmup_steps=2)
     refused("OwnAdam may keep its own copy", new_model(), kind=OwnAdam)
     refused("frozen parameter 'layers.0.weight' differs", new_model(seed=RANK))

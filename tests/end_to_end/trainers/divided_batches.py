@@ -1,4 +1,4 @@
-"""Checks `distribute(trainer, "auto", pace="own")` on two ranks, of which the second is slower.
+"""Checks `distribute(trainer, "auto", divide_batches=True)` on two ranks, of which the second is slower.
 
 The arguments name the checks to run. They share a process, because importing Transformers takes longer than they do.
 """
@@ -8,7 +8,6 @@ import sys
 import time
 import warnings
 from copy import deepcopy
-from dataclasses import replace
 from unittest import mock
 
 import torch
@@ -20,7 +19,6 @@ from transformers.trainer_pt_utils import LengthGroupedSampler
 
 import pushreduce
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
-from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.integrations.accelerate import distributed_optimizer_in
 from pushreduce.integrations.transformers import _dividing_optimizer, distribute
 
@@ -49,7 +47,7 @@ class Model(nn.Module):
         return {"loss": (self.layers(INPUTS[rows]) - INPUTS[rows].tanh()).square().mean()}
 
 
-def train(model, kind=Trainer, checkpoint=None, callbacks=(), **options):
+def train(model, kind=Trainer, checkpoint=None, callbacks=(), keywords=None, **options):
     """Returns the trainer, and the batches that it has loaded."""
     loaded = []
 
@@ -67,15 +65,10 @@ def train(model, kind=Trainer, checkpoint=None, callbacks=(), **options):
         [{"rows": each} for each in range(NUM_SAMPLES)],
         callbacks=list(callbacks),
     )
-    distribute(trainer, "auto", pace="own")
+    distribute(trainer, **keywords or {"algorithm": "auto", "divide_batches": True})
     trainer.train(checkpoint)
     assert all_equal(digest(model))
     return trainer, loaded
-
-
-def choosing(candidate):
-    choose = Chooser.choose
-    return mock.patch.object(Chooser, "choose", lambda *a, **k: replace(choose(*a, **k), candidate=candidate))
 
 
 def loss_of(model):
@@ -83,8 +76,7 @@ def loss_of(model):
 
 
 def one_machine():
-    with choosing(ALL_REDUCE):
-        trainer, loaded = train(model := Model((0.01, 0.1)), save_strategy="steps", save_steps=6)
+    trainer, loaded = train(model := Model((0.01, 0.1)), save_strategy="steps", save_steps=6)
     micro_batches = pushreduce.allgather_object(model.micro_batches)
     assert sorted(each for own in micro_batches for micro_batch in own for each in micro_batch) == sorted(
         2 * [*range(NUM_SAMPLES)]
@@ -112,8 +104,7 @@ def one_machine():
     unlogged, _ = train(Model((0.01, 0.1)), logging_steps=5)
     assert abs(unlogged.state.log_history[-1]["train_loss"] / (sum(losses) / 14) - 1) < 1e-2
     assert isinstance(next(iter(trainer.get_train_dataloader()))["rows"], torch.Tensor)
-    with choosing(ALL_REDUCE):
-        train(resumed := Model((0.1, 0.01)), checkpoint="runs/checkpoint-6", save_steps=6)
+    train(resumed := Model((0.1, 0.01)), checkpoint="runs/checkpoint-6", save_steps=6)
     torch.testing.assert_close(resumed.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
 
 
@@ -132,8 +123,7 @@ def ignored_divisor():
             return super().compute_loss(model, *arguments, **keywords) + auxiliary
 
     options = {"optim": "sgd", "max_grad_norm": 0.0, "warmup_steps": 0, "max_steps": 1, "logging_steps": 1}
-    with choosing(ALL_REDUCE):
-        trainer, loaded = train(model := Ignoring(), WithAuxiliaryLoss, label_names=["labels"], **options)
+    trainer, loaded = train(model := Ignoring(), WithAuxiliaryLoss, label_names=["labels"], **options)
     expected = Model()
     loss = sum(expected(torch.tensor(each))["loss"] for each in loaded[:8])
     (loss := loss + expected.layers[0].bias.square().sum()).backward()
@@ -148,8 +138,10 @@ def without_a_part():
         ALL_REDUCE.with_settings(compression="4bit:hadamard"),
         streaming(4, 1, 4, False),
     ):
-        with choosing(candidate):
-            trainer, _ = train(model := Model((0.0, 0.4)), num_train_epochs=4, gradient_accumulation_steps=2)
+        keywords = {"algorithm": candidate.algorithm, "divide_batches": True, **candidate.settings}
+        trainer, _ = train(
+            model := Model((0.0, 0.4)), keywords=keywords, num_train_epochs=4, gradient_accumulation_steps=2
+        )
         assert distributed_optimizer_in(trainer.optimizer).name == candidate.algorithm
         fast, slow = pushreduce.allgather_object(len(model.micro_batches))
         assert fast + slow == 4 * 51
@@ -161,22 +153,21 @@ def skipped_steps():
     """A `GradScaler` skips the step after an overflow, and one rank may stop a step before the other."""
     model, expected = Model((0.0, 0.3)), Model()
     plain, alone = (torch.optim.SGD(each.parameters(), 0.5) for each in (model, expected))
-    with choosing(ALL_REDUCE):
-        optimizer = _dividing_optimizer(plain, model, 2, "auto")
-        for step, rows in enumerate(torch.arange(32).view(8, 2, 2)):
-            optimizer.batches.divider.accumulate(
-                2, lambda index, rows=rows: model(rows[index])["loss"].backward()
-            )
-            expected(rows.flatten())["loss"].backward()
-            for each, its_model in ((optimizer, model), (alone, expected)):
-                nn.utils.clip_grad_norm_(its_model.parameters(), 0.1)
-                if step != 2:
-                    each.step()
-                each.zero_grad()
-        torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
-        optimizer.finish()
-        optimizer.close()
-        optimizer = _dividing_optimizer(plain, model, 2, "auto")
+    optimizer = _dividing_optimizer(plain, model, 2, "auto")
+    for step, rows in enumerate(torch.arange(32).view(8, 2, 2)):
+        optimizer.batches.divider.accumulate(
+            2, lambda index, rows=rows: model(rows[index])["loss"].backward()
+        )
+        expected(rows.flatten())["loss"].backward()
+        for each, its_model in ((optimizer, model), (alone, expected)):
+            nn.utils.clip_grad_norm_(its_model.parameters(), 0.1)
+            if step != 2:
+                each.step()
+            each.zero_grad()
+    torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
+    optimizer.finish()
+    optimizer.close()
+    optimizer = _dividing_optimizer(plain, model, 2, "auto")
     if RANK == 0:
         optimizer.batches.divider.accumulate(2, lambda _: model(torch.arange(2))["loss"].backward())
         optimizer.step()
@@ -202,17 +193,23 @@ def equal_parts():
 def resumed_from_own_pace():
     """Release 0.3.0 did not divide the batches."""
 
+    keywords = {"algorithm": "auto", "pace": "own"}
+
     def undivided(optimizer, model, _, algorithm, **settings):
         return pushreduce.DistributedOptimizer(optimizer, model, algorithm, **settings)
 
     with mock.patch.multiple(
         "pushreduce.integrations.transformers", DividedTrainer=mock.MagicMock(), _dividing_optimizer=undivided
     ):
-        train(Model(), save_strategy="steps", save_steps=42, num_train_epochs=12)
+        train(Model(), keywords=keywords, save_strategy="steps", save_steps=42, num_train_epochs=12)
     with warnings.catch_warnings():
         warnings.filterwarnings("error", ".*cannot be restored")
         trainer, _ = train(
-            model := Model(), checkpoint="runs/checkpoint-42", save_steps=42, num_train_epochs=12
+            model := Model(),
+            checkpoint="runs/checkpoint-42",
+            keywords=keywords,
+            save_steps=42,
+            num_train_epochs=12,
         )
     assert distributed_optimizer_in(trainer.optimizer).algorithm.has_own_pace
     # The ranks' timing decides the choice and the rounds, so two runs are not alike.
@@ -254,7 +251,7 @@ def chats():
     turns = [(("user", f"Say {n}."), ("assistant", f"{n} " * (1 + n % 7))) for n in range(64)]
     data = Dataset.from_dict({"messages": [[{"role": a, "content": b} for a, b in each] for each in turns]})
     results = []
-    for keywords in ({"algorithm": "allreduce"}, {"algorithm": "auto", "pace": "own"}):
+    for keywords in ({"algorithm": "allreduce"}, {"algorithm": "auto", "divide_batches": True}):
         options = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 1}
         options |= {
             "learning_rate": 0.5,
@@ -276,8 +273,7 @@ def chats():
             lambda *_, passes=passes: passes.append(time.sleep(0.3 * RANK))
         )
         distribute(trainer, **keywords)
-        with choosing(ALL_REDUCE):
-            trainer.train()
+        trainer.train()
         names = ("loss", "num_tokens", "eval_loss", "eval_num_tokens")
         logs = [
             {name: float(each[name]) for name in names if name in each} for each in trainer.state.log_history

@@ -1,4 +1,4 @@
-"""Tests `auto` on simulated links, whose times are exact: what it measures, chooses and saves."""
+"""Tests `streaming` on simulated links, whose times are exact: what it measures, chooses and saves."""
 
 import copy
 import json
@@ -7,23 +7,24 @@ from dataclasses import replace
 
 import pytest
 import torch
+from choices_of_auto import CHOICES
 from torch import nn
 
-from pushreduce.algorithms.allreduce.settings import AllReduceSettings
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, CANDIDATES, all_streaming, streaming
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, all_streaming, streaming
 from pushreduce.algorithms.auto.choice import Choice, Chooser
+from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.auto.measurement import Link, measure_link
 from pushreduce.algorithms.auto.options import decide
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.automatic_choice import NUM_TIMED_STEPS, AutomaticChoice
 from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.trial_steps import TrialSteps
+from pushreduce.engine.speed.step_clock import NUM_TIMED_STEPS
+from pushreduce.engine.trial_steps import TrialSteps, choose_by_trial
 from pushreduce.settings.section import SettingsError
-from pushreduce.simulation.planning import choice_of_auto
+from pushreduce.simulation.planning import recommended_candidate
 from pushreduce.simulation.simulated_run import train_simulated
 from pushreduce.training.settings.command_line import parse, with_algorithm
 from pushreduce.training.settings.run import load
@@ -66,7 +67,9 @@ def cluster(*arguments, **keywords):
 def choice_of(make_optimizer, bits, make_model=network, **hosts):
     def body(communicator):
         model = make_model()
-        return Chooser(communicator, model, make_optimizer(model)).choose(1.0)
+        return Chooser(communicator, model, make_optimizer(model)).choose(
+            "streaming", [1.0] * communicator.size
+        )
 
     choices = cluster(bits, **hosts).run(body)
     # Candidates are compared by identity, and each rank makes its own if the floor is low.
@@ -126,13 +129,13 @@ def test_a_burst_after_a_pause_is_not_taken_for_the_links_rate():
 @pytest.mark.parametrize("family", OPTIMIZERS)
 def test_slower_links_get_lossier_candidates(family):
     fast, slow, slower, hopeless = (choice_of(OPTIMIZERS[family], bits) for bits in (1000, 2.5, 0.25, 0.03))
-    assert fast.candidate is ALL_REDUCE
-    assert slow.candidate is FIRST
+    assert fast.candidate is slow.candidate is FIRST
     assert slower.candidate.compression == hopeless.candidate.compression == "2bit:hadamard"
     assert slower.candidate.period in (9, 10)
     assert hopeless.candidate.period == 24
     assert re.fullmatch(
-        r"you get a different model .*\nauto chose `.*`, because an all-reduce takes 12\.\d s and a step 1\.00 s, .*",
+        r"you get a different model .*\nstreaming chose `.*`, "
+        r"because an all-reduce takes 12\.\d s and a step takes 1\.00 s, .*",
         slow.reason,
     )
     assert re.search(r"waits [67]\d % of the time", hopeless.reason)
@@ -173,11 +176,12 @@ def test_the_choice_really_hides_the_communication(bits, latency_seconds):
 
 
 @pytest.mark.parametrize(("num_hosts", "latency_seconds"), [(2, 1e-4), slow(2, 0.025), slow(6, 1e-4)])
-def test_the_plan_recommends_what_auto_chooses_on_the_same_cluster(num_hosts, latency_seconds):
+def test_the_plan_recommends_what_streaming_chooses_unless_the_link_is_fast(num_hosts, latency_seconds):
     hosts, chosen = {"num_hosts": num_hosts, "latency_seconds": latency_seconds}, set()
     for bits in (1000, 120, 90, 10, 2.5, 1.5, 0.45, 0.03):
-        planned = choice_of_auto(cluster_model(bits, **hosts), [4 * WIDTH**2] * NUM_LAYERS, num_hosts)
-        assert planned is choice_of(OPTIMIZERS["adam"], bits, **hosts).candidate, bits
+        planned = recommended_candidate(cluster_model(bits, **hosts), [4 * WIDTH**2] * NUM_LAYERS, num_hosts)
+        assert planned in (ALL_REDUCE, choice_of(OPTIMIZERS["adam"], bits, **hosts).candidate), bits
+        assert planned is not ALL_REDUCE or bits >= 90
         chosen.add(planned)
     assert len(chosen) == 4
 
@@ -190,19 +194,22 @@ def test_ranks_with_different_optimizers_make_the_same_choice():
     def body(communicator):
         model = network()
         optimizer = (torch.optim.SGD, torch.optim.AdamW)[communicator.rank](model.parameters(), 1e-5)
-        return Chooser(communicator, model, optimizer).choose(1.0).candidate
+        return (
+            Chooser(communicator, model, optimizer).choose("streaming", [1.0] * communicator.size).candidate
+        )
 
     assert cluster(2.5).run(body) == [FIRST] * 2
 
 
 @pytest.mark.parametrize(
-    ("bits", "seconds", "num_passes"), [(2.5, 2.0, 1), (0.25, 2.0, 2), (1000, 2.0, 2), (2.5, 0.5, 3)]
+    ("bits", "seconds", "num_passes"), [(2.5, 2.0, 1), (0.25, 2.0, 2), (1000, 2.0, 1), (2.5, 0.5, 3)]
 )
 def test_a_trial_ends_after_one_long_pass_if_its_warm_up_cannot_change_the_choice(bits, seconds, num_passes):
     def body(communicator):
         model = network()
         passes = iter([lambda each=each: communicator.clock.sleep(each * seconds) for each in (1.9, 1, 1)])
-        choice = AutomaticChoice(communicator, model, OPTIMIZERS["adam"](model)).by_trial(TrialSteps(passes))
+        job = communicator, model, OPTIMIZERS["adam"](model)
+        choice = choose_by_trial("streaming", Chooser(*job), *job, TrialSteps(passes))
         return choice.candidate, 3 - len(list(passes))
 
     expected = choice_of(OPTIMIZERS["adam"], bits * seconds).candidate
@@ -243,7 +250,20 @@ def test_a_muon_that_may_share_its_matrices_among_the_ranks_gets_all_reduce(name
     optimizer_class = type(name, (torch.optim.Optimizer,), {"__init__": initialise})
     choice = choice_of(optimizer_class, 2.5)
     assert choice.candidate.algorithm == algorithm
-    assert (f"{name} may need averaged gradients" in choice.reason) == (algorithm == "allreduce")
+    assert (f"{name} may need averaged gradients" in choice.warning) == (algorithm == "allreduce")
+
+
+@pytest.mark.parametrize("name", ["forecast", "streaming"])
+def test_ranks_that_compare_their_features_keep_the_same_weights(name):
+    def body(communicator):
+        model = network()
+        chooser = Chooser(communicator, model, OPTIMIZERS["adam"](model))
+        chooser.job = Job.of_ddp(2)._replace(compares_ranks=True)
+        return chooser.choose(name, [1.0, 1.0])
+
+    choice = cluster(2.5).run(body)[0]
+    assert choice.candidate.options == "--algorithm allreduce --compression auto"
+    assert f"instead of using {name}, because the script gathers features from all ranks" in choice.warning
 
 
 @pytest.mark.parametrize("candidate", [FIRST, all_streaming(offload=True, outer="nesterov")[-1]])
@@ -262,7 +282,7 @@ def train(communicator, model, optimizer, steps, step_seconds):
         optimizer.step()
 
 
-def wrapped(communicator, family, algorithm="auto", **settings):
+def wrapped(communicator, family, algorithm="streaming", **settings):
     model = network()
     inner = OPTIMIZERS[family](model)
     return model, DistributedOptimizer(inner, model, algorithm, communicator=communicator, **settings)
@@ -290,12 +310,12 @@ def test_a_loop_switches_to_the_choice_for_its_own_step_time(family, bits, step_
     expected = choice_of(
         OPTIMIZERS[family], bits * step_seconds, latency_seconds=1e-4 / step_seconds
     ).candidate
-    assert (settings or AllReduceSettings()) == settings_of(expected.algorithm, expected.settings)
+    assert settings == settings_of(expected.algorithm, expected.settings)
     assert samples == 2 * (NUM_TIMED_STEPS + 12)
     torch.testing.assert_close(first, second, rtol=0, atol=1e-6)
     line, options, *speeds = capsys.readouterr().err.splitlines()
     assert line.startswith("pushreduce: you get ")
-    assert options.startswith(f"pushreduce: auto chose `{expected.options}`, because")
+    assert options.startswith(f"pushreduce: streaming chose `{expected.options}`, because")
     assert all("fastest host alone" in each for each in speeds)
 
 
@@ -311,7 +331,7 @@ def test_a_script_may_replace_the_data_of_a_parameter_after_a_switch():
     assert cluster(250.0).run(body) == ["localsgd"] * 2
 
 
-def test_on_a_fast_link_a_loop_equals_all_reduce():
+def test_on_a_fast_link_auto_equals_all_reduce():
     def body(communicator, algorithm):
         model, optimizer = wrapped(communicator, "adam", algorithm)
         train(communicator, model, optimizer, range(NUM_TIMED_STEPS + 3), 1.0)
@@ -333,9 +353,9 @@ def test_frequent_evaluations_do_not_prevent_the_choice_and_the_totals_continue(
             with optimizer.consensus():
                 communicator.clock.sleep(100.0)
             sent.append(optimizer.algorithm.stats.bytes_sent)
-        return optimizer.name, sent == sorted(sent)
+        return optimizer.algorithm.settings.local_steps > 4, sent == sorted(sent)
 
-    assert cluster(250.0).run(body) == [("localsgd", True)] * 2
+    assert cluster(250.0).run(body) == [(True, True)] * 2
 
 
 @pytest.mark.slow_except("process-loaders0", "host-loaders1")
@@ -373,7 +393,7 @@ def test_two_optimizers_of_one_model_each_choose_for_their_own_parameters():
     def body(communicator):
         model = network()
         both = [
-            DistributedOptimizer(each, model, "auto", communicator=communicator)
+            DistributedOptimizer(each, model, "streaming", communicator=communicator)
             for each in OPTIMIZERS["muon"](model).optimizers
         ]
         train(communicator, model, CombinedOptimizer(both), range(NUM_TIMED_STEPS + 2), 1.0)
@@ -390,17 +410,19 @@ def test_a_switch_keeps_sparse_momentum_and_parameters_that_are_frozen_for_a_whi
     def body(communicator):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Embedding(WIDTH, WIDTH, sparse=True), *network())
-        optimizer = DistributedOptimizer(OPTIMIZERS["sgd"](model), model, "auto", communicator=communicator)
-        names, before = [], model[1].weight.detach().clone()
+        optimizer = DistributedOptimizer(
+            OPTIMIZERS["sgd"](model), model, "streaming", communicator=communicator
+        )
+        periods, before = [], model[1].weight.detach().clone()
         for step in range(NUM_TIMED_STEPS + 3):
             model[1].weight.requires_grad_(step > NUM_TIMED_STEPS)
             communicator.clock.sleep(1000.0)
             optimizer.zero_grad()
             model(torch.tensor([step, 9 + communicator.rank])).square().sum().backward()
             optimizer.step()
-            names.append(optimizer.name)
+            periods.append(optimizer.algorithm.settings.local_steps)
         optimizer.finish()
-        assert (names[0], names[-1]) == ("localsgd", "allreduce")
+        assert periods[0] > periods[-1] == 4
         assert not torch.equal(before, model[1].weight)
         return weights(model)
 
@@ -409,7 +431,7 @@ def test_a_switch_keeps_sparse_momentum_and_parameters_that_are_frozen_for_a_whi
 
 def test_the_defaults_in_an_earlier_release_s_file_do_not_reach_the_choice(tmp_path):
     (tmp_path / "old.yaml").write_text("pipesgd: {damped_rank: 4, damped_share: 0.1}\n")
-    settings = parse(["--settings", str(tmp_path / "old.yaml"), "--algorithm", "auto"])
+    settings = parse(["--settings", str(tmp_path / "old.yaml"), "--algorithm", "streaming"])
     assert with_algorithm(settings, "--algorithm pipesgd").of_algorithm.damped_rank == 0
 
 
@@ -420,21 +442,23 @@ def test_evaluations_inside_consensus_do_not_count_as_step_time():
             train(communicator, model, optimizer, [step], 1.0)
             with optimizer.consensus():
                 communicator.clock.sleep(1000.0)
-        return optimizer.name
+        return optimizer.algorithm.settings.local_steps
 
-    assert cluster(2.5).run(body) == ["localsgd"] * 2
+    assert min(cluster(0.25).run(body)) > 4
 
 
 @pytest.mark.filterwarnings("ignore:.*is in no wrapped optimizer")
 def test_a_later_optimizer_does_not_change_a_final_choice():
     def body(communicator):
         model = network()
-        first = DistributedOptimizer(OPTIMIZERS["adam"](model[:-1]), model, "auto", communicator=communicator)
+        first = DistributedOptimizer(
+            OPTIMIZERS["adam"](model[:-1]), model, "streaming", communicator=communicator
+        )
         train(communicator, model, first, range(NUM_TIMED_STEPS), 0.001)
-        DistributedOptimizer(OPTIMIZERS["adam"](model[-1]), model, "auto", communicator=communicator)
-        return first.name
+        DistributedOptimizer(OPTIMIZERS["adam"](model[-1]), model, "streaming", communicator=communicator)
+        return first.algorithm.settings.local_steps
 
-    assert cluster(250.0).run(body) == ["localsgd"] * 2
+    assert min(cluster(250.0).run(body)) > 4
 
 
 def test_a_rank_whose_data_ends_early_only_postpones_the_choice():
@@ -442,16 +466,16 @@ def test_a_rank_whose_data_ends_early_only_postpones_the_choice():
         model, optimizer = wrapped(communicator, "adam")
         train(communicator, model, optimizer, range([2, 2 * NUM_TIMED_STEPS + 1][communicator.rank]), 1000.0)
         optimizer.finish()
-        before = optimizer.name
+        before = optimizer.algorithm.settings.local_steps
         train(communicator, model, optimizer, range(NUM_TIMED_STEPS), 1000.0)
         optimizer.finish()
-        return before, optimizer.name
+        return before > 4, optimizer.algorithm.settings.local_steps
 
-    assert cluster(0.25).run(body) == [("localsgd", "allreduce")] * 2
+    assert cluster(0.25).run(body) == [(True, 4)] * 2
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_a_loaded_state_keeps_its_choice_on_another_link_and_resumes_exactly(family):
+def test_a_loaded_state_keeps_its_choice_under_auto_and_resumes_exactly(family):
     def first_part(communicator):
         model, optimizer = wrapped(communicator, family)
         train(communicator, model, optimizer, range(17), 1.0)
@@ -462,7 +486,7 @@ def test_a_loaded_state_keeps_its_choice_on_another_link_and_resumes_exactly(fam
         return saved, weights(model)
 
     def second_part(communicator):
-        model, optimizer = wrapped(communicator, family)
+        model, optimizer = wrapped(communicator, family, "auto")
         assert optimizer.name == "allreduce"
         for each, state in zip((model, optimizer), before[communicator.rank][0], strict=True):
             each.load_state_dict(state)
@@ -478,7 +502,7 @@ def test_a_loaded_state_keeps_its_choice_on_another_link_and_resumes_exactly(fam
 @pytest.fixture
 def released_choice_for_muon(monkeypatch):
     monkeypatch.setattr(
-        Chooser, "choose", lambda *_, **__: Choice(CANDIDATES["muon"][0], "auto chose `--algorithm lasgd`")
+        Chooser, "choose", lambda *_, **__: Choice(CHOICES["muon"][0], "streaming chose `--algorithm lasgd`")
     )
 
 
@@ -491,7 +515,7 @@ def test_a_choice_for_few_workers_warns_when_its_state_is_loaded_on_many():
             return copy.deepcopy(optimizer.state_dict())
 
     def resume(communicator):
-        _, optimizer = wrapped(communicator, "muon")
+        _, optimizer = wrapped(communicator, "muon", "auto")
         optimizer.load_state_dict(copy.deepcopy(state))
         return optimizer.name
 
@@ -501,8 +525,8 @@ def test_a_choice_for_few_workers_warns_when_its_state_is_loaded_on_many():
 
 
 def test_settings_of_an_algorithm_are_refused():
-    with pytest.raises(SettingsError, match="auto chooses its own settings: remove --compression"):
-        parse(["--algorithm", "auto", "--compression", "2bit"])
+    with pytest.raises(SettingsError, match="streaming chooses its own settings: remove --compression"):
+        parse(["--algorithm", "streaming", "--compression", "2bit"])
 
     def body(communicator):
         with pytest.raises(ValueError, match="chooses its own settings: remove staleness"):
@@ -524,7 +548,7 @@ def without_signals_and_plots(monkeypatch):
 def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_path):
     command = (
         "--dataset synthetic --model mlp --image-size 4 --num-synthetic-samples 80 --batch-size-per-rank 4 "
-        "--optimizer muon --algorithm auto --emulated-step-seconds 1 --no-background-checkpoints --auto-resume "
+        "--optimizer muon --algorithm streaming --emulated-step-seconds 1 --no-background-checkpoints --auto-resume "
         f"--warmup-epochs 0 --run-dir {tmp_path / 'run'}"
     )
 
@@ -534,7 +558,7 @@ def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_p
         return (tmp_path / "run" / "log.txt").read_text()
 
     first = log_after(1, 2, 5e4)
-    assert "auto chose `--algorithm lasgd" in first
+    assert "streaming chose `--algorithm lasgd" in first
     assert "suits at most" not in first
     assert "suits at most 4 workers, and may end at a much higher loss with 5" in log_after(2, 5, 5e4)
 
@@ -555,11 +579,13 @@ def test_a_run_equals_one_with_the_chosen_options_and_resumes_with_them(tmp_path
         return json.loads((tmp_path / name / "summary.json").read_text())["validation_loss"]
 
     expected = streaming(24, 1, 2, False).with_settings(pace="own")
-    loss = run("auto", "--algorithm auto", 1e3)
-    assert f"auto chose `{expected.options}`, because" in (tmp_path / "auto" / "log.txt").read_text()
-    assert "the whole job" in (tmp_path / "auto" / "log.txt").read_text()
+    loss = run("streaming", "--algorithm streaming", 1e3)
+    assert (
+        f"streaming chose `{expected.options}`, because" in (tmp_path / "streaming" / "log.txt").read_text()
+    )
+    assert "the whole job" in (tmp_path / "streaming" / "log.txt").read_text()
     assert loss == run("named", expected.options, 1e3)
     (tmp_path / "mine.yaml").write_text("algorithm: auto\n")
-    for options in ("--algorithm auto", f"--settings {tmp_path / 'mine.yaml'}"):
-        resumed = parse(f"{common} {options} --run-dir {tmp_path / 'auto'}".split())
+    for options in ("--algorithm auto", "--algorithm streaming", f"--settings {tmp_path / 'mine.yaml'}"):
+        resumed = parse(f"{common} {options} --run-dir {tmp_path / 'streaming'}".split())
         assert resumed.of_algorithm == load(tmp_path / "named" / "settings.yaml").of_algorithm

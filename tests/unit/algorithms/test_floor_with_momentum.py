@@ -1,4 +1,4 @@
-"""Trains small models by SGD with momentum, under the settings that `auto` has for the whitened outer step."""
+"""Trains small models by SGD with momentum, under the settings that `streaming` has for the whitened outer step."""
 
 from functools import partial
 from statistics import median
@@ -29,7 +29,11 @@ def final_loss(task, seed, communicator=None, **sgd):
         nn.init.uniform_(parameter, -0.2, 0.2, generator=generator)
     optimizer = torch.optim.SGD(model.parameters(), momentum=0.9, **sgd)
     if communicator:
-        chosen = Chooser(communicator, model, optimizer, outer="whitened").choose(0.5).candidate
+        chosen = (
+            Chooser(communicator, model, optimizer, outer="whitened")
+            .choose("streaming", [0.5, 0.5])
+            .candidate
+        )
         assert chosen.period == 4
         optimizer = pushreduce.DistributedOptimizer(
             optimizer, model, algorithm=chosen.algorithm, communicator=communicator, **chosen.settings

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.explanation import reason_for_ddp
+from pushreduce.algorithms.auto.explanation import same_as
 from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.integrations.attached import facts
@@ -62,7 +62,7 @@ def test_only_a_change_of_the_users_own_code_is_named(changes, module, tmp_path,
     own_code.note_differing_modules(by_rank, 0)
     own_code.note_differing_modules(by_rank, 0)
     assert capsys.readouterr().err.count(f"the hosts differ in {module}.") == bool(module)
-    line = reason_for_ddp([1.0], 0.0, uses_hook=False, is_review=False)
+    line = same_as("DDP's")
     assert ("the same model" in line) == (module is None)
 
 

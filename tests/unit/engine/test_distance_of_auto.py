@@ -1,4 +1,4 @@
-"""Where the ranks do not take one machine's steps together, `auto` still does not raise the rate."""
+"""Where the ranks do not take one machine's steps together, `streaming` still does not raise the rate."""
 
 import pytest
 import torch
@@ -21,7 +21,7 @@ def distance_moved(rate, ranks=None, **options):
     first = parameters_to_vector(model.parameters()).detach()
     optimizer, loader = torch.optim.AdamW(model.parameters(), rate), DataLoader(INPUTS, 16)
     if ranks is not None:
-        optimizer = DistributedOptimizer(optimizer, model, "auto", communicator=ranks, **options)
+        optimizer = DistributedOptimizer(optimizer, model, "streaming", communicator=ranks, **options)
         own = DataLoader(INPUTS[ranks.rank :: ranks.size], 16 // ranks.size)
         loader = optimizer.prepare(loader, epochs=1) if options else own
     for inputs in loader:

@@ -207,12 +207,12 @@ def test_the_ranks_agree_on_equal_parts_although_one_looks_at_a_batch(is_evaluat
 
 
 @pytest.mark.slow
-def test_auto_takes_local_steps_with_unequal_parts_on_a_slow_link(capfd):
+def test_auto_at_its_own_pace_takes_local_steps_with_unequal_parts_on_a_slow_link(capfd):
     cluster = simulated_cluster(
         ClusterModel(2, 1.5e4, latency_seconds=1e-3, step_seconds=1.0, ranks_per_host=1)
     )
     _, used = run([1, 3], cluster, algorithm="auto", pace="own", width=1024, epochs=3)
-    assert "so it takes local steps" in capfd.readouterr().err
+    assert "streaming chose `--algorithm localsgd" in capfd.readouterr().err
     assert_each_sample_once(used)
     assert last_whole_parts(used) == [12, 4]
 

@@ -1,221 +1,137 @@
-"""A prepared loop under `auto` on simulated links, against the same loop on one machine."""
+"""`auto` in a script on simulated links: equal weights, a cheap start, and the fastest host as the last resort."""
 
+import re
 from copy import deepcopy
-from functools import wraps
-from types import SimpleNamespace
 
 import pytest
 import torch
+from prepared_job import BATCH_SIZE, INPUTS, NUM_WEIGHTS, WIDTH, Job
 from slow_cases import slow
 from torch import nn
-from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader
 
 from pushreduce import DistributedOptimizer
+from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-
-INPUTS = torch.randn(8000, 16, generator=torch.Generator().manual_seed(0))
-NUM_WEIGHTS = 2 * 16 * 128
-BATCH_SIZE = 16
+from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.resuming.part import for_other_hosts
 
 
-class Job:
-    """The hosts divide a batch in `seconds(step)`, and the link averages `bits(step)` per weight in a second."""
-
-    def __init__(
-        self, bits, seconds=lambda _: 1.0, num_steps=60, rate=1e-4, limit=None, state=None, **options
-    ):
-        vars(self).update(locals())
-        self.step = 0
-
-    def adapt(self, model, optimizer):
-        """Stands for what a script does before it wraps the optimizer."""
-
-    def on(self, num_hosts):
-        def average_seconds(num_bytes, _):
-            return 8 * num_bytes / NUM_WEIGHTS / self.bits(self.step)
-
-        self.step = 0
-        results = SimulatedCluster(num_hosts, ranks_per_host=1, average_seconds=average_seconds).run(
-            self.train
-        )
-        change, self.names, self.saved = results[0]
-        assert all(torch.equal(change, each[0]) for each in results)
-        return change
-
-    def compared_on(self, num_hosts):
-        """Returns the distances from the first weights and from one machine's last, over that machine's way."""
-        alone, change = self.on(1), self.on(num_hosts)
-        return float(change.norm() / alone.norm()), float(change.dist(alone) / alone.norm())
-
-    def train(self, ranks):
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(16, 128, bias=False), nn.GELU(), nn.Linear(128, 16, bias=False))
-        first = parameters_to_vector(model.parameters()).detach()
-        optimizer = torch.optim.AdamW(model.parameters(), self.rate)
-        loader = DataLoader(INPUTS[: BATCH_SIZE * self.num_steps], BATCH_SIZE)
-        self.adapt(model, optimizer)
-        if ranks.size > 1:
-            optimizer = DistributedOptimizer(optimizer, model, "auto", communicator=ranks, **self.options)
-            loader = optimizer.prepare(loader)
-        if self.state:
-            optimizer.load_state_dict(deepcopy(self.state))
-        names = []
-        for self.step, inputs in enumerate(loader):
-            ranks.clock.sleep(self.seconds(self.step) * ranks.size * len(inputs) / BATCH_SIZE)
-            optimizer.zero_grad()
-            nn.functional.mse_loss(model(inputs), inputs.tanh()).backward()
-            optimizer.step()
-            if self.limit:
-                model[0].weight.data.clamp_(-self.limit, self.limit)
-            if (name := getattr(optimizer, "name", "")) not in names[-1:]:
-                names.append(name)
-        getattr(optimizer, "finish", lambda: None)()
-        return parameters_to_vector(model.parameters()).detach() - first, names, optimizer.state_dict()
-
-
-@pytest.mark.parametrize(("num_hosts", "rate"), [(2, 2e-4), slow(4, 2e-4), slow(4, 1e-6)])
 @pytest.mark.parametrize(
-    ("bits", "name", "limit"), [(5, "pipesgd", 0.1), (1.3, "localsgd", 0.25), slow(0.3, "localsgd", 0.4)]
+    ("bits", "num_hosts", "limit", "line"),
+    [
+        (1e5, 2, 1e-4, "not rounded, so you get one machine's steps"),
+        (5, 2, 0.1, r"travel in [2-4] bits, so you get nearly one machine's steps"),
+        slow(0.3, 2, 0.1, "the steps wait for the link .* --algorithm streaming"),
+        slow(5, 4, 0.1, r"travel in [2-4] bits"),
+    ],
 )
-def test_the_weights_move_as_far_as_on_one_machine(bits, name, limit, num_hosts, rate):
-    job = Job(lambda _: bits, rate=rate)
-    moved, apart = job.compared_on(num_hosts)
-    assert job.names == ["allreduce", name]
-    assert moved == pytest.approx(1, abs=0.12)
+def test_all_ranks_keep_equal_weights_without_a_measurement_or_a_rebuild(
+    bits, num_hosts, limit, line, monkeypatch, capsys
+):
+    monkeypatch.delattr(Chooser, "measure")
+    monkeypatch.setattr(GuardedWorker, "rebuild", None)
+    job = Job("auto", lambda _: bits, num_steps=30)
+    _, apart = job.compared_on(num_hosts)
+    assert job.names == ["allreduce"]
+    assert job.had_equal_weights
     assert apart < limit
+    assert re.search(line, capsys.readouterr().err)
 
 
-@pytest.mark.slow
-def test_the_whitened_outer_step_moves_farther_and_says_so(capsys):
-    moved, _ = Job(lambda _: 5, rate=1e-5, outer="whitened").compared_on(2)
-    assert moved > 1.5
-    assert (
-        "you get a different model from one machine's (its weights may move much farther)"
-        in capsys.readouterr().err
+def test_the_ranks_of_a_single_host_average_exactly(capsys):
+    job = Job("auto", lambda _: 1, num_steps=6)
+    _, apart = job.compared_on(2, ranks_per_host=2)
+    assert apart < 1e-4
+    assert "because the ranks of a single host average exactly" in capsys.readouterr().err
+
+
+def test_a_state_holds_no_choice_and_loads_without_a_word(capsys):
+    first = Job("auto", lambda _: 5, num_steps=4)
+    first.on(2)
+    assert "chosen" not in first.saved["pushreduce"]
+    second = Job("auto", lambda _: 5, num_steps=4, state=first.saved)
+    second.on(2)
+    assert second.saved["pushreduce"]["samples"] == 8 * BATCH_SIZE
+    assert "loaded state" not in capsys.readouterr().err
+
+
+def test_a_forecast_that_run_restarts_under_auto_continues_synchronously_and_says_so(capsys):
+    first = Job("forecast", lambda _: 5, num_steps=7)
+    first.on(2)
+    state = deepcopy(first.saved) | {"pushreduce": for_other_hosts(first.saved["pushreduce"])}
+    second = Job("auto", lambda _: 5, num_steps=3, state=state)
+    second.on(2)
+    assert second.names == ["allreduce"]
+    assert re.search(
+        "auto now waits for the mean gradient .* the algorithm forecast", capsys.readouterr().err
     )
 
 
-def test_a_clamp_works_behind_a_forecast():
-    job = Job(lambda _: 9, rate=2e-3, limit=0.26)
-    _, apart = job.compared_on(2)
-    assert job.names == ["allreduce", "pipesgd"]
-    assert apart < 0.1
-
-
-def test_a_busy_start_does_not_decide_the_job(capsys):
-    job = Job(lambda _: 5, lambda step: 30.0 if step < 8 else 1.0, num_steps=80)
-    _, apart = job.compared_on(2)
-    assert job.names == ["allreduce", "pipesgd"]
-    assert apart < 0.1
-    assert " on, you get nearly one machine's steps" in capsys.readouterr().err
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("bits", "num_steps", "names"),
-    [
-        (lambda step: 5000 if step < 20 else 5, 60, ["allreduce", "pipesgd"]),
-        (lambda step: 5 if step < 20 else 1, 80, ["allreduce", "pipesgd", "localsgd"]),
-        (lambda step: 1 if 20 < step < 25 else 5, 80, ["allreduce", "pipesgd"]),
-        (lambda step: 9 if step < 8 else 5000, 200, ["allreduce", "pipesgd", "allreduce"]),
-    ],
-    ids=["slower", "much slower", "slower for a moment", "faster"],
-)
-def test_it_follows_a_link_that_changes_for_good(bits, num_steps, names):
-    job = Job(bits, num_steps=num_steps)
-    moved, apart = job.compared_on(2)
-    assert job.names == names
-    assert moved == pytest.approx(1, abs=0.1)
-    assert apart < 0.25
-
-
-@pytest.mark.slow
-def test_longer_steps_end_the_local_ones():
-    job = Job(lambda _: 1, lambda step: 1.0 if step < 12 else 30.0)
-    moved, _ = job.compared_on(2)
-    assert job.names == ["allreduce", "localsgd", "pipesgd"]
-    assert moved == pytest.approx(1, abs=0.12)
-
-
-@pytest.mark.slow
-def test_a_loaded_state_keeps_its_choice_on_a_slower_link():
-    first = Job(lambda _: 5, num_steps=8)
-    first.on(2)
-    second = Job(lambda _: 0.5, state=first.saved)
-    second.on(2)
-    assert second.names == ["pipesgd"]
-
-
-def wrap_step(_, optimizer):
-    step = optimizer.step
-    optimizer.step = wraps(step)(lambda: step())
-
-
-@pytest.mark.parametrize(
-    ("adapt", "name"),
-    [
-        (wrap_step, "localsgd"),
-        (lambda _, optimizer: optimizer.register_step_pre_hook(lambda *_: None), "localsgd"),
-        (lambda _, optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 9), "pipesgd"),
-    ],
-    ids=["wrapper", "pre-hook", "scheduler"],
-)
-def test_a_script_whose_own_code_runs_in_the_step_gets_no_forecast(adapt, name):
-    job = Job(lambda _: 5, num_steps=7)
-    job.adapt = adapt
-    job.on(2)
-    assert job.names == ["allreduce", name]
-
-
-def test_unfreezing_ends_a_forecast_that_no_longer_fits(monkeypatch):
-    def adapt(model, _):
-        steps = iter(range(99))
-
-        def freeze_at_first(*_):
-            model[0].requires_grad_(next(steps) > 7)
-
-        freeze_at_first()
-        model.register_forward_pre_hook(freeze_at_first)
-
-    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=4 * 4 * NUM_WEIGHTS))
-    job = Job(lambda _: 3, num_steps=10)
-    job.adapt = adapt
-    job.on(2)
-    assert job.names == ["allreduce", "pipesgd", "localsgd"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("fast_rank", "name"), [(0, "allreduce"), (1, "localsgd")])
-def test_a_review_never_loses_the_optimizer_state_of_an_only_worker(fast_rank, name, monkeypatch):
-    monkeypatch.setattr("pushreduce.engine.reviewer._PATIENCE_OF_PROBES", 0.2)
-    link = SimpleNamespace(bits=1)
+def train_divided(bits, row_seconds, num_steps, optimizer_class=torch.optim.AdamW):
+    """Returns each rank's last algorithm, micro-batches in the last step, and weights. A batch has 16 micro-batches."""
+    link = {"step": 0}
 
     def body(ranks):
-        model = nn.Linear(16, NUM_WEIGHTS // 16, bias=False)
-        plain = torch.optim.AdamW(model.parameters())
+        torch.manual_seed(0)
+        model = nn.Linear(16, 2 * WIDTH, bias=False)
+        plain = optimizer_class(model.parameters())
         optimizer = DistributedOptimizer(plain, model, "auto", communicator=ranks, divide_batches=True)
         source = optimizer.batches.divide_micro_batches(16)
+        own = []
 
         def run(index):
-            ranks.clock.sleep(0.1 if ranks.rank == fast_rank else 1.2)
+            own.append(index)
+            ranks.clock.sleep(row_seconds[ranks.rank])
             model(INPUTS[index]).square().mean().backward()
 
-        for step in range(40):
-            link.bits = 1 if step < 8 else 5000
+        for link["step"] in range(num_steps):
+            own.clear()
             optimizer.zero_grad()
             source.accumulate(16, run)
             optimizer.step()
         optimizer.finish()
-        return optimizer.name, int(plain.state[model.weight]["step"])
+        return optimizer.name, len(own), model.weight.detach()
 
-    cluster = SimulatedCluster(
-        2, ranks_per_host=1, average_seconds=lambda size, _: 8 * size / NUM_WEIGHTS / link.bits
-    )
-    assert cluster.run(body)[fast_rank] == (name, 40)
+    cluster = SimulatedCluster(2, average_seconds=lambda size, _: 8 * size / NUM_WEIGHTS / bits(link["step"]))
+    return zip(*cluster.run(body), strict=True)
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "allreduce"])
+@pytest.mark.parametrize(
+    ("row_seconds", "parts"), [((0.1, 0.2), (16, 0)), slow((0.2, 0.1), (0, 16))], ids=["first", "second"]
+)
+def test_the_fastest_host_trains_alone_if_the_hosts_together_are_slower(row_seconds, parts, capsys):
+    names, counts, weights = train_divided(lambda _: 1, row_seconds, num_steps=30)
+    assert (names, counts) == (("localsgd",) * 2, parts)
+    assert torch.equal(*weights)
+    output = capsys.readouterr().err
+    assert re.search(r"from step \d+ on, you get nearly the same model as one machine's", output)
+    assert f"1.60 s on that of rank {parts.index(16)}, which therefore computes every batch alone" in output
+
+
+class Unknown(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 1e-3})
+
+    def step(self):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("bits", "row_seconds", "num_steps", "optimizer_class"),
+    [
+        (lambda _: 2000, (1e-5, 1e-5), 100, torch.optim.AdamW),
+        slow(lambda step: 1 if 80 < step < 95 else 50, (0.1, 0.1), 110, torch.optim.AdamW),
+        slow(lambda _: 1, (0.1, 0.1), 30, Unknown),
+    ],
+    ids=["tiny-steps", "passing-congestion", "unknown-optimizer"],
+)
+def test_the_hosts_otherwise_stay_together(bits, row_seconds, num_steps, optimizer_class):
+    names, counts, _ = train_divided(bits, row_seconds, num_steps, optimizer_class)
+    assert (names, counts) == (("allreduce",) * 2, (8, 8))
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "allreduce", "forecast"])
 def test_a_prepared_loop_is_told_what_sees_only_a_part_of_its_batch(algorithm, capsys):
     def train(ranks):
         model = nn.Sequential(nn.Linear(16, 4), nn.BatchNorm1d(4))

@@ -1,4 +1,4 @@
-"""Checks that the manual's table of what a second machine gains follows the rule of `auto`."""
+"""Checks that the manual's table of what a second machine gains follows the rules that choose the settings."""
 
 from experiments.harness.checkout import ROOT
 from experiments.slow_links.second_machine import calculate

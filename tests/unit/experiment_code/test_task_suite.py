@@ -1,4 +1,4 @@
-"""Checks the suite's measure, and that its stored results support what `auto` tells its users."""
+"""Checks the suite's measure, and that its stored results support what `streaming` tells its users."""
 
 import math
 

@@ -1,13 +1,11 @@
-"""The GPUs of a host that is one worker exchange no more than DDP does, and `auto` knows how long that takes."""
+"""The GPUs of a host that is one worker exchange no more than DDP does, and the user learns how long that takes."""
 
 from collections import Counter
 
-import pytest
 import torch
 from fake_device import CUDA, run_on_fake_gpus
 from gpu_training import new_model, train, weights_of
 
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.explanation import duration
 from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedDevices
@@ -48,18 +46,21 @@ def test_a_step_reduces_and_broadcasts_once_and_only_the_leader_needs_the_sum(mo
     assert torch.equal(second, expected)
 
 
-@pytest.mark.parametrize(("exchange_seconds", "all_reduces"), [(0.1, False), (3.0, True)])
-def test_auto_counts_the_exchange_against_hosts_as_workers(monkeypatch, exchange_seconds, all_reduces):
+def test_streaming_names_the_time_of_the_exchange(monkeypatch):
+    exchange_seconds = 0.1
+
     def broadcast(devices, tensor):
         devices._communicator.clock.sleep(exchange_seconds)
 
     def body(communicator, gpu):
         model = torch.nn.Linear(32, 32).to(CUDA)
-        return Chooser(communicator, model, torch.optim.SGD(model.parameters())).choose(1.0)
+        return Chooser(communicator, model, torch.optim.SGD(model.parameters())).choose(
+            "streaming", [1.0] * communicator.size
+        )
 
     monkeypatch.setattr(SimulatedDevices, "broadcast", broadcast)
     monkeypatch.setattr(SimulatedDevices, "sum_on_first", lambda *_: None)
     cluster = SimulatedCluster(4, ranks_per_host=2, average_seconds=lambda num_bytes, _: num_bytes / 2000)
     choice = run_on_fake_gpus(cluster, body, copy_seconds=0.0)[0]
-    assert (choice.candidate is ALL_REDUCE) == all_reduces, choice.reason
+    assert choice.candidate.settings["worker"] == "host"
     assert f"plus {duration(exchange_seconds)} if a host's GPUs are one worker" in choice.reason

@@ -1,4 +1,4 @@
-"""`auto` on a GPU of 24 GB that a job alone fills to 80, 90 or 98 %. The sizes are scaled down for the fake GPU."""
+"""The self-choosing algorithms on a GPU of 24 GB that a job fills to 80, 90 or 98 %, scaled down for the fake GPU."""
 
 import gc
 from functools import partial
@@ -13,15 +13,16 @@ from torch import nn
 
 from pushreduce import DistributedOptimizer
 from pushreduce.algorithms.auto import memory
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, FORECAST, ROUNDED, streaming
+from pushreduce.algorithms.auto.candidates import FORECAST, SYNCHRONOUS, streaming
+from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base import differing
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.automatic_choice import AutomaticChoice, Takeover
+from pushreduce.engine.automatic_choice import Takeover
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.speed.meter import SpeedMeter
 from pushreduce.engine.speed.step_clock import StepClock
-from pushreduce.engine.trial_steps import TrialSteps
+from pushreduce.engine.trial_steps import TrialSteps, choose_by_trial
 
 NUM_MATRICES = 16
 NUM_WEIGHTS = 1 << 16
@@ -50,7 +51,6 @@ EVEN = (1.0,) * 8
 RISING = (0.90, 0.90, 0.92, 0.94, 0.91, 0.93, 1.0, 0.9)
 FALLING = (0.93, 0.86, 0.91, 0.88, 0.87, 0.90, 1.0, 0.9)
 WILD = (0.80, 0.60, 0.75, 0.55, 0.70, 0.65, 1.0, 0.7)
-WITH_RESIDUALS = ALL_REDUCE.with_settings(compression="4bit:hadamard")
 WITH_FORECAST = FORECAST.with_settings(compression="4bit:hadamard")
 OFFLOADED = streaming(4, 1, 4, True)
 
@@ -100,7 +100,7 @@ def run_pass(model, activation_bytes):
         parameter.backward(torch.randn_like(parameter))
 
 
-def train(kind, num_weights, filled, sizes=EVEN, float32_seconds=SLOW_LINK):
+def train(algorithm, kind, num_weights, filled, sizes=EVEN, float32_seconds=SLOW_LINK):
     """Trains with AdamW on two hosts. Alone, the largest step would use the share `filled` of the memory."""
     capacity = 24e9 * NUM_WEIGHTS / num_weights
     # Only a rank's second micro-batch has the gradients beside its activations, the weights and Adam's state.
@@ -113,7 +113,7 @@ def train(kind, num_weights, filled, sizes=EVEN, float32_seconds=SLOW_LINK):
         optimizer = None
         if kind == "divided":
             optimizer = DistributedOptimizer(
-                plain, model, "auto", communicator=communicator, divide_batches=True
+                plain, model, algorithm, communicator=communicator, divide_batches=True
             )
             source = optimizer.batches.divide_micro_batches(4)
             source.communicates = False
@@ -129,7 +129,7 @@ def train(kind, num_weights, filled, sizes=EVEN, float32_seconds=SLOW_LINK):
                 source.accumulate(4, run)
             else:
                 run(0)
-                optimizer = optimizer or DdpOptimizer(plain, model, "auto", communicator=communicator)
+                optimizer = optimizer or DdpOptimizer(plain, model, algorithm, communicator=communicator)
             choices.append(optimizer._automatic.chosen[:2])
             optimizer.step()
             optimizer.zero_grad()
@@ -154,9 +154,8 @@ def pair_of(candidate):
 )
 @pytest.mark.parametrize("kind", ["ddp", "divided"])
 def test_a_gpu_with_room_for_a_forecast_gets_one(kind, num_weights, filled, sizes):
-    outcome = train(kind, num_weights, filled, sizes)
+    outcome = train("forecast", kind, num_weights, filled, sizes)
     assert outcome.choices[-1] == pair_of(WITH_FORECAST)
-    assert all(algorithm != "localsgd" for algorithm, _ in outcome.choices)
     assert filled < outcome.peak_share < 0.98
 
 
@@ -164,53 +163,48 @@ def test_a_gpu_with_room_for_a_forecast_gets_one(kind, num_weights, filled, size
 @pytest.mark.parametrize("sizes", [EVEN, RISING, FALLING], ids=["even", "rising", "falling"])
 @pytest.mark.parametrize("num_weights", [RESNET, GPT2], ids=["resnet", "gpt2"])
 @pytest.mark.parametrize("kind", ["ddp", "divided"])
-def test_a_gpu_without_room_gets_16_bits_that_add_nothing_to_its_peak(kind, num_weights, sizes):
-    outcome = train(kind, num_weights, 0.98, sizes, MEDIUM_LINK)
-    assert outcome.choices[-1] == pair_of(ROUNDED)
-    # A small model has a residual in its first passes, before their peak is known.
+def test_auto_adds_nothing_to_the_peak_of_a_gpu_without_room(kind, num_weights, sizes):
+    outcome = train("auto", kind, num_weights, 0.98, sizes, MEDIUM_LINK)
+    assert outcome.choices[-1] == pair_of(SYNCHRONOUS)
     assert outcome.peak_share == pytest.approx(0.98, abs=0.005)
 
 
-@pytest.mark.parametrize("kind", [slow("ddp"), "divided"])
-def test_a_gpu_with_room_for_residuals_but_no_forecast_gets_4_bits(kind):
-    outcome = train(kind, GPT2, 0.9, float32_seconds=0.6)
-    assert outcome.choices[-1] == pair_of(WITH_RESIDUALS)
-    assert outcome.peak_share < 0.98
-
-
 @pytest.mark.parametrize("kind", ["ddp", slow("divided")])
-def test_peaks_that_vary_widely_leave_no_room_although_those_seen_are_low(kind):
+@pytest.mark.parametrize(("algorithm", "expected"), [slow("forecast", SYNCHRONOUS), ("streaming", OFFLOADED)])
+def test_peaks_that_vary_widely_leave_no_room_although_those_seen_are_low(kind, algorithm, expected):
     """The first steps reach 80 % of the memory, as an even job does that gets a forecast."""
-    outcome = train(kind, GPT2, 0.98, WILD)
-    assert outcome.choices[-1] == pair_of(OFFLOADED)
+    outcome = train(algorithm, kind, GPT2, 0.98, WILD)
+    assert outcome.choices[-1] == pair_of(expected)
     assert outcome.peak_share < 0.99
 
 
-@pytest.mark.parametrize(("sizes", "expected"), [(EVEN, WITH_FORECAST), (WILD, OFFLOADED)])
+@pytest.mark.parametrize(("sizes", "expected"), [(EVEN, WITH_FORECAST), (WILD, SYNCHRONOUS)])
 def test_the_trial_of_train_shows_whether_the_peaks_vary(sizes, expected):
     def body(communicator, gpu):
         gpu.capacity = 24e9 * NUM_WEIGHTS / RESNET
         model = new_model()
         plain = torch.optim.AdamW(model.parameters(), fused=True)
-        automatic = AutomaticChoice(communicator, model, plain, divides_batches=True)
-        automatic.describe(batch_size=2, timed_rows=1, least_rows=1)
+        chooser = Chooser(communicator, model, plain)
+        chooser.job = Job(batch_size=2, timed_rows=1, least_rows=1)
 
         def run(size):
             gpu.compute(STEP_SECONDS)
             run_pass(model, size * 0.9 * gpu.capacity)
 
-        return pair_of(automatic.by_trial(TrialSteps(partial(run, size) for size in sizes)).candidate)
+        trial = TrialSteps(partial(run, size) for size in sizes)
+        return pair_of(choose_by_trial("forecast", chooser, communicator, model, plain, trial).candidate)
 
     assert run_on_fake_gpus(two_hosts(SLOW_LINK), body, copy_seconds=0.0) == [pair_of(expected)] * 2
 
 
 @pytest.mark.slow_except("1200000000.0-*")
 @pytest.mark.parametrize(
-    ("num_weights", "expected"), [(GPT2, ALL_REDUCE), (1e9, ALL_REDUCE), (1.2e9, OFFLOADED)]
+    ("num_weights", "algorithm", "expected"),
+    [(GPT2, "auto", SYNCHRONOUS), (1e9, "auto", SYNCHRONOUS), (1.2e9, "streaming", OFFLOADED)],
 )
-def test_a_fast_link_gives_exact_gradients_if_the_update_has_room_for_their_mean(num_weights, expected):
+def test_only_streaming_needs_no_room_for_the_mean_gradient(num_weights, algorithm, expected):
     """The largest model's state fills four fifths of the GPU, so the timing of the link must be frugal too."""
-    outcome = train("divided", num_weights, 0.98, float32_seconds=FAST_LINK)
+    outcome = train(algorithm, "divided", num_weights, 0.98, float32_seconds=FAST_LINK)
     assert outcome.choices == [pair_of(expected)] * len(EVEN)
     assert outcome.peak_share < 1
 
@@ -218,17 +212,12 @@ def test_a_fast_link_gives_exact_gradients_if_the_update_has_room_for_their_mean
 @pytest.mark.parametrize(
     ("candidate", "need"),
     [
-        (ALL_REDUCE, memory.FOR_GRADIENTS),
-        (ROUNDED, memory.FOR_ROUNDING),
-        slow(ALL_REDUCE.with_settings(compression="bfloat16"), memory.FOR_RESIDUALS),
-        slow(ALL_REDUCE.with_settings(compression="8bit"), memory.FOR_RESIDUALS),
-        slow(WITH_RESIDUALS, memory.FOR_RESIDUALS),
         slow(FORECAST.with_settings(compression="bfloat16"), memory.FOR_FORECAST),
         (WITH_FORECAST, memory.FOR_FORECAST),
         slow(streaming(4, 1, 4, False), memory.FOR_LOCAL_STEPS),
     ],
 )
-def test_each_option_holds_and_needs_the_memory_that_auto_counts(candidate, need):
+def test_each_option_holds_and_needs_the_memory_that_is_counted(candidate, need):
     def body(communicator, gpu):
         model = new_model()
         plain = torch.optim.AdamW(model.parameters(), fused=True)
@@ -248,7 +237,6 @@ def test_each_option_holds_and_needs_the_memory_that_auto_counts(candidate, need
 
     resting, at_peak = run_on_fake_gpus(SimulatedCluster(2), body, copy_seconds=0.0)[0]
     small_tensors = 0.1
-    simulated_message = 0.25 * (candidate is ALL_REDUCE)  # The simulated network copies a bucket.
     assert memory.held_copies(*pair_of(candidate)) <= min(resting)
     assert max(resting) <= need.in_passes + small_tensors
-    assert at_peak <= need.in_update + small_tensors + simulated_message
+    assert at_peak <= need.in_update + small_tensors

@@ -1,4 +1,4 @@
-"""`auto` times GPUs correctly if a step has fewer micro-batches than there are GPUs. All times are virtual."""
+"""`forecast` times GPUs correctly if a step has fewer micro-batches than there are GPUs. All times are virtual."""
 
 import pytest
 import torch
@@ -17,15 +17,16 @@ SECONDS = 2.0
 def test_a_gpu_that_has_idled_is_not_taken_for_a_fast_one(monkeypatch, num_ranks, count):
     timed, choose = [], Chooser.choose
 
-    def note_times(self, *arguments, seconds_by_rank, **keywords):
-        if self.is_timed:
-            timed.append(seconds_by_rank)
-        return choose(self, *arguments, seconds_by_rank=seconds_by_rank, **keywords)
+    def note_times(self, name, seconds_by_rank, parameters):
+        timed.append(seconds_by_rank)
+        return choose(self, name, seconds_by_rank, parameters)
 
     def body(communicator, gpu):
         model = nn.Linear(32, 32, bias=False).to(CUDA)
         plain = torch.optim.SGD(model.parameters(), lr=0.1)
-        optimizer = DistributedOptimizer(plain, model, "auto", communicator=communicator, divide_batches=True)
+        optimizer = DistributedOptimizer(
+            plain, model, "forecast", communicator=communicator, divide_batches=True
+        )
         source = optimizer.batches.divide_micro_batches(count)
 
         def run(_):

@@ -1,4 +1,4 @@
-"""Counts the peak memory of `auto` on a fake GPU, in copies of the weights beyond those of one machine alone."""
+"""Counts the peak memory of `streaming` on a fake GPU, in copies of the weights beyond those of one machine alone."""
 
 import gc
 from dataclasses import replace
@@ -54,7 +54,7 @@ def run(algorithm, settings, capacities=(1e3, 1e3)):
         optimizer = DistributedOptimizer(inner, model, algorithm, communicator=communicator, **settings)
         generator = torch.Generator().manual_seed(communicator.rank)
         for step in range(7):
-            communicator.clock.sleep(0.3)  # `auto` starts with the choice for 1 s, and has to switch.
+            communicator.clock.sleep(0.3)  # `streaming` starts with the choice for 1 s, and has to switch.
             for each in model.parameters():
                 each.grad = (each.grad if step else torch.zeros_like(each)).normal_(generator=generator)
             optimizer.step()
@@ -77,8 +77,8 @@ def run(algorithm, settings, capacities=(1e3, 1e3)):
     ("capacities", "offloads", "max_copies"),
     [((3, 1e3), True, 0.25), slow((7.5, 7.5), False, 4), slow((1e3, 1e3), False, 4)],
 )
-def test_auto_offloads_if_one_gpu_has_no_room(capacities, offloads, max_copies):
-    for copies, _, settings in run("auto", {}, capacities):
+def test_streaming_offloads_if_one_gpu_has_no_room(capacities, offloads, max_copies):
+    for copies, _, settings in run("streaming", {}, capacities):
         print(f"{copies:.2f} extra copies with {settings}")
         assert (settings.offload, settings.outer) == (offloads, "scaled")
         assert copies <= max_copies

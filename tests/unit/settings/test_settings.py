@@ -145,7 +145,10 @@ def test_an_empty_file_gives_the_defaults(empty: str) -> None:
         ("trace: 2", "trace must be true or false, but is 2"),
         ("trace: maybe", "trace must be true or false, but is 'maybe'"),
         ("run_dir: 5", "run_dir must be text (quoted) or null, but is 5"),
-        ("algorithm: sgp2", f"algorithm must be one of {', '.join(algorithms.specs())}, auto, but is 'sgp2'"),
+        (
+            "algorithm: sgp2",
+            f"algorithm must be one of {', '.join(algorithms.specs())}, auto, forecast, streaming, but is 'sgp2'",
+        ),
         (
             "optimizer: {decay_epochs: 30 60}",
             "optimizer.decay_epochs must be a list of numbers, but is '30 60'",
@@ -305,8 +308,10 @@ def test_a_setting_that_would_be_ignored_is_refused(
         if value in allowed:
             if "own" not in (value, conditions.get("pace")):  # That pace is valid only with further settings.
                 check(with_values(**{**conditions, condition: value}))
-            needed = {} if (condition, value) == ("algorithm", "auto") else NEEDED.get(name, {})
-            given = "whitened" if (name, value) == ("outer", "auto") else other
+            needed = (
+                {} if condition == "algorithm" and value in algorithms.SELF_CHOOSING else NEEDED.get(name, {})
+            )
+            given = "whitened" if name == "outer" and value in algorithms.SELF_CHOOSING else other
             check(with_values(**{**needed, **conditions, condition: value, name: given}))
         else:
             independent = {

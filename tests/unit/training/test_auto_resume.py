@@ -58,5 +58,5 @@ def test_a_run_with_options_that_auto_chose_names_its_algorithm_when_resumed_wit
 
 
 def test_auto_says_how_to_change_one_of_its_settings():
-    with pytest.raises(SettingsError, match="remove --offload, or copy the options that auto prints"):
+    with pytest.raises(SettingsError, match="remove --offload, or copy the options that it prints"):
         parse(["--algorithm", "auto", "--offload"])

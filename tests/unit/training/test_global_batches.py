@@ -30,7 +30,6 @@ from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.reviewer import Reviewer
 from pushreduce.settings.section import SettingsError
 from pushreduce.simulation.simulated_run import train_simulated
 from pushreduce.training.compute.emulated_compute import EmulatedCompute
@@ -224,28 +223,17 @@ def test_a_rank_that_never_gets_a_part_takes_the_scaled_steps_too(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("bits_per_second", "choice"),
+    ("algorithm", "bits_per_second", "choice"),
     [
-        (1e9, "--algorithm allreduce`"),
-        (4e6, "--algorithm allreduce --compression bfloat16`"),
-        (2e6, "--algorithm allreduce --compression 8bit`"),
-        (1e6, "--algorithm allreduce --compression 4bit:hadamard`"),
-        (1e5, "--algorithm pipesgd --forecast --compression 4bit:hadamard`"),
-        (2.4e4, "--algorithm localsgd"),
+        ("forecast", 1e5, "--algorithm pipesgd --forecast --compression 4bit:hadamard`"),
+        ("streaming", 2.4e4, "--algorithm localsgd"),
     ],
 )
-def test_auto_sends_as_many_bits_as_the_link_allows_and_predicts_the_step(
-    bits_per_second, choice, tmp_path, monkeypatch
-):
-    predicted = []
-    monkeypatch.setattr(Reviewer, "of", lambda choice: predicted.append(sum(choice.step)))
-    options = f"{IMAGES} --algorithm auto --global-batch-size 16 --batch-size-per-rank 4 --max-steps 60"
-    options += " --evaluate-every-epochs 9 --checkpoint-every-epochs 9"  # The prediction leaves those out.
-    cluster = ClusterModel(2, bits_per_second, latency_seconds=1e-3, step_seconds=1.0, ranks_per_host=1)
-    assert train_simulated(settings_of(options, tmp_path, "1 3"), cluster) == 0
-    log, summary = ((tmp_path / "run" / name).read_text() for name in ("log.txt", "summary.json"))
-    assert f"auto chose `{choice}" in log
-    assert json.loads(summary)["wall_seconds"] / 60 == pytest.approx(predicted[0], rel=0.06)
+def test_a_trial_gives_the_settings_and_the_first_division(algorithm, bits_per_second, choice, tmp_path):
+    options = "--global-batch-size 16 --batch-size-per-rank 4 --max-steps 60"
+    log, summary = log_of(algorithm, options, tmp_path, bits_per_second)
+    assert f"{algorithm} chose `{choice}" in log
+    assert summary["wall_seconds"] / 60 < 0.9  # The fastest host alone needs one virtual second.
     first = next(
         each for each in read_records(tmp_path / "run" / "metrics.rank0.jsonl") if each["kind"] == "step"
     )
@@ -327,11 +315,10 @@ def test_ranks_that_have_stopped_at_different_steps_skip_nothing_with_another_ba
 
 @pytest.mark.slow
 def test_a_rank_that_the_trial_has_found_too_slow_holds_up_no_step(tmp_path):
-    options = f"{IMAGES} --algorithm auto --global-batch-size 16 --max-steps 30"
+    options = f"{IMAGES} --algorithm forecast --global-batch-size 16 --max-steps 30"
     cluster = ClusterModel(2, 1e9, latency_seconds=1e-3, step_seconds=1.0, ranks_per_host=1)
     assert train_simulated(settings_of(options, tmp_path, "1000 1"), cluster) == 0
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["wall_seconds"] < 31  # It is virtual.
-    assert "dividing one of 16 saves no time" in (tmp_path / "run" / "log.txt").read_text()
 
 
 @pytest.mark.slow
@@ -379,13 +366,14 @@ def test_a_trainers_gpus_are_timed_also_after_a_pass_that_has_failed():
     assert run_on_fake_gpus(SimulatedCluster(2), body, copy_seconds=0.0) == [6, 2]
 
 
-def log_of_auto(options, folder, bits_per_second, slowness="1 3", latency_seconds=1e-3):
+def log_of(algorithm, options, folder, bits_per_second, slowness="1 3", latency_seconds=1e-3):
     size = len(slowness.split())
     cluster = ClusterModel(
         size, bits_per_second, latency_seconds=latency_seconds, step_seconds=1.0, ranks_per_host=1
     )
     assert (
-        train_simulated(settings_of(f"{IMAGES} --algorithm auto {options}", folder, slowness), cluster) == 0
+        train_simulated(settings_of(f"{IMAGES} --algorithm {algorithm} {options}", folder, slowness), cluster)
+        == 0
     )
     return (folder / "run" / "log.txt").read_text(), json.loads((folder / "run" / "summary.json").read_text())
 
@@ -396,7 +384,7 @@ def test_the_fastest_host_computes_alone_if_the_link_is_too_slow_for_anything_el
     slowness, worker, tmp_path
 ):
     options = "--global-batch-size 4 --epochs 6 --evaluate-every-epochs 6 --learning-rate 0.002"
-    log, summary = log_of_auto(options, tmp_path, 1e3, slowness)
+    log, summary = log_of("auto", options, tmp_path, 1e3, slowness)
     assert f"--only-worker {worker}`" in log
     assert "updates away" not in log
     assert "For the other hosts to be useful, communication would have to take less than 250 ms" in log
@@ -405,9 +393,9 @@ def test_the_fastest_host_computes_alone_if_the_link_is_too_slow_for_anything_el
         for each in read_records(tmp_path / "run" / f"metrics.rank{worker}.jsonl")
         if each["kind"] == "step"
     ]
-    assert [each["num_samples"] for each in steps] == [4] * 600
-    assert sum(each["blocked_seconds"] for each in steps) < 1
-    _, alone = log_of_auto(options, tmp_path / "alone", 1e9, "1")
+    assert [each["num_samples"] for each in steps[30:]] == [4] * 570
+    assert sum(each["blocked_seconds"] for each in steps[30:]) < 1
+    _, alone = log_of("auto", options, tmp_path / "alone", 1e9, "1")
     assert summary["validation_loss"] == pytest.approx(alone["validation_loss"], rel=0.1, abs=0.01)
     resumed = parse(f"--run-dir {tmp_path / 'run'} --resume --epochs 6.1 --emulated-rank-slowness 1".split())
     assert train_simulated(resumed, ClusterModel(1, 1e9, latency_seconds=1e-3, step_seconds=1.0)) == 0
@@ -422,27 +410,12 @@ def test_ranks_take_whole_batches_if_a_part_takes_as_long_and_the_run_is_long(
     monkeypatch.setattr(EmulatedCompute, "pass_seconds", lambda *_: 0.2)
     monkeypatch.setattr(EmulatedCompute, "spending", lambda self, step, share=1.0: spending(self, step))
     options = f"--global-batch-size 16 --batch-size-per-rank 16 --epochs {epochs} --evaluate-every-epochs 20"
-    log, summary = log_of_auto(options, tmp_path, 1e9, "1 1")
-    assert ("each rank takes whole batches" in log) == takes_own_pace
-    assert ("For the other hosts to be useful" in log) != takes_own_pace
+    log, summary = log_of("streaming", options, tmp_path, 1e9, "1 1")
+    assert ("Each rank takes whole batches" in log) == takes_own_pace
     assert min(used.values()) == epochs
     assert used.total() <= 400 * epochs + 2 * 3 * (8 + 16)  # The trial has its own batches.
     if takes_own_pace:
         assert summary["wall_seconds"] == pytest.approx(0.2 * 25 * epochs / 2, rel=0.05)
-
-
-@pytest.mark.slow
-def test_auto_promises_no_gain_from_local_steps_if_a_long_pass_does_not_shrink_with_its_part(
-    tmp_path, monkeypatch
-):
-    spending = EmulatedCompute.spending
-    monkeypatch.setattr(EmulatedCompute, "pass_seconds", lambda *_: 1.5)
-    monkeypatch.setattr(EmulatedCompute, "spending", lambda self, step, share=1.0: spending(self, step))
-    log, _ = log_of_auto(
-        "--global-batch-size 16 --batch-size-per-rank 16 --max-steps 20", tmp_path, 3e4, "1 1"
-    )
-    assert "--only-worker 0`" in log
-    assert "For the other hosts to be useful" in log
 
 
 @pytest.mark.slow
@@ -517,21 +490,16 @@ def test_a_job_that_gains_and_loses_ranks_keeps_the_weights_of_one_machine(tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("latency_seconds", "algorithm"), [(0.02, "allreduce"), (0.1, "pipesgd")])
-def test_auto_weighs_a_forecast_against_the_whole_wait_for_the_gradients(
-    latency_seconds, algorithm, tmp_path
-):
-    log, _ = log_of_auto("--global-batch-size 16 --max-steps 60", tmp_path, 1e9, "1 3", latency_seconds)
-    assert f"auto chose `--algorithm {algorithm}" in log
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(("num_steps", "warns"), [(24, True), (300, False)])
-def test_auto_warns_if_a_job_is_too_short_for_its_local_steps(num_steps, warns, tmp_path):
-    log, _ = log_of_auto(
-        f"--global-batch-size 16 --max-steps {num_steps} --learning-rate 0.002", tmp_path, 3500, "1 1"
+def test_streaming_warns_if_a_job_is_too_short_for_its_local_steps(num_steps, warns, tmp_path):
+    log, _ = log_of(
+        "streaming",
+        f"--global-batch-size 16 --max-steps {num_steps} --learning-rate 0.002",
+        tmp_path,
+        3500,
+        "1 1",
     )
-    assert "so it takes local steps" in log
+    assert "streaming chose `--algorithm localsgd" in log
     assert ("the fastest alone probably reaches the same loss sooner" in log) == warns
 
 

@@ -16,7 +16,7 @@ from pushreduce.workloads.translation.workload import Translation
     [
         (
             "--algorithm allreduce",
-            "allreduce cannot train a model that FSDP shards: choose lasgd, localsgd or auto",
+            "allreduce cannot train a model that FSDP shards: choose lasgd, localsgd or streaming",
         ),
         ("--algorithm localsgd --allreduce-warmup-steps 2", "remove --allreduce-warmup-steps"),
         ("--ema-decay 0.9", "--ema-decay does not work"),

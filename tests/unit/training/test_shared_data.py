@@ -87,8 +87,8 @@ def test_another_batch_size_skips_no_sample_and_says_how_many_it_repeats(stop_af
     assert (f"so {num_repeated} images of this epoch are used again" in caplog.text) == (num_repeated > 0)
 
 
-def test_auto_makes_hosts_the_workers_and_balances_them_even_on_a_fast_link(tmp_path):
-    options = "--algorithm auto --epochs 2 --emulated-step-seconds 1 --emulated-rank-slowness 1 1 3 3"
+def test_streaming_makes_hosts_the_workers_and_balances_them_even_on_a_fast_link(tmp_path):
+    options = "--algorithm streaming --epochs 2 --emulated-step-seconds 1 --emulated-rank-slowness 1 1 3 3"
     cluster = ClusterModel(2, 1e10, latency_seconds=1e-4, step_seconds=1.0, ranks_per_host=2)
     assert train_simulated(settings_of(options, tmp_path), cluster) == 0
     saved, run = load(tmp_path / "run" / "settings.yaml"), tmp_path / "run"
@@ -111,8 +111,8 @@ def test_auto_makes_hosts_the_workers_and_balances_them_even_on_a_fast_link(tmp_
         pytest.param("1 2 4 4", "--lr-scaling-ranks 9", 4, marks=pytest.mark.slow),
     ],
 )
-def test_auto_scales_the_rate_to_the_hosts_that_keep_up(slowness, given, num_ranks, tmp_path):
-    options = f"--algorithm auto --epochs 0.5 --schedule constant --emulated-step-seconds 1 {given}"
+def test_streaming_scales_the_rate_to_the_hosts_that_keep_up(slowness, given, num_ranks, tmp_path):
+    options = f"--algorithm streaming --epochs 0.5 --schedule constant --emulated-step-seconds 1 {given}"
     settings = settings_of(f"{options} --emulated-rank-slowness {slowness}", tmp_path)
     cluster, run = ClusterModel(4, 1e5, latency_seconds=1e-4, step_seconds=1.0), tmp_path / "run"
     assert train_simulated(settings, cluster) == 0

@@ -1,4 +1,4 @@
-"""The algorithms and settings among which `auto` chooses. This module imports no torch.
+"""The algorithms and settings among which `auto`, `forecast` and `streaming` choose. This module imports no torch.
 
 Most candidates are streaming Local SGD: the workers take local steps, and average one fragment of the model at a time
 in the background. An outer step, the step of a second optimizer, then applies the workers' mean change to that
@@ -14,12 +14,12 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any
 
 from pushreduce.settings.section import option
 
 MAX_BLOCKED_SHARE = 0.1
-"""All-reduce SGD is kept if workers are predicted to wait for at most this share of their time."""
+"""Communication counts as hidden if workers are predicted to wait for at most this share of their time."""
 _PERIODS = (4, 5, 6, 8, 9, 10, 12, 15, 18, 20, 24)
 """The periods that a streaming candidate may have. See `Candidate.period`."""
 _MIN_PERIOD = min(_PERIODS)
@@ -29,7 +29,7 @@ _SHORT_PERIODS = (2, 3)
 _MIN_FRAGMENTS = 3
 """The fewest fragments, if the period allows that many. The one in flight takes three times its size in memory."""
 SCALED = "scaled"
-"""The default outer step of `auto`, which lengthens the mean change to that of one optimizer with all batches."""
+"""The default outer step of `streaming`, which lengthens the mean change to that of one optimizer with all batches."""
 WHITENED = "whitened"
 """The outer step that makes the large singular values of each matrix's change about equal."""
 NESTEROV = "nesterov"
@@ -56,14 +56,6 @@ change keeps its direction even past a minimum, so a higher floor would feed an 
 """
 _FRAGMENTS_OF_ONLY_WORKER = 8
 """The number of fragments in the candidates that `only_worker` returns."""
-
-
-class Method(NamedTuple):
-    """What candidates have in common if they do the same work in a step, so that their times err alike."""
-
-    algorithm: str
-    is_compressed: bool
-    has_only_worker: bool
 
 
 @dataclass(frozen=True, eq=False)
@@ -93,13 +85,9 @@ class Candidate:
 
     @property
     def bits(self) -> int:
-        """The number of bits per element in the candidate's messages."""
+        """The number of bits per element in the candidate's messages, if that is fixed."""
         # A prefix is enough, because the Nesterov candidates use "4bit" without ":hadamard".
         return next(bits for bits, name in FORMATS.items() if name.startswith(self.compression))
-
-    @property
-    def method(self) -> Method:
-        return Method(self.algorithm, self.bits < 32, "only_worker" in self.settings)
 
     @property
     def period(self) -> int:
@@ -118,8 +106,8 @@ class Candidate:
 
 ALL_REDUCE = Candidate("allreduce", {})
 """Uncompressed all-reduce SGD. A copy with a compression is another object, so `is` tells the two apart."""
-ROUNDED = ALL_REDUCE.with_settings(compression=FORMATS[16], without_residual=True)
-"""All-reduce SGD in 16 bits for a GPU that has no room for residuals, the rounding errors that are carried forward."""
+SYNCHRONOUS = ALL_REDUCE.with_settings(compression="auto")
+"""All-reduce SGD in as many bits as the link has time for."""
 FORECAST = Candidate("pipesgd", {"forecast": True})
 """Pipelined SGD, where a rank takes a provisional step with its own gradient while the mean is in flight."""
 
@@ -194,8 +182,8 @@ def is_lean(settings: Mapping[str, Any]) -> bool:
 def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 1.0) -> float:
     """Returns the number of steps that a candidate is assumed to need, as a multiple of all-reduce SGD's.
 
-    This is the price that `auto` puts on sending less, and not a prediction for any one task. It grows with the time
-    until the other workers see a step, and with the share of the progress that comes from them.
+    This is the price that `streaming` puts on sending less, and not a prediction for any one task. It grows with the
+    time until the other workers see a step, and with the share of the progress that comes from them.
 
     Args:
         speed_ratio: the steps that the fastest worker takes for each step of the slowest.

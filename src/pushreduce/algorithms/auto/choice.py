@@ -1,4 +1,4 @@
-"""The entry point of `auto`. It measures a job's `Facts`, and applies the rule in `options.py` to them.
+"""Measures a job's `Facts`, and applies the rules in `options.py` to them.
 
 A worker is what takes local steps: a single rank, or all ranks of a host together. An outer step applies the workers'
 mean change to the model. Its state, the outer state, is offloaded to host memory if a GPU has no room for it. A
@@ -20,19 +20,24 @@ import psutil
 import torch
 from torch import nn
 
-from pushreduce import torch_private
+from pushreduce import algorithms, torch_private
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
     FORMATS,
     SCALED,
+    SYNCHRONOUS,
     Candidate,
-    Method,
     all_streaming,
     is_lean,
-    too_many_workers,
 )
-from pushreduce.algorithms.auto.explanation import reason_for, warning_about
-from pushreduce.algorithms.auto.facts import Facts, Job, Pace, Shortfall
+from pushreduce.algorithms.auto.explanation import (
+    COMPARED_FEATURES,
+    reason_for_forecast,
+    reason_for_one_host,
+    reason_for_streaming,
+    warning_about,
+)
+from pushreduce.algorithms.auto.facts import Facts, Job, Pace
 from pushreduce.algorithms.auto.measurement import (
     Link,
     measure_arithmetic,
@@ -43,7 +48,7 @@ from pushreduce.algorithms.auto.measurement import (
     obstacle_within_hosts,
 )
 from pushreduce.algorithms.auto.memory import FOR_FORECAST, FOR_LOCAL_STEPS, UNLIMITED, Copies, MemoryWatch
-from pushreduce.algorithms.auto.options import Option, OptionKind, best_option
+from pushreduce.algorithms.auto.options import Option, forecast_option, one_host_option, streaming_option
 from pushreduce.algorithms.auto.speeds import EQUAL
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.shares import StepTime
@@ -52,6 +57,7 @@ from pushreduce.algorithms.pipesgd.forecast import irreversible_part
 from pushreduce.communication.interface.communicator import Communicator, HostSplit
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.remedies import remedy
+from pushreduce.communication.runtime.accounting import account_of
 
 _MAX_FAST_RATIO = 1.5
 """A worker keeps up with the fastest if its steps take at most this many times as long."""
@@ -74,10 +80,7 @@ hidden copy. Both kinds need averaged gradients.
 
 @dataclass(frozen=True)
 class Choice:
-    """The candidate that `auto` has chosen, with its explanation and the measurements that callers need later.
-
-    The fields from `seconds_by_rank` on are set only if the ranks divide the batches of a `Job`.
-    """
+    """A chosen candidate, with its explanation and the measurements that callers need later."""
 
     candidate: Candidate
     reason: str
@@ -89,24 +92,23 @@ class Choice:
     num_fast_ranks: int | None = None
     """The number of ranks that keep up with the fastest at their own pace. It is None unless some fall behind."""
     seconds_by_rank: Sequence[float] = field(default=(), compare=False)
-    """The time in which each rank would compute a whole global batch."""
-    step: StepTime | None = field(default=None, compare=False)
-    """The predicted time of a step on one global batch."""
-    facts: Facts | None = field(default=None, compare=False, repr=False)
-    """The facts on which that prediction rests."""
-    chooser: Chooser | None = field(default=None, compare=False, repr=False)
-    """The chooser that has made this choice, with which the caller can measure and choose again."""
+    """The time in which each rank would compute a whole batch of the `Job`, if there is one."""
+
+
+def synchronous(communicator: Communicator) -> Candidate:
+    """Returns what `auto` stands for. The ranks of a single host need no link, so they average exactly."""
+    return ALL_REDUCE if communicator.local_size == communicator.size else SYNCHRONOUS
 
 
 class Chooser:
-    """Measures a job, and chooses an algorithm for it. Every rank has one, and uses it in this order:
+    """Measures a job, and chooses settings for it. Every rank has one, and uses it in this order:
 
     1. The constructor inspects the model, the optimizer and the hosts, and times the link. It is collective.
-    2. The caller sets `job`, `is_timed`, `is_review` and `shortfalls` as it learns them.
+    2. The caller sets `job`.
     3. `choose` returns the choice for given step times. It does not communicate, and may be called repeatedly.
 
-    Three collective methods bring the measurements up to date: `measure` once a step has shown how much memory is left,
-    `measure_new_model` if other parameters have become trainable, and `time_link` if the link may have changed.
+    Two collective methods bring the measurements up to date: `measure` once a step has shown how much memory is left,
+    and `measure_new_model` if other parameters have become trainable.
 
     Args:
         pace: Whether a fast worker must ("own"), may ("any") or must not ("equal") take more steps than a
@@ -133,16 +135,7 @@ class Chooser:
         self._pace = pace
         self.outer = outer
         self._is_sharded = is_sharded
-        # The caller updates the next four attributes as it learns them.
         self.job: Job | None = None
-        self.is_timed = False
-        """Whether the step times that `choose` gets are measured, and not assumed."""
-        self.is_review = False
-        """Whether a part of the job has been trained with an earlier choice."""
-        self.shortfalls: dict[Method, Shortfall] = {}
-        """See `Facts.shortfalls`."""
-        self.measuring_seconds = 0.0
-        """The time that the last measurement of the link has taken."""
         self._ranks_on_host = communicator.allgather(communicator.local_size)
         """The number of ranks on each rank's host. Hosts with two ranks and with one give [2, 2, 1]."""
         self._has_large_hosts = 1 < max(self._ranks_on_host) < communicator.size
@@ -177,9 +170,10 @@ class Chooser:
         return hosts if 1 < num_hosts < communicator.size else None
 
     @property
-    def offloads(self) -> bool:
-        """Whether some GPU has no room for the state of local steps, or is not yet known to have it."""
-        return self._offloads
+    def seconds_in_4_bits(self) -> float:
+        """The time to average all gradients in 4 bits, or 0 if there is only one worker."""
+        num_elements = sum(parameter.numel() for parameter in self._parameters)
+        return self._link.average_seconds(num_elements, FORMATS[4]) if self._link else 0.0
 
     @property
     def _device(self) -> torch.device:
@@ -263,16 +257,11 @@ class Chooser:
             return
         self._hosts = hosts
         self._offloads = offloads
-        self.time_link()
+        self._time_link()
 
-    def time_link(self, *, keeps_faster: bool = False) -> None:
-        """Measures the link and the arithmetic. It is collective, and needs a link without other messages.
-
-        Args:
-            keeps_faster: Whether to keep the last result if the new one is slower, as it may be in a busy moment.
-        """
+    def _time_link(self) -> None:
+        """Measures the link and the arithmetic. It is collective, and needs a link without other messages."""
         communicator = self._communicator
-        start = communicator.clock.now()
         num_elements = self._timed_elements()
         candidates = all_streaming(offload=self._offloads, outer=self.outer)
         state_device = torch.device("cpu") if self._offloads else self._device
@@ -292,15 +281,13 @@ class Chooser:
                 communicator, num_elements, self._device, [FORMATS[16]], with_uncompressed=False
             )
             link = Link(link.latency_seconds, in_16_bits.seconds_per_element | link.seconds_per_element)
-        link = link.with_estimates({candidate.compression for candidate in candidates}, timed.compression)
-        if keeps_faster and self._link is not None:
-            link = min(self._link, link, key=lambda link: link.average_seconds(num_elements))
-        self._link = link
+        self._link = link.with_estimates(
+            {candidate.compression for candidate in candidates}, timed.compression
+        )
         self._arithmetic_seconds_per_element = measure_arithmetic(
             communicator, num_elements, timed, self._device, state_device
         )
         self._copy_seconds_per_element = measure_copy(communicator, num_elements, self._device)
-        self.measuring_seconds = max(communicator.allgather(communicator.clock.now() - start))
 
     def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
         """Returns an earlier choice's settings, with `worker` and `offload` adapted to the last measurement.
@@ -315,74 +302,96 @@ class Chooser:
             adapted["offload"] = True
         return adapted
 
-    def warning_about(self, algorithm: str, settings: dict[str, Any]) -> str:
-        """Returns a warning if an earlier choice was made for fewer workers and does not suit these, or else ""."""
-        # The only such choice is one for Muon, which may be one of several combined optimizers.
-        is_muon = any("Muon" in type(optimizer).__name__ for optimizer in parts_of(self._optimizer))
-        family = "muon" if is_muon else ""
-        return too_many_workers(family, algorithm, settings, self._communicator.size)
-
     def choose(
-        self,
-        step_seconds: float,
-        parameters: Sequence[nn.Parameter] | None = None,
-        num_passes: int = 1,
-        *,
-        seconds_by_rank: Sequence[float] = (),
+        self, name: str, seconds_by_rank: Sequence[float], parameters: Sequence[nn.Parameter] | None = None
     ) -> Choice:
-        """Returns the choice for steps that take this long without communication. It is the same on all ranks.
+        """Returns the settings for `forecast` or `streaming`. They are the same on all ranks.
+
+        If something rules the method out, the choice is that of `auto`, and its warning says why.
 
         Args:
-            step_seconds: the time of the slowest rank.
+            seconds_by_rank: the time of each rank's step without communication.
             parameters: the parameters that the algorithm will synchronise. The default is all trainable ones.
-            num_passes: the backward passes in a step after which all-reduce SGD would average the gradients.
-            seconds_by_rank: the times of all ranks, if they are known.
 
         Raises:
             UsageError: if the workers must take their own pace, but the optimizer may not work that way.
         """
         if self._link is None:  # There is only one worker, or nothing to synchronise.
             only = _FOR_ONE_SHARDED_HOST if self._is_sharded else ALL_REDUCE
-            return Choice(only, f"auto chose `{only.options}`, because there is only one worker")
+            return Choice(only, f"{name} chose `{only.options}`, because there is only one worker")
+        facts = self._facts(self._link, seconds_by_rank, parameters)
+        if name == algorithms.FORECAST:
+            option = forecast_option(facts)
+            choice = Choice(option.candidate, reason_for_forecast(option, facts))
+            obstacle = self._obstacle_to_own_weights(option) or self._obstacle_to_forecast_with_remedy()
+        else:
+            option = streaming_option(facts)
+            choice = _choice_of_streaming(option, facts)
+            obstacle = "" if self._is_sharded else self._obstacle_to_own_weights(option)
+        if obstacle:
+            fallback = synchronous(self._communicator)
+            choice = Choice(
+                fallback,
+                f"{name} chose `{fallback.options}`, as auto does",
+                f"warning: the ranks wait for the gradients instead of using {name}, because {obstacle}",
+            )
+        return replace(choice, link=facts.link, seconds_by_rank=_seconds_of_whole_batches(facts))
+
+    def choose_one_host(self, step: StepTime, parameters: Sequence[nn.Parameter]) -> Choice | None:
+        """Returns the choice in which the fastest host computes alone, unless it cannot or that saves no time."""
+        rank = step.fastest_rank
+        # Only a single worker can be told to compute alone.
+        if self._link is None or not (self._hosts or self._ranks_on_host[rank] == 1):
+            return None
+        facts = self._facts(self._link, [step.computing] * self._communicator.size, parameters)
+        option = one_host_option(facts, rank, step.alone)
+        if option.seconds >= step.together:
+            return None
+        return Choice(option.candidate, reason_for_one_host(option, step, self.job), link=facts.link)
+
+    def _facts(
+        self, link: Link, seconds_by_rank: Sequence[float], parameters: Sequence[nn.Parameter] | None
+    ) -> Facts:
         num_elements = sum(
             parameter.numel() for parameter in (self._parameters if parameters is None else parameters)
         )
-        optimizers = parts_of(self._optimizer)  # There are several if the optimizer is a combined one.
-        unknown_names = (
-            type(optimizer).__name__ for optimizer in optimizers if not is_local(type(optimizer))
-        )
-        facts = Facts(
-            self._link,
+        return Facts(
+            link,
             num_elements,
-            seconds_by_rank or [step_seconds] * self._communicator.size,
+            seconds_by_rank,
             self._ranks_on_host,
             self.job,
-            is_timed=self.is_timed,
-            is_review=self.is_review,
             arithmetic_seconds=self._arithmetic_seconds_per_element * num_elements,
             copy_seconds=self._copy_seconds_per_element * num_elements,
-            num_passes=num_passes,
-            shortfalls=dict(self.shortfalls),
             pace=self._pace,
             outer=self.outer,
-            is_sharded=self._is_sharded,
             offloads=self._offloads,
-            room=self.room,
             host_of_rank=self._hosts.host_of_rank if self._hosts else None,
             host_seconds=self._host_seconds_per_element * num_elements if self._hosts else 0.0,
             obstacle_to_hosts=self._obstacle,
-            obstacle_to_forecast=self.obstacle_to_forecast,
-            unknown_optimizer=next(unknown_names, ""),
             may_oscillate=self._may_oscillate,
         )
-        option = best_option(facts)
-        if facts.unknown_optimizer and self._pace == "own":
+
+    def _obstacle_to_own_weights(self, option: Option) -> str:
+        """Returns why the ranks cannot take steps with their own gradients, with a remedy if there is one, or ""."""
+        if self.job is not None and self.job.compares_ranks:
+            return COMPARED_FEATURES
+        if not (name := _unknown_part(self._optimizer)):
+            return ""
+        if self._pace == "own":
             raise UsageError(
-                f'{facts.unknown_optimizer} may need averaged gradients, which pace="own" rules out: remove pace, or '
+                f'{name} may need averaged gradients, which pace="own" rules out: remove pace, or '
                 f"if it does not communicate, pass the settings of `{option.candidate.options}` as keywords and "
                 "compare the loss"
             )
-        return _choice_of(option, facts, self)
+        return (
+            f"{name} may need averaged gradients: if it does not communicate, try `{option.candidate.options}` and "
+            "compare the loss"
+        )
+
+    def _obstacle_to_forecast_with_remedy(self) -> str:
+        obstacle = self.obstacle_to_forecast
+        return obstacle and f"{obstacle}: if the link is too slow for that, choose the algorithm streaming"
 
     def _own_obstacle_to_forecast(self, num_elements: int, held: float) -> str:
         """Returns the reason why this rank cannot use a forecast, or "".
@@ -407,52 +416,63 @@ class Chooser:
             return f"a rank has no memory for {FOR_FORECAST.in_update} more copies of the trained weights"
         return ""
 
-    def settles_choice(self, first_seconds: list[float]) -> bool:
+    def settles_choice(self, name: str, first_seconds: list[float]) -> bool:
         """Returns whether the ranks' first step times settle the choice, so that no more steps need to be timed.
 
         The first times include a warm-up, which differs between the ranks. The choice must therefore stay the same if
-        the true times are half as long, or all equal. Even then, only all-reduce SGD counts as settled if the ranks
-        divide a job's batches, and only local steps without stragglers if each has batches of its own.
+        the true times are half as long, or all equal, and no worker may fall behind at its own pace.
         """
         variants = (
             first_seconds,
             [seconds / 2 for seconds in first_seconds],
             [max(first_seconds)] * len(first_seconds),
         )
-        choices = [self.choose(max(variant), seconds_by_rank=variant) for variant in variants]
-        if self.job is not None:  # The bits may differ, because they change the time of a step by little.
-            return {choice.candidate.algorithm for choice in choices} == {ALL_REDUCE.algorithm}
-        as_measured = choices[0]
-        are_all_same = len({choice.candidate.options for choice in choices}) == 1
-        has_stragglers = bool(as_measured.num_fast_ranks)
-        # All-reduce SGD is not accepted this early, because choosing it wrongly would cost too much.
-        return are_all_same and not has_stragglers and as_measured.candidate is not ALL_REDUCE
+        choices = [self.choose(name, variant) for variant in variants]
+        return len({choice.candidate.options for choice in choices}) == 1 and not choices[0].num_fast_ranks
 
 
-def _choice_of(option: Option, facts: Facts, chooser: Chooser) -> Choice:
-    """Returns the `Choice` for the option that the rule has picked.
+def choose_fastest_host(
+    communicator: Communicator,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    parameters: Sequence[nn.Parameter],
+    job: Job,
+    step: StepTime,
+) -> Choice | None:
+    """Measures the idle link, and returns the choice in which one host trains alone if that helps. It is collective.
 
-    With a `Job`, it adds the predicted times. Without one, it adds the number of fast ranks if some workers
-    fall behind at their own pace.
+    Args:
+        parameters: The parameters that the algorithm synchronises.
+        job: The rest of the job.
+        step: The times of its latest steps.
     """
-    choice = Choice(option.candidate, reason_for(option, facts), warning_about(option, facts), facts.link)
-    if (job := facts.job) is not None:
-        # The ranks may have been timed on only a part of a batch, of `timed_rows` rows.
-        to_whole_batch = job.batch_size / (job.timed_rows or job.batch_size)
-        computing = facts.batch.alone if option.kind is OptionKind.ONE_HOST else facts.batch.divided
-        return replace(
-            choice,
-            seconds_by_rank=[to_whole_batch * rank_seconds for rank_seconds in facts.seconds_by_rank],
-            step=StepTime(computing=computing, waiting=option.seconds - computing),
-            facts=facts,
-            chooser=chooser,
-        )
-    # No rank falls behind if all wait for the mean gradient, or if their speeds count as equal.
-    if option.kind is OptionKind.WAITING or facts.speeds == EQUAL:
+    if _unknown_part(optimizer):  # It may need the other ranks for its step.
+        return None
+    memory = MemoryWatch(parameters, optimizer)
+    memory.end_passes(held=0.0)
+    with account_of(communicator).during("measurement"):
+        chooser = Chooser(communicator, model, optimizer, memory=memory)
+    chooser.job = job
+    return chooser.choose_one_host(step, parameters)
+
+
+def _choice_of_streaming(option: Option, facts: Facts) -> Choice:
+    """Returns the `Choice` for local steps, with the number of fast ranks if some fall behind at their own pace."""
+    choice = Choice(option.candidate, reason_for_streaming(option, facts), warning_about(option, facts))
+    if facts.speeds == EQUAL:
         return choice
     seconds = facts.seconds_of_workers  # This has one entry for each rank: the step time of its worker.
     num_fast = sum(rank_seconds <= _MAX_FAST_RATIO * min(seconds) for rank_seconds in seconds)
     return replace(choice, num_fast_ranks=num_fast if num_fast < len(seconds) else None)
+
+
+def _seconds_of_whole_batches(facts: Facts) -> list[float]:
+    """Returns each rank's time for a whole batch of the job, although it may have been timed on a part of one."""
+    if (job := facts.job) is None:
+        return []
+    return [
+        job.batch_size / (job.timed_rows or job.batch_size) * seconds for seconds in facts.seconds_by_rank
+    ]
 
 
 def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
@@ -467,6 +487,11 @@ def may_oscillate(optimizer: torch.optim.Optimizer) -> bool:
         for group in optimizer.param_groups
         if "dampening" in group  # This marks SGD. Muon and RMSprop have momentum too, but bounded steps.
     )
+
+
+def _unknown_part(optimizer: torch.optim.Optimizer) -> str:
+    """Returns the class name of the optimizer, or of a part of a combined one, if it is not `is_local`, or else ""."""
+    return next((type(part).__name__ for part in parts_of(optimizer) if not is_local(type(part))), "")
 
 
 def is_local(optimizer_class: type) -> bool:

@@ -1,4 +1,4 @@
-"""The measurements and the description of a job from which `auto` chooses. They are the same on all ranks.
+"""The measurements and the description of a job from which settings are chosen. They are the same on all ranks.
 
 A row is the unit in which ranks divide a batch: a sample, or a group of samples. A worker is what takes local steps: a
 single rank, or all ranks of a host together. An outer step applies the workers' mean change to the model. A forecast is
@@ -11,14 +11,13 @@ plural, but a summary of how much the workers differ.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal, NamedTuple
 
-from pushreduce.algorithms.auto.candidates import SCALED, Candidate, Method
+from pushreduce.algorithms.auto.candidates import SCALED
 from pushreduce.algorithms.auto.measurement import Link
-from pushreduce.algorithms.auto.memory import UNLIMITED, Copies
 from pushreduce.algorithms.auto.speeds import EQUAL, Speeds, speeds_of
 from pushreduce.algorithms.base.shares import Speed, divide, seconds_of_step
 
@@ -46,8 +45,6 @@ class Job(NamedTuple):
     """The rows of each batch that every rank must compute."""
     may_take_own_pace: bool = False
     """Whether each rank may instead take whole batches at its own pace."""
-    sending_rows: int = 0
-    """The most rows in a step's last backward pass if gradients are sent during that pass, or else 0."""
     timed_rows: int | None = None
     """The number of rows for which `Facts.seconds_by_rank` was measured. None stands for a whole batch."""
     whole_seconds: Sequence[float] = ()
@@ -60,43 +57,20 @@ class Job(NamedTuple):
     """Whether only equivalence checks in some steps have shown that the batches can be divided exactly."""
     follows_ddp: bool = False
     """Whether the job should match a script under DDP, rather than one machine. See `of_ddp`."""
-    ddp_waiting_seconds: float | None = None
-    """The wait for the gradients in a step if DDP itself goes on averaging them, or None if it cannot."""
-    has_inexact_start: bool = False
-    """Whether a DDP script has taken its first steps with an algorithm other than exact all-reduce SGD."""
     compares_ranks: bool = False
     """Whether the loss compares features from several ranks, which must then have the same weights."""
     has_uneven_steps: bool = False
     """Whether the micro-batches differ clearly in size, as those of padded texts do."""
-    gain_alone: float = 1.0
-    """The factor by which a host computes a row faster alone, with whole micro-batches and its cores to itself."""
 
     @classmethod
     def of_ddp(cls, num_ranks: int) -> Job:
         """Returns the job of a DDP script. Each rank's own batch counts as one row, which no other rank can take."""
-        return cls(batch_size=num_ranks, least_rows=1, sending_rows=1, timed_rows=1, follows_ddp=True)
-
-
-class Shortfall(NamedTuple):
-    """The seconds by which the steps of a candidate have taken longer than predicted. They may be negative."""
-
-    bits: int
-    """The number of bits per element that the candidate has sent."""
-    waiting: float
-    arithmetic: float
-    allowance: float = 0.0
-    """The seconds to subtract for this very candidate, so that another must be clearly faster to replace it."""
-
-    def seconds_with(self, bits: int) -> float:
-        """Returns the shortfall to expect of the same method with so many bits."""
-        if bits == self.bits:
-            return self.waiting + self.arithmetic - self.allowance
-        return self.waiting * bits / self.bits + self.arithmetic
+        return cls(batch_size=num_ranks, least_rows=1, timed_rows=1, follows_ddp=True)
 
 
 @dataclass(frozen=True)
 class Facts:
-    """All inputs of `auto`'s rule, and the quantities that follow from them."""
+    """All inputs of the rules in `options.py`, and the quantities that follow from them."""
 
     link: Link
     num_elements: int
@@ -107,37 +81,21 @@ class Facts:
     """The number of ranks on each rank's host. Hosts with two GPUs and with one give [2, 2, 1]."""
     job: Job | None = None
     """The job whose batches the ranks divide, or None if each rank has batches of its own."""
-    is_timed: bool = True
-    """Whether the step times are measured, and not assumed."""
-    is_review: bool = False
-    """Whether a part of the job has been trained with an earlier choice."""
     arithmetic_seconds: float = 0.0
     """The time to compress the whole model and take an outer step."""
     copy_seconds: float = 0.0
     """The time to copy the weights once on their device."""
-    num_passes: int = 1
-    """The backward passes in a step after which all-reduce SGD would average the gradients."""
-    shortfalls: Mapping[Method, Shortfall] = field(default_factory=dict)
-    """How much longer than predicted the steps of each method have taken, if the job has used it."""
     pace: Pace = "equal"
     outer: str = SCALED
     """The outer step that local steps would use."""
-    is_sharded: bool = False
-    """Whether the ranks of each host shard the model."""
     offloads: bool = False
     """Whether some GPU has no room for the state of outer steps."""
-    room: Copies = UNLIMITED
-    """The memory that every GPU has free for an algorithm."""
     host_of_rank: Sequence[int] | None = None
     """The index of each rank's host if each host would be one worker, or None if each rank would be one."""
     host_seconds: float = 0.0
     """The time that the exchange within a host adds to each of its local steps."""
     obstacle_to_hosts: str = ""
     """The reason why hosts with several ranks cannot be workers, or ""."""
-    obstacle_to_forecast: str = ""
-    """The reason why the job cannot use a forecast, or ""."""
-    unknown_optimizer: str = ""
-    """The optimizer's class name if it is not known to work without averaged gradients, or else ""."""
     may_oscillate: bool = False
     """Whether the optimizer is SGD with so much momentum that the whitened outer step needs a low `outer_floor`."""
 
@@ -156,14 +114,9 @@ class Facts:
         return self.ranks_on_host[0] == len(self.ranks_on_host)
 
     @property
-    def has_gpus(self) -> bool:
-        """Whether some rank computes on a GPU."""
-        return self.room != UNLIMITED
-
-    @property
     def can_compare_hosts(self) -> bool:
         """Whether the job can be compared with its fastest host alone. That needs several hosts and measured times."""
-        return self.is_timed and not self.is_one_host and min(self.seconds_by_rank) > 0
+        return not self.is_one_host and min(self.seconds_by_rank) > 0
 
     @property
     def seconds_of_workers(self) -> list[float]:
@@ -182,12 +135,10 @@ class Facts:
         seconds = self.seconds_of_workers
         return speeds_of(seconds) if are_unequal(seconds) else EQUAL
 
-    def overhead_of(self, candidate: Candidate, predicted_seconds: float) -> float:
-        """Returns the time that a candidate adds to a step: its prediction, corrected by what has been measured."""
-        shortfall = self.shortfalls.get(candidate.method)
-        if shortfall is None:
-            return predicted_seconds
-        return max(predicted_seconds + shortfall.seconds_with(candidate.bits), 0.0)
+    @property
+    def step_seconds(self) -> float:
+        """The time of a step that the ranks take together, without communication."""
+        return max(self.seconds_by_rank) if self.job is None else self.batch.divided
 
     @cached_property
     def batch(self) -> BatchTimes:
@@ -201,12 +152,9 @@ class Facts:
         pairs = zip(speeds, self.ranks_on_host, strict=True)
         seconds_alone = [speed.seconds_for(math.ceil(size / num_ranks)) for speed, num_ranks in pairs]
         return BatchTimes(
-            speeds=speeds,
             divided=seconds_of_step(counts, speeds),
-            largest_part=max(counts),
             by_rank=[speed.seconds_for(size) for speed in speeds],
-            alone=min(seconds_alone) / self.job.gain_alone,
-            fastest_rank=seconds_alone.index(min(seconds_alone)),
+            alone=min(seconds_alone),
         )
 
 
@@ -214,21 +162,15 @@ class BatchTimes(NamedTuple):
     """The predicted times, in seconds and without communication, to compute one machine's batch in several ways.
 
     For example, two hosts with one rank each need 1 s and 3 s for a batch of 32 rows. They divide it into 24 and 8
-    rows, so `divided` is 0.75, `largest_part` is 24, `by_rank` is [1, 3] and `alone` is 1.
+    rows, so `divided` is 0.75, `by_rank` is [1, 3] and `alone` is 1.
     """
 
-    speeds: tuple[Speed, ...]
-    """The speed of each rank, from which the times follow."""
     divided: float
     """The time if all ranks divide the batch by their speeds."""
-    largest_part: int
-    """The most rows that a rank gets in that division."""
     by_rank: list[float]
     """The time in which each rank would compute the whole batch."""
     alone: float
     """The time in which the fastest host would compute the whole batch."""
-    fastest_rank: int
-    """A rank of the fastest host."""
 
 
 def are_unequal(seconds: Sequence[float]) -> bool:

@@ -1,4 +1,4 @@
-"""The choice of `auto` for a job with --join, whose hosts come and go.
+"""The choice of `streaming` for a job with --join, whose hosts come and go.
 
 The hosts always run Local SGD, which averages one fragment of the model in each round. A host may start before it has a
 link to measure. A round lasts as long as it needs, so the number of local steps adapts to the link by itself. Only the
@@ -48,7 +48,7 @@ def first_choice(optimizer: torch.optim.Optimizer, outer: str) -> Choice:
     # SGD with high momentum needs a low `outer_floor`, or the whitened outer step may make it oscillate.
     candidate = with_low_floor(candidate) if may_oscillate(optimizer) else candidate
     description_of_result = different_model(candidate, "one machine's")
-    return Choice(candidate, f"you get {description_of_result}. auto starts with `{candidate.options}`")
+    return Choice(candidate, f"you get {description_of_result}. streaming starts with `{candidate.options}`")
 
 
 def _candidate(bits: int, outer: str) -> Candidate:
@@ -60,7 +60,7 @@ def _candidate(bits: int, outer: str) -> Candidate:
 
 
 def with_bits(settings: LocalSGDSettings, bits: int) -> LocalSGDSettings:
-    """Returns the settings with the compression and the outer step that `auto` has for this number of bits."""
+    """Returns the settings with the compression and the outer step that `streaming` has for this number of bits."""
     chosen = _candidate(bits, settings.outer).settings
     # A candidate with the scaled outer step sets no learning rate or momentum, so only compression changes.
     names = chosen.keys() & {"compression", "outer_lr", "outer_momentum"}
@@ -132,6 +132,6 @@ def choose_bits(
         ).candidate
     bits: Literal[2, 4] = _FIRST_BITS if best.compression == least_lossy.compression else _FEWER_BITS
     return bits, (
-        f"auto chose `--compression {best.compression}`, because a round in {_FIRST_BITS} bits waits "
+        f"streaming chose `--compression {best.compression}`, because a round in {_FIRST_BITS} bits waits "
         f"{duration(round_seconds)} for the link, and the slowest host's step takes {duration(step_seconds)}"
     )

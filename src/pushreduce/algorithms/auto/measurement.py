@@ -1,4 +1,4 @@
-"""Measures what `auto` chooses by: the times of averages and of the arithmetic around them.
+"""Measures what the settings are chosen by: the times of averages and of the arithmetic around them.
 
 An average is an all-reduce that returns the mean. Its format is a value of --compression, where "none" is float32. The
 arithmetic is that of streaming Local SGD, which compresses and updates one fragment of the model at a time.
@@ -40,8 +40,6 @@ _NUM_TRIALS = 2
 """The number of timings of the arithmetic, of which the fastest counts. A host's exchange gets one more."""
 _SUSPECT_RATIO = 1.5
 """An average that takes this many times as long as the one before may have met a busy moment, and is timed again."""
-_FIRST_WINDOW_BYTES = 14_600
-"""TCP's initial congestion window, which is ten segments of 1,460 bytes."""
 _SAMPLE_COLUMNS = 2048
 """The width of the matrix on which the arithmetic is timed."""
 _MAX_ELEMENTS_ON_CPU = 1 << 21
@@ -83,17 +81,6 @@ class Link:
         """Returns whether a message in this measured format takes more than twice as long as its bytes alone would."""
         transfer = self.seconds_per_element["none"] * _relative_size(compression)
         return self.seconds_per_element[compression] > 2 * transfer
-
-    def restart_seconds(self, num_bytes: float) -> float:
-        """Returns the time that TCP's slow start adds to a message after a pause.
-
-        The window doubles in every round trip, until it holds half the message or fills the link.
-        """
-        # The latency stands for a round trip, and the bandwidth follows from the 4 bytes of a float32.
-        bandwidth_delay_bytes = 4 * self.latency_seconds / max(self.seconds_per_element["none"], 1e-15)
-        window_bytes = min(num_bytes / 2, bandwidth_delay_bytes)
-        num_doublings = math.log2(max(window_bytes / _FIRST_WINDOW_BYTES, 1.0))
-        return self.latency_seconds * num_doublings
 
 
 def measure_link(

@@ -1,4 +1,4 @@
-"""Finds out how much of a GPU's memory a job leaves free, and says how much each option of `auto` needs.
+"""Finds out how much of a GPU's memory a job leaves free, and says how much a forecast and local steps need.
 
 Memory is counted in copies of the trained weights in float32. A step has two peaks. The forward and backward passes
 hold the activations. The update comes when those have been freed, so what an algorithm needs only then often fits into
@@ -45,12 +45,6 @@ class Copies(NamedTuple):
 
 
 UNLIMITED = Copies(math.inf, math.inf)
-FOR_GRADIENTS = Copies(in_passes=0, in_update=1)
-"""The need of uncompressed all-reduce SGD, whose buckets exist from the backward pass until the update."""
-FOR_ROUNDING = Copies(in_passes=0, in_update=1.5)
-"""The need of 16 bits without a residual. Encoding adds its intermediate results to the buckets."""
-FOR_RESIDUALS = Copies(in_passes=3, in_update=4)
-"""The need of 16, 8 or 4 bits with residuals. A bucket that leaves during a backward pass also backs up its own."""
 FOR_FORECAST = Copies(in_passes=5, in_update=6)
 """The need of a forecast in any format. Its messages are encoded during the passes, and sometimes during the update."""
 FOR_LOCAL_STEPS = Copies(in_passes=4, in_update=4)
@@ -58,10 +52,9 @@ FOR_LOCAL_STEPS = Copies(in_passes=4, in_update=4)
 
 
 def held_copies(algorithm: str, settings: dict[str, Any]) -> float:
-    """Returns the least memory that a choice of `auto` occupies on a GPU at all times."""
+    """Returns the least memory that a choice occupies on a GPU at all times."""
     if algorithm == ALL_REDUCE.algorithm:
-        has_residuals = "compression" in settings and not settings.get("without_residual")
-        return 0.9 if has_residuals else 0.0  # Small gradients have no residuals.
+        return 0.0  # It has residuals only at some widths.
     if algorithm == FORECAST.algorithm:
         return 4.0
     return 0.0 if settings.get("offload") else 1.5

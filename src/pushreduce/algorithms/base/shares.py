@@ -61,12 +61,20 @@ class Speed(NamedTuple):
 
 
 class StepTime(NamedTuple):
-    """The time of a step that the ranks take together, in two portions that add up to it."""
+    """The time of a step that the ranks take together, beside that of the fastest host alone."""
 
     computing: float
     """The seconds until the last rank has computed its local batch."""
     waiting: float
     """The seconds that communication adds to that."""
+    alone: float
+    """The seconds in which the fastest host would compute the whole batch."""
+    fastest_rank: int
+    """A rank of that host."""
+
+    @property
+    def together(self) -> float:
+        return self.computing + self.waiting
 
 
 @lru_cache
@@ -172,6 +180,9 @@ class _Report(NamedTuple):
     loss_samples: float
     waiting_seconds: float
     """The mean time that the rank has waited in a step since the last all-gather."""
+    split_cost: float
+    """See `Shares.split_cost`."""
+    ranks_on_host: float
 
     @property
     def is_timed(self) -> bool:
@@ -218,6 +229,8 @@ class Shares:
         self.min_rows = min_rows
         self.least = 0
         """The rows that even the slowest rank gets. See `divide`."""
+        self.split_cost = 1.0
+        """The factor by which this rank's rows are known to take longer than they would in whole micro-batches."""
         self.continue_with(algorithm)
 
         equal_speeds = (Speed(),) * self._communicator.size
@@ -427,6 +440,8 @@ class Shares:
             loss_sum=self._loss_sum,
             loss_samples=self._loss_samples,
             waiting_seconds=(blocked_seconds - self._blocked_seconds) / (self.num_steps - self._sent_at_step),
+            split_cost=self.split_cost,
+            ranks_on_host=self._communicator.local_size,
         )
         self._blocked_seconds = blocked_seconds
         self._sent_at_step = self.num_steps
@@ -477,15 +492,31 @@ class Shares:
         first_step = round(max(report.first_open_step for report in reports))
         retried = frozenset(rank for rank, report in enumerate(reports) if report.asks_for_retry > 0.5)
         self.first_timed_batch = self.first_timed_batch or first_step
-        self._add_division(first_step, self._speeds_from(reports), retried)
-        # The rank that finishes last waits only for the link.
-        link_seconds = min(report.waiting_seconds for report in reports)
-        self._latest_step = StepTime(computing=self._step_seconds, waiting=link_seconds)
+        speeds = self._speeds_from(reports)
+        self._add_division(first_step, speeds, retried)
+        self._latest_step = self._step_from(reports, speeds)
 
         wanted_interval = math.ceil(_SECONDS_BETWEEN_GATHERS / self._step_seconds)
         # Early in a job, the interval grows with the number of steps so far.
         longest_interval = min(_MAX_STEPS_BETWEEN_GATHERS, self._sent_at_step + self._lag)
         self._interval = max(self._interval, min(wanted_interval, longest_interval))
+
+    def _step_from(self, reports: Sequence[_Report], speeds: Sequence[Speed]) -> StepTime:
+        """Returns the times of a typical batch that the reports show."""
+        # Only the ranks that have computed a whole micro-batch know what splitting one costs.
+        split_cost = max(report.split_cost for report in reports)
+        seconds_alone = [
+            speed.fixed_seconds
+            + math.ceil(self.typical_rows / round(report.ranks_on_host)) * speed.seconds_per_row / split_cost
+            for report, speed in zip(reports, speeds, strict=True)
+        ]
+        return StepTime(
+            computing=self._step_seconds,
+            # The rank that finishes last waits only for the link.
+            waiting=min(report.waiting_seconds for report in reports),
+            alone=min(seconds_alone),
+            fastest_rank=seconds_alone.index(min(seconds_alone)),
+        )
 
     def _wait_for_reports(self, gather: Handle) -> list[_Report]:
         """Returns the reports of an all-gather in rank order, and counts the wait as blocked time."""

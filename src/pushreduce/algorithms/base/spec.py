@@ -83,7 +83,7 @@ class AlgorithmSpec:
     is_baseline: bool = False
     """Whether the other algorithms are compared with this one. Exactly one algorithm is the baseline."""
     cost_model_of_settings: str | None = None
-    """A function (name, options, settings) that returns the `timeline.Variant` for any settings of `auto`."""
+    """A function (name, options, settings) that returns the `timeline.Variant` for any settings of `streaming`."""
     has_outer_step: Callable[[Any], bool] = lambda _: False
     """Returns whether, with these settings, `finish()` moves the workers beyond their mean. The consensus distance
     then includes that step, and is no sign of lost accuracy.

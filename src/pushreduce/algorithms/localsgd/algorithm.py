@@ -24,7 +24,7 @@ x_i <- y + (x_i - s_i), where s_i is the snapshot that was sent. D = H gives CO2
 model can be averaged in turn within a block (Streaming DiLoCo, Douillard et al. 2025). Post-local SGD (Lin et al. 2020)
 starts with warm-up steps that average the gradients.
 
-The variant that `auto` chooses has a package of its own, `algorithms/streaming`.
+The variant that `streaming` chooses has a package of its own, `algorithms/streaming`.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ class LocalSGDSettings(WireSettings):
     one with Nesterov momentum (DiLoCo). "isoloco" first makes the singular values of each hidden matrix's change equal.
     "sparseloco" needs --compression topk:FRACTION, and uses each worker's residual in place of momentum. "whitened" is
     like isoloco, but keeps the change's norm and needs less memory and arithmetic. "scaled" lengthens the mean change
-    to that of one optimizer with all batches. auto uses it, unless you give "whitened", which suits pre-training.
+    to that of one optimizer with all batches. streaming uses it, unless you give "whitened" for pre-training.
     """
     outer_lr: float = 1.0
     """The learning rate of the outer step. It is SlowMo's alpha, and DiLoCo uses 0.7."""
@@ -65,7 +65,7 @@ class LocalSGDSettings(WireSettings):
     """At its own pace, a worker waits for an average after this many steps, as it must during a long outage."""
     measure_link: bool = field(default=False, kw_only=True)
     """With --join, time the first rounds of every membership, and continue with the --compression, --outer-lr and
-    --outer-momentum that auto has for such a link.
+    --outer-momentum that streaming has for such a link.
     """
 
     ALIASES = (

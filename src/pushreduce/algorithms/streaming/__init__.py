@@ -1,4 +1,4 @@
-"""Streaming Local SGD, which `auto` chooses on a slow link. `--outer whitened` and `--low-memory` select it.
+"""Streaming Local SGD, which `--algorithm streaming` sets up. `--outer whitened` and `--low-memory` select it too.
 
 | Module | Subject |
 | --- | --- |

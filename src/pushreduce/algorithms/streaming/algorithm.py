@@ -13,7 +13,7 @@ This is Streaming DiLoCo (Douillard et al. 2025) with a whitened outer gradient 
 (`whitening.py`). Q is the compression. Line 5 keeps the steps that the worker has taken since line 1. A worker
 without an offer takes part with s_i = y.
 
-That outer step often moves farther than one machine would. The one that `auto` uses (`scaling.py`) does not. It has no
+That outer step often moves farther than one machine would. The default one (`scaling.py`) does not. It has no
 momentum, and replaces lines 3 and 4 by
 
     y <- y - g G (y - z)

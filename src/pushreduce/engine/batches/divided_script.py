@@ -1,8 +1,8 @@
 """What divided batches need in a user's script, beyond what they need in `pushreduce train`.
 
 Each rank computes a part of every batch. The ranks size their local batches by their step times, which they
-exchange every few steps. `auto` is the automatic choice of the algorithm, and its `describe` records
-facts about the job on which that choice and its printed explanation rest.
+exchange every few steps. `AutomaticChoice.describe` records the facts about the job on which the choice of settings
+and the printed lines rest.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from pushreduce.engine.speed.step_clock import StepClock
 class DividedScript(DividedBatches, BatchDivider):
     """The base of the classes that divide the batches of a user's script.
 
-    It tells `auto` about the job, and tells the user what differs from training on one machine. It also keeps the
+    It describes the job, and tells the user what differs from training on one machine. It also keeps the
     exchange of speeds from hanging if the script stops at different steps on different ranks.
 
     Args:
-        automatic: The object that chooses the algorithm for `auto`, or None if the script has named an algorithm.
+        automatic: The object that chooses for `auto`, `forecast` or `streaming`, or None under other algorithms.
     """
 
     worker: GuardedWorker
@@ -35,7 +35,7 @@ class DividedScript(DividedBatches, BatchDivider):
         super().__init__(worker, batch_size, wait=self._wait_for_speeds)
         self.clock = clock
         self._automatic = automatic
-        self._differences: list[str] = []
+        self.differences: list[str] = []
         self._notices: set[str] = set()
         self.set_least_rows(0)
         if automatic is not None:
@@ -62,19 +62,19 @@ class DividedScript(DividedBatches, BatchDivider):
     def note_difference(self, clause: str) -> None:
         """Tells the user of a difference from one machine, such as other dropout masks, unless it has been noted.
 
-        The clause completes "unlike on one machine, ...". If `auto` has yet to choose, it is printed later, with the
-        choice.
+        The clause completes "unlike on one machine, ...". If settings have yet to be chosen, it is printed later, with
+        that choice.
         """
-        if clause in self._differences:
+        if clause in self.differences:
             return
-        self._differences.append(clause)
+        self.differences.append(clause)
         if self._automatic is not None:
-            self._automatic.describe(differences=tuple(self._differences))
+            self._automatic.describe(differences=tuple(self.differences))
         if not self._awaits_choice:
             self._say(f"unlike on one machine, {clause}")
 
     def rely_on_checks(self) -> None:
-        """Tells `auto` that only equivalence checks have shown the division to be exact, so that it says so."""
+        """Notes that only equivalence checks have shown the division to be exact, so that the user is told."""
         if self._automatic is not None:
             self._automatic.describe(rests_on_checks=True)
 
@@ -84,7 +84,7 @@ class DividedScript(DividedBatches, BatchDivider):
 
     @property
     def _awaits_choice(self) -> bool:
-        """Whether `auto` has yet to make its final choice."""
+        """Whether `forecast` or `streaming` has yet to choose its settings."""
         return self._automatic is not None and not self._automatic.is_final
 
     def note_inexact_value(self, name: str) -> None:
@@ -142,9 +142,9 @@ class DividedScript(DividedBatches, BatchDivider):
             self.shares.settle()  # This waits for the exchange in flight.
 
     def close(self) -> None:
-        """Completes all exchanges of speeds. If `auto` has yet to choose, it first prints the noted differences."""
-        if self._awaits_choice and self._differences:
-            self._say(f"unlike on one machine, {'; '.join(self._differences)}")
+        """Completes all exchanges of speeds. If no choice has been made, it first prints the noted differences."""
+        if self._awaits_choice and self.differences:
+            self._say(f"unlike on one machine, {'; '.join(self.differences)}")
         steps_by_rank = self.worker.coordinator.all_gather_object("close()", self.shares.num_steps)
         self.settle_at(max(steps_by_rank))
 

@@ -303,7 +303,10 @@ class DividedMicroBatches(DividedScript):
         if sets_speed:
             self.shares.add_times(work, seconds, fixed_seconds=0.0)
         self.clock.count_local_batch(work, num_copies=self.ranks.size if self.is_repeated_everywhere else 1)
-        self.clock.count_passes(seconds, self._split_cost.seconds_if_whole(seconds, size, is_split=is_split))
+        seconds_if_whole = self._split_cost.seconds_if_whole(seconds, size, is_split=is_split)
+        self.clock.count_passes(seconds, seconds_if_whole)
+        if sets_speed and seconds_if_whole:
+            self.shares.split_cost = seconds / seconds_if_whole
 
     def _prepare_step(self, counts: Sequence[int], *, steps_next: bool) -> None:
         """Leaves the gradients of this rank's passes as DDP's last pass would. See `_scale_gradients`."""
@@ -311,8 +314,6 @@ class DividedMicroBatches(DividedScript):
         num_own = counts[self.ranks.rank]
         if self._automatic is not None:
             self._automatic.end_passes(num_own)
-            # `auto` may replace the algorithm once the first passes have shown the peak of memory.
-            self._automatic.before_update(worker)
         if num_own:
             self._used = [parameter for parameter in worker.parameters if parameter.grad is not None]
         elif worker.early_average is not None:

@@ -1,7 +1,5 @@
 """Chooses the `BatchDivider` for a script, and times the steps that it takes.
 
-`auto` is the automatic choice of the algorithm.
-
 `worker.live` is set under `join`, where hosts come and go. `worker.has_sampler` says whether one of pushreduce's
 samplers or a prepared loader supplies its batches.
 """
@@ -14,6 +12,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from pushreduce.algorithms.auto.facts import Job
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.launch import has_agent
@@ -30,9 +29,11 @@ from pushreduce.engine.batches.unequal_speeds import EqualStepsNotice
 from pushreduce.engine.collectives.direct import can_send_directly
 from pushreduce.engine.guards.schedule import ScheduleCheck
 from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.resuming.part import StateKeeper
 from pushreduce.engine.speed.meter import SpeedMeter
 from pushreduce.engine.speed.step_clock import StepClock, steps_in_state
+from pushreduce.engine.speed.widths import report_width
 
 
 class _OwnBatches(BatchDivider):
@@ -87,7 +88,7 @@ class ScriptBatches:
 
     Args:
         keeper: Saves and loads the optimizer's state, and holds the worker.
-        automatic: The object that chooses for `auto`, or None if the script has named an algorithm.
+        automatic: The object that chooses for `auto`, `forecast` or `streaming`, or None under other algorithms.
         is_announced: Whether the script has passed `divide_batches=True`.
         has_own_pace: Whether it has asked for unequal steps.
         meter: The meter of the optimizer's earlier steps, if DDP has taken some.
@@ -120,7 +121,7 @@ class ScriptBatches:
         worker.at_drain = self._at_drain
 
     def _new_meter(self) -> SpeedMeter | None:
-        """Returns a meter if `auto` or `pushreduce run` needs the speed of fixed ranks. It is collective."""
+        """Returns a meter if the speed of fixed ranks is to be reported. It is collective."""
         coordinator = self._worker.coordinator
         is_wanted = self._automatic is not None or has_agent()
         if not (is_wanted and self._worker.live is None and can_send_directly(coordinator.communicator)):
@@ -245,7 +246,7 @@ class ScriptBatches:
         return loaded.samples
 
     def step(self, num_samples: int | None, *, is_usable: bool) -> None:
-        """Takes a step through the divider, times it, and gives `auto` the chance to change the algorithm."""
+        """Takes a step through the divider, times it, and gives the choice a chance to change the algorithm."""
         self._worker.refuse_closed()
         if self.schedule_check is not None:
             self.schedule_check.before_step()
@@ -255,19 +256,42 @@ class ScriptBatches:
             if self._automatic is not None:
                 self._automatic.end_passes()
             self.divider.take_step(num_samples, is_usable=is_usable)
-        # `auto` chooses by these times, which arrive a step or two late unless the clock waits for the GPU.
+        # A choice is made by these times, which arrive a step or two late unless the clock waits for the GPU.
         awaits_choice = self._automatic is not None and not self._automatic.is_final
         self._clock.end_step(waits_for_gpu=awaits_choice, num_samples=float(num_samples or 1))
         with self._worker.keeping_books():
             self.divider.after_step()
+            self._report_speed()
             if self._automatic is not None:
-                self._automatic.after_step(self._worker, self._clock, self._meter)
-            elif self._meter is not None:
-                self._meter.after_step()
+                self._automatic.after_step(self._worker, self._clock)
         if self._meter is not None:
             self._worker.utilisation.speed_up = self._meter.speed_up
         if self.schedule_check is not None:
             self.schedule_check.after_step()
+
+    def _report_speed(self) -> None:
+        """Gives the meter a step, and tells it and the user of a new width or choice."""
+        automatic = self._automatic
+        is_new_width = (automatic is None or automatic.is_final) and report_width(
+            self._worker.algorithm, self._job, lambda line: say_above_bars(f"pushreduce: {line}")
+        )
+        if self._meter is None:
+            return
+        if is_new_width:
+            self._meter.begin_choice()
+        if automatic is not None:
+            automatic.tell(self._meter)
+        if not self._worker.has_dropped_step:  # The other ranks have lost such a step in a restart.
+            self._meter.after_step()
+
+    @property
+    def _job(self) -> Job | None:
+        """What is known of the job whose batches the ranks divide, if they do."""
+        if self._automatic is not None:
+            return self._automatic.job
+        if isinstance(self.divider, DividedScript):
+            return Job(differences=tuple(self.divider.differences))
+        return None
 
     def _at_drain(self) -> None:
         """Runs on all ranks at the end of every drain."""

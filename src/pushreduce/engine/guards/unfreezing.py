@@ -46,7 +46,7 @@ def _replace_algorithm(worker: ScriptWorker) -> None:
     has_grown = not set(wanted) <= set(worker.parameters)
     move_to_consensus(previous)
     worker.rebuild(wanted)
-    if type(worker.algorithm) is type(previous):  # Before its first step, auto may choose another.
+    if type(worker.algorithm) is type(previous):  # A forecast that no longer fits is replaced.
         carry_over(worker.algorithm, state, common, places)
         worker.updates.master_weights = master_weights
     for parameter, values in own_weights:

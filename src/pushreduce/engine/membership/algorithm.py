@@ -2,7 +2,7 @@
 
 A background thread sends and commits the rounds (`rounds.py`). After a step, the rank follows those that have been
 committed, and offers the next fragment if its last offer is among them. Neither waits for another host. The rank waits
-only after `max_staleness` steps without a committed offer. Under `auto`, those count beyond the usual rounds.
+only after `max_staleness` steps without a committed offer. With `measure_link`, they follow the usual rounds.
 """
 
 from __future__ import annotations
@@ -201,7 +201,7 @@ class ChangingRounds(Algorithm):
         of_host = {"offload", "measure_link"}
         if self.settings.measure_link:
             of_host.add("outer_floor")
-        # The ledger decides between auto's outer steps.
+        # The ledger decides between streaming's outer steps.
         settings = with_outer(self.settings, is_scaled=False)
         chosen = {name: str(value) for name, value in asdict(settings).items() if name not in of_host}
         return {

@@ -120,7 +120,7 @@ class LiveHost:
                 "itself, with torchrun --standalone"
             )
         if not isinstance(settings, LocalSGDSettings) or settings.pace != "own":
-            raise UsageError("hosts can join only Local SGD at its own pace: choose the algorithm auto")
+            raise UsageError("hosts can join only Local SGD at its own pace: choose the algorithm streaming")
         self.leader: ChangingRounds | None = None
         """The algorithm, on the host's first rank."""
         self._model = model

@@ -117,11 +117,11 @@ class Ledger(NamedTuple):
     """The labels of all hosts that have been members. Results call a host by its index here."""
     samples_by_host: Sequence[Count] = ()
     outer_floor: Amount = 0.0
-    """The floor with which the run began. Under `auto`, hosts that join later use it too."""
+    """The floor with which the run began. Under `streaming`, hosts that join later use it too."""
     samples_by_name: Mapping[Name, Count] = {}
     """The committed samples of each start of a host."""
     is_scaled: bool = False
-    """Whether the run began with the scaled outer step. Under `auto`, all its hosts follow this."""
+    """Whether the run began with the scaled outer step. Under `streaming`, all its hosts follow this."""
 
     @property
     def is_consistent(self) -> bool:

@@ -1,4 +1,4 @@
-"""Times the first rounds of a membership, from which `auto` chooses the number of bits (`--measure-link`)."""
+"""Times the first rounds of a membership, from which `streaming` chooses the number of bits (`--measure-link`)."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class LinkTimer:
         return header._replace(link_times=(min(messages), median_low(barriers), max(sizes)))
 
     def follow_outer_step(self, *, is_scaled: bool) -> None:
-        """Takes over the job's outer step, if `auto` has given this host the other one."""
+        """Takes over the job's outer step, if `streaming` has given this host the other one."""
         if (settings := with_outer(self.settings, is_scaled=is_scaled)) != self.settings:
             self.settings = settings
             self.use(self.bits)

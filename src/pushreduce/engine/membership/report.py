@@ -85,7 +85,7 @@ class Report:
         if is_behind:
             self.warn(
                 "this host's link cannot keep up with the rounds, so the transfer has begun again: start all hosts "
-                "with --algorithm auto or a larger --max-staleness"
+                "with --algorithm streaming or a larger --max-staleness"
             )
         doing = f"has {math.floor(100 * share)} % of the model" if share < 1 else "catches up with the rounds"
         self.lines.append(f"this host {doing}")

@@ -1,4 +1,4 @@
-"""The algorithm's part of an optimizer's state, including auto's choice."""
+"""The algorithm's part of an optimizer's state, including the settings that have been chosen for it."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from pushreduce import algorithms
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, FORECAST
 from pushreduce.algorithms.components.optimizer_state import keeping_state
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.automatic_choice import AutomaticChoice, Chosen
+from pushreduce.engine.automatic_choice import AutomaticChoice, Chosen, JoiningChoice
 from pushreduce.engine.guards.restart import has_residuals
+from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.resuming import saved_state
 from pushreduce.settings.format_version import check_format
 
@@ -35,7 +38,7 @@ class StateKeeper:
         self._given_name = name
         # With join, a state brings back only the outer step, because the hosts measure all else together.
         self._automatic = None if worker.live else automatic
-        self._of_joining = automatic if worker.live else None
+        self._of_joining = automatic if isinstance(automatic, JoiningChoice) else None
         self.completed_epochs: int | None = None
         """The epochs of a prepared loader whose ranks take unequal steps, which their samples do not tell."""
 
@@ -53,7 +56,7 @@ class StateKeeper:
         part = saved_state.save(
             self.worker, self._name, with_own=with_own and not self.worker.is_in_consensus
         )
-        if self._automatic is not None and self._automatic.is_final:
+        if self._automatic is not None and self._automatic.is_final and self._automatic.is_adopted:
             part[_CHOSEN] = self._automatic.chosen._asdict()
         if self.completed_epochs is not None:
             part[_EPOCHS] = self.completed_epochs
@@ -86,7 +89,7 @@ class StateKeeper:
         algorithm = self.worker.algorithm
         lost = ["the outer momentum"] if algorithm.common_state() else []
         if self._automatic is not None and not self._automatic.is_final and algorithm.communicator.size > 1:
-            lost = ["auto's choice and any outer momentum"]
+            lost = ["the chosen settings and any outer momentum"]
         if algorithm.communicator.rank == 0:
             if has_residuals(algorithm):
                 lost += ["the residuals of compression"]
@@ -99,15 +102,13 @@ class StateKeeper:
 
     def _return_to_choice(self, automatic: AutomaticChoice, part: AlgorithmState) -> AlgorithmState:
         if _CHOSEN not in part:
-            if part["samples"] > 0:
-                self.warn_of_missing("auto has not chosen for the loaded state", "name that run's algorithm")
-            return {**part, "algorithm": None, "own": None}
+            return self._without_choice(automatic, part)
         # torch.distributed.checkpoint does not store an empty dictionary.
         chosen = Chosen(**{"settings": {}, **part[_CHOSEN]})
         algorithm = self.worker.algorithm
         if not automatic.suits(chosen):
             self.warn_of_missing(
-                "auto has chosen for another pace in the loaded state", "pass that run's pace"
+                "the settings in the loaded state are for another pace", "pass that run's pace"
             )
             return {**part, "algorithm": None, "own": None}
         is_rebuilt = not chosen.trains_like(automatic.chosen)
@@ -116,6 +117,22 @@ class StateKeeper:
         ):
             automatic.resume(self.worker, chosen, saved_state.places_of(part) or ())
         return part
+
+    def _without_choice(self, automatic: AutomaticChoice, part: AlgorithmState) -> AlgorithmState:
+        """Returns what can be loaded of a part that holds no chosen settings, and says what is lost."""
+        is_synchronous = automatic.is_final and self._name == ALL_REDUCE.algorithm
+        if not is_synchronous:
+            if part["samples"] > 0:
+                self.warn_of_missing("the loaded state has no chosen settings", "name that run's algorithm")
+        elif part["algorithm"] == self._name:
+            return part
+        elif part["algorithm"] is not None and self.worker.coordinator.communicator.rank == 0:
+            name = algorithms.FORECAST if part["algorithm"] == FORECAST.algorithm else algorithms.STREAMING
+            say_above_bars(
+                f"pushreduce: the loaded state is that of {part['algorithm']}, but auto now waits for the mean "
+                f"gradient in every step: if that is too slow, choose the algorithm {name}"
+            )
+        return {**part, "algorithm": None, "own": None}
 
 
 def is_key(key: object) -> bool:
@@ -147,12 +164,12 @@ def outline_of(part: AlgorithmState | None) -> AlgorithmState | None:
 
 
 def for_other_hosts(part: AlgorithmState) -> AlgorithmState:
-    """Returns the part to load after a restart. It keeps `auto`'s choice only if there is an outer momentum to keep."""
+    """Returns the part to load after a restart. It keeps a choice only if there is an outer momentum to keep."""
     return part if part.get("common") else starting_afresh(part)
 
 
 def starting_afresh(part: AlgorithmState) -> AlgorithmState:
-    """Returns a part with which the algorithm starts afresh, so that `auto` chooses for the hosts that load it."""
+    """Returns a part with which the algorithm starts afresh, so that settings are chosen for the hosts that load it."""
     return {name: value for name, value in part.items() if name not in (_CHOSEN, "common")} | {"samples": 0}
 
 

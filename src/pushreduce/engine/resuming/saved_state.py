@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import warnings
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from pushreduce import torch_private
-from pushreduce.algorithms.base.algorithm import migrate_algorithm_state
+from pushreduce.algorithms.base.algorithm import Algorithm, migrate_algorithm_state
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.guards.carry_over import Places, places_in
@@ -77,6 +78,8 @@ def load(worker: GuardedWorker, algorithm_name: str, part: dict[str, Any] | None
     if (own := own_state_in(part, algorithm.communicator)) is not None:
         own = migrate_algorithm_state(own)
         own = torch_private.tree_map_only(torch.Tensor, lambda tensor: tensor.to("cpu", copy=True), own)
+    elif part.get("algorithm") == algorithm_name:
+        _warn_of_lost_damping(part, algorithm)
     common = {name: tensor.clone() for name, tensor in part.get("common", {}).items()}
     if part["samples"] == 0:  # Torch's own state is empty then, so a script has no reason to copy it.
         common = {name: tensor.zero_() for name, tensor in common.items()}
@@ -86,6 +89,21 @@ def load(worker: GuardedWorker, algorithm_name: str, part: dict[str, Any] | None
         algorithm.progress.agreed_samples = part["samples"]
     for master_weights in worker.updates.master_weights:
         master_weights.after_loading()
+
+
+def _warn_of_lost_damping(part: dict[str, Any], algorithm: Algorithm) -> None:
+    """Warns if a state from before format 3, when Pipe-SGD was damped by default, continues without damping.
+
+    A rank's own state shows the algorithm how it was trained, but the consensus state does not.
+    """
+    is_undamped = getattr(getattr(algorithm, "settings", None), "is_undamped_by_default", False)
+    is_earlier = check_format(part, "the optimizer's state") < 3
+    if is_undamped and is_earlier and part.get("size") != 1:
+        warnings.warn(
+            "the state was saved by a release that damped Pipe-SGD by default, but continues without damping: pass "
+            "damped_rank=4 to keep it",
+            stacklevel=1,
+        )
 
 
 def own_state_in(part: dict[str, Any], communicator: Communicator) -> dict[str, Any] | None:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
 from itertools import cycle, islice
 from typing import NamedTuple
 
-from pushreduce.communication.runtime.health import shutdown
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.speed.laps import Lap, with_stragglers
 
@@ -27,15 +25,12 @@ class _Message(NamedTuple):
     """The time of the script's own work in each step of the lap."""
     is_last: bool
     """Whether the rank sends it in a drain."""
-    position: int
 
 
 class LapExchange:
     """Ends this rank's laps, and returns those of all ranks. The constructor is collective.
 
-    It has two modes. Usually, a rank ends a lap after some time, and never waits. In lockstep, all ranks end their
-    laps in the same steps, and first wait for the previous ones. Those have had a whole lap to arrive, so the wait is
-    rare, and all ranks get the same result in the same step, by which they can decide together.
+    A rank ends a lap after some time, and never waits for those of the others before a drain.
 
     Args:
         take_lap: Returns this rank's lap since the last call, and the time of the script's own work in each step.
@@ -52,48 +47,14 @@ class LapExchange:
         self._inboxes = [deque[_Message]() for _ in range(self._ranks.size)]
         self._lap_seconds = max(_SECONDS_OF_LAP, _SECONDS_PER_RANK * self._ranks.size)
         self._sent_at = self._ranks.clock.now()
-        self._num_unsent_steps = 0
-        self._steps_of_lap = 1
-        """The length of a lap in lockstep."""
-        self._is_alone = False
-        """Whether the ranks have ceased to take the same steps, which ends the lockstep until the next drain."""
         self._stragglers = _Stragglers(self._ranks.size)
 
-    def after_step(self, *, least_steps: int | None, position: int = 0) -> list[Lap] | None:
-        """Counts a step, and returns the next laps of all ranks if they are due.
-
-        Args:
-            least_steps: The fewest steps of a lap in lockstep, or None for the other mode. A change to lockstep must
-                directly follow `at_drain`.
-            position: A count that is equal on all ranks in the same step. If it differs, the lockstep ends.
-        """
-        self._num_unsent_steps += 1
-        if least_steps is None or self._is_alone:
-            if self._ranks.clock.now() < self._sent_at + self._lap_seconds:
-                return None
-            self._send(is_last=False)
-            return self._take(map(len, self._inboxes)) if self._have_all_arrived() else None
-        if self._num_unsent_steps < max(self._steps_of_lap, least_steps):
+    def after_step(self) -> list[Lap] | None:
+        """Ends this rank's lap if it is due, and then returns the next laps of all ranks if they have arrived."""
+        if self._ranks.clock.now() < self._sent_at + self._lap_seconds:
             return None
-        is_in_flight = bool(self._inboxes[self._ranks.rank])
-        self._send(is_last=False, position=position)
-        if not is_in_flight:
-            return None
-        with self._coordinator.stopwatch.during("link"):
-            self._coordinator.wait_assisting(lambda: self._have_all_arrived() or self._has_rank_stopped())
-        positions = [inbox[0].position if inbox else None for inbox in self._inboxes]
-        self._is_alone = len(set(positions)) > 1
-        if self._is_alone:
-            return None
-        laps = self._take([1] * self._ranks.size)
-        wanted_steps = math.ceil(self._lap_seconds * laps[0].steps / max(laps[0].seconds, 1e-9))
-        self._steps_of_lap = min(wanted_steps, 2 * self._steps_of_lap, _MAX_STEPS_OF_LAP)
-        return laps
-
-    @property
-    def is_in_lockstep(self) -> bool:
-        """Whether no rank is known to have left the lockstep."""
-        return not self._is_alone
+        self._send(is_last=False)
+        return self._take(map(len, self._inboxes)) if all(self._inboxes) else None
 
     def at_drain(self) -> list[Lap]:
         """Returns all that is left of the ranks' laps. It is collective."""
@@ -104,35 +65,25 @@ class LapExchange:
             return all(any(message.is_last for message in inbox) for inbox in self._inboxes)
 
         self._coordinator.wait_assisting(have_all_drained)
-        self._is_alone = False
-        self._steps_of_lap = 1
         # A rank may have gone on already, and have sent a further lap.
         laps = self._take([message.is_last for message in inbox].index(True) + 1 for inbox in self._inboxes)
         self._stragglers = _Stragglers(self._ranks.size)
         return laps
 
-    def _send(self, *, is_last: bool, position: int = 0) -> None:
+    def _send(self, *, is_last: bool) -> None:
         lap, step_seconds = self._take_lap()
-        content = [list(lap), list(step_seconds[:_MAX_STEPS_OF_LAP]), is_last, position]
+        content = [list(lap), list(step_seconds[:_MAX_STEPS_OF_LAP]), is_last]
         self._messages.send_to_all(self._topic, self._ranks.serialise(content))
         self._sent_at = self._ranks.clock.now()
-        self._num_unsent_steps = 0
         self._receive()
 
     def _receive(self) -> None:
         for sender, data in self._messages.take_arrived(self._topic):
-            values, first_seconds, is_last, position = self._ranks.deserialise(data)
+            values, first_seconds, is_last = self._ranks.deserialise(data)
             lap = Lap(*values)
             # A lap of very many steps has sent the times of only the first, which stand for the others.
             step_seconds = list(islice(cycle(first_seconds), round(lap.steps)))
-            self._inboxes[sender].append(_Message(lap, step_seconds, is_last, position))
-
-    def _have_all_arrived(self) -> bool:
-        self._receive()
-        return all(self._inboxes)
-
-    def _has_rank_stopped(self) -> bool:
-        return bool(self._coordinator.left_behind()) or shutdown.has_exiting_rank()
+            self._inboxes[sender].append(_Message(lap, step_seconds, is_last))
 
     def _take(self, counts: Iterable[int]) -> list[Lap]:
         """Removes so many messages from each inbox, and returns each rank's sum of their laps."""

@@ -121,12 +121,6 @@ class Comparison:
         """Whether the speed-up holds only if a batch's time is in proportion to its samples."""
         return all(lap.assumed_passes > lap.passes / 2 for lap in self.laps if lap.work)
 
-    @property
-    def gain_alone(self) -> float:
-        """The factor by which the fastest host would compute faster with whole micro-batches and free cores."""
-        lap = self.laps[self.fastest_rank]
-        return max(lap.computing / lap.passes, 1.0) if lap.passes else 1.0
-
     def _seconds_alone(self, rank: int, num_ranks: int) -> float:
         """Returns the time that a host with `num_ranks` ranks like this one would need for the same work."""
         lap = self.laps[rank]

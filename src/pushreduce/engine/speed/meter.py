@@ -6,7 +6,7 @@ import math
 
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.speed.exchange import LapExchange
-from pushreduce.engine.speed.laps import Comparison, Lap
+from pushreduce.engine.speed.laps import Lap
 from pushreduce.engine.speed.report import MIN_MEASURED_SECONDS, Measurement, report_of
 from pushreduce.engine.speed.step_clock import StepClock
 
@@ -46,31 +46,21 @@ class SpeedMeter:
         self._is_new_choice = True
         self.speed_up = None
 
-    def so_far(self) -> Comparison | None:
-        """Returns the comparison of all laps that have arrived, if they have any steps."""
-        return self._report.compare(self._whole.laps)
-
     def begin_named_algorithm(self) -> None:
         """Works like `begin_choice`, for an algorithm that the user has chosen."""
         self._report.is_algorithm_named = True
         self.begin_choice()
 
-    def after_step(self, *, least_steps: int | None = None, position: int = 0) -> Comparison | None:
-        """Counts a step. In lockstep, it returns what all ranks have learnt in this step, if anything.
-
-        Args:
-            least_steps, position: See `LapExchange.after_step`.
-        """
+    def after_step(self) -> None:
+        """Counts a step."""
         whole = self._whole
         whole.num_steps += 1
         whole.ended_at = self._time.now()
         if whole.num_steps == 1:  # The first step includes the start-up, and a warm-up.
             whole.began_at = whole.ended_at
             self.clock.take_lap()
-            return None
-        laps = self._exchange.after_step(least_steps=least_steps, position=position)
-        comparison = None if laps is None else self._add(laps)
-        return comparison if least_steps is not None and self._exchange.is_in_lockstep else None
+        elif (laps := self._exchange.after_step()) is not None:
+            self._add(laps)
 
     def at_drain(self) -> None:
         """Counts all steps so far. It is collective."""
@@ -78,12 +68,12 @@ class SpeedMeter:
         if self._whole.num_steps:
             self._add(laps)
 
-    def _add(self, laps: list[Lap]) -> Comparison | None:
-        """Adds the laps to the totals, reports the speed if it is known, and compares these laps alone."""
+    def _add(self, laps: list[Lap]) -> None:
+        """Adds the laps to the totals, and reports the speed if it is known."""
         self._whole.laps = [total.plus(lap) for total, lap in zip(self._whole.laps, laps, strict=True)]
         if not self._recent:  # The first lap of a choice includes its measurements and its warm-up.
             self._recent = [Lap()] * len(laps)
-            return None
+            return
         decay = math.exp(-laps[0].seconds / _MEMORY_SECONDS)
         self._recent = [total.times(decay).plus(lap) for total, lap in zip(self._recent, laps, strict=True)]
         self._steps_to_wait -= laps[0].steps
@@ -93,4 +83,3 @@ class SpeedMeter:
             self.speed_up = recent.speed_up if self._report.has_other_hosts else None
             self._report.show(recent, is_new_choice=self._is_new_choice)
             self._is_new_choice = False
-        return self._report.compare(laps)

@@ -48,7 +48,7 @@ class SpeedReport:
         self._speaks = self.has_other_hosts and ranks.rank == 0
         self.measurements: list[Measurement] = []
         self.is_algorithm_named = False
-        """Whether the user has chosen the algorithm, and not `auto`."""
+        """Whether the user has chosen the algorithm's settings."""
         self._has_warned = False
         self._useful_at = 0.0
         """The last time at which the recent speed-up was high enough."""

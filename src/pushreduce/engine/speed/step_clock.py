@@ -1,4 +1,4 @@
-"""The clock of a script's steps, from which `auto` chooses, the ranks divide their batches, and speed is reported."""
+"""The clock of a script's steps, by which settings are chosen, batches are divided, and speed is reported."""
 
 from __future__ import annotations
 

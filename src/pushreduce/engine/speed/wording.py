@@ -47,7 +47,7 @@ def describe(loss: Loss, comparison: Comparison, hosts: Sequence[str] = ()) -> s
 def remedy_for(loss: Loss, *, is_algorithm_named: bool) -> str:
     """Returns what the user can do about a loss."""
     could_auto_help = is_algorithm_named and loss in (Loss.LINK, Loss.OWN_WORK)
-    remedy = "let auto choose the algorithm" if could_auto_help else _REMEDIES[loss]
+    remedy = "choose the algorithm auto, forecast or streaming" if could_auto_help else _REMEDIES[loss]
     return f"{remedy}, or train on the fastest host alone"
 
 

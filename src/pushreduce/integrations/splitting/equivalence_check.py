@@ -184,7 +184,7 @@ def _try_rows(
 def _forget_peak_memory(model: nn.Module) -> None:
     """Resets the peak memory of the model's GPUs, which the check's passes in float32 may have raised.
 
-    The algorithm `auto` reads that peak to decide whether there is enough free memory for a forecast.
+    That peak decides whether there is enough free memory for residuals or a forecast.
     """
     for gpu in _gpus_of(model):
         torch.cuda.reset_peak_memory_stats(gpu)

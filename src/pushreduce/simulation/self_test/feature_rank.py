@@ -85,7 +85,7 @@ class _Training:
         """Returns how some weights of the consensus model have changed, and whether its loss has fallen."""
         feature = self._feature
         loss_before = self._final_loss()
-        options: dict[str, Any] = {"algorithm": "auto", "join": hosts if feature.joins else None}
+        options: dict[str, Any] = {"algorithm": "streaming", "join": hosts if feature.joins else None}
         if not feature.is_automatic:
             chosen = streaming(4, 1, 4, feature.offloads)
             options = {"algorithm": chosen.algorithm, **chosen.settings}

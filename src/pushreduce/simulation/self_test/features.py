@@ -25,7 +25,7 @@ A device may round a few values the other way.
 class Feature(NamedTuple):
     title: str
     is_automatic: bool = False
-    """Whether `auto` chooses. Otherwise the job gets the settings that it chooses on a slow link."""
+    """Whether `streaming` chooses. Otherwise the job gets the settings that it chooses on a slow link."""
     offloads: bool = False
     compiles: bool = False
     shards: bool = False
@@ -33,11 +33,11 @@ class Feature(NamedTuple):
 
 
 FEATURES = [
-    Feature("auto's settings for a slow link"),
+    Feature("streaming's settings for a slow link"),
     Feature("the same with offloading", offloads=True),
     Feature("the same with torch.compile", compiles=True),
     Feature("the same with FSDP2", shards=True),
-    Feature("auto with FSDP2 on one host", is_automatic=True, shards=True),
+    Feature("streaming with FSDP2 on one host", is_automatic=True, shards=True),
     Feature("join", is_automatic=True, joins=True),
     Feature("join with FSDP2", is_automatic=True, shards=True, joins=True),
 ]

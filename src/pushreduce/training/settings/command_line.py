@@ -7,6 +7,7 @@ An option overrides the file of --settings or --recipe, which overrides the defa
 from __future__ import annotations
 
 import argparse
+import stat
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -202,7 +203,7 @@ class Request:
             return self.unresumed
         from_file = self._from_file
         given = {**self._given, "run_dir": saved.run_dir, "resume": True}
-        if self.unresumed.algorithm == algorithms.AUTO:  # The run has saved its choice, and keeps it.
+        if self.unresumed.chooses_settings:  # The run has saved its choice, and keeps it.
             chosen = {"algorithm", "worker", *names_of_algorithm_settings()}
             from_file = {name: value for name, value in from_file.items() if name not in chosen}
             of_auto = {"algorithm", "worker", *algorithms.SETTINGS_OF_AUTO}
@@ -255,7 +256,9 @@ def read_saved_run(run_dir: str) -> SavedRun | None:
     """Returns the settings file in `run_dir` on this host, or None if there is none. Raises SettingsError."""
     path = Path(run_dir) / "settings.yaml"
     try:
-        is_file = path.is_file()
+        is_file = stat.S_ISREG(path.stat().st_mode)
+    except FileNotFoundError, NotADirectoryError:
+        is_file = False
     except OSError:  # Reading it reports the cause.
         is_file = True
     try:
@@ -303,7 +306,9 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
     )
     if settings.join is None:  # A run may continue without the hosts that it had joined.
         if given.get("measure_link"):
-            raise SettingsError("--measure-link has no effect without --join: use --algorithm auto instead")
+            raise SettingsError(
+                "--measure-link has no effect without --join: use --algorithm streaming instead"
+            )
         settings = with_values(settings, {"measure_link": False})
     if file is not None and settings.evaluate is not None:
         _refuse_ignored(settings, base)
@@ -316,7 +321,7 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
             raise SettingsError(
                 f"{option(name)} {value}: the shell has not expanded the ~: write the full path"
             )
-    if settings.algorithm == algorithms.AUTO:
+    if settings.chooses_settings:
         _refuse_options_of_algorithms(settings, given)
     check(settings)
     return settings
@@ -330,8 +335,8 @@ def _refuse_options_of_algorithms(settings: Settings, given: Mapping[str, Any]) 
     }
     if names := sorted(changed & given.keys() & names_of_algorithm_settings() - algorithms.SETTINGS_OF_AUTO):
         raise SettingsError(
-            f"--algorithm auto chooses its own settings: remove {documented_option(settings, names[0])}, or copy the "
-            "options that auto prints and change those"
+            f"--algorithm {settings.algorithm} chooses its own settings: remove "
+            f"{documented_option(settings, names[0])}, or copy the options that it prints and change those"
         )
 
 
@@ -374,10 +379,9 @@ def _values_of_shared_names(given: Mapping[str, Any], algorithm: str) -> dict[st
             raise SettingsError(f"argument {flag}: {error}; see `pushreduce train --help`") from error
         settings.check_alias(shared, values[name])
         if given.get(name, values[name]) != values[name]:
-            other = "its older name" if is_hidden(settings, name) else option(name)
             raise SettingsError(
-                f"{flag} and {other} are the same setting, but are given as {values[name]} and {given[name]}: "
-                "remove one"
+                f"{flag} and {option(name)} are the same setting, but are given as {values[name]} and "
+                f"{given[name]}: remove one"
             )
     return values
 

@@ -64,7 +64,7 @@ class OptimizerSettings(Section):
     muon_momentum: float = 0.95
     """The Nesterov momentum of Muon."""
     lr_scaling_ranks: int | None = None
-    """Scale --base-lr to the batches of at most this many ranks. By default all count, but --algorithm auto leaves out
+    """Scale --base-lr to the batches of at most this many ranks. By default all count, but streaming leaves out
     those that are much slower than the fastest.
     """
     learning_rate: float | None = None

@@ -47,7 +47,8 @@ class Settings(Section):
     """Evaluate this model file and exit. Give the model.pt of a run, whose settings are saved next to it."""
     join: str | None = field(default=None, kw_only=True)
     """Train with hosts that come and go, of which this lists a few, as in node0,node1,node2. Start the same command on
-    each host by itself, at any time, with the job's secret in PUSHREDUCE_SECRET. It needs --algorithm auto.
+    each host by itself, at any time, with the job's secret in PUSHREDUCE_SECRET. It needs --algorithm
+    streaming, which auto then means.
     """
     dry_run: bool = field(default=False, kw_only=True)
     """Show how the run would start, take a few steps to estimate its memory, traffic and time, and save nothing."""
@@ -63,11 +64,27 @@ class Settings(Section):
     @property
     def of_algorithm(self) -> Any:
         """The settings of the chosen algorithm, including shared ones, or None if it has no settings."""
-        settings = None if self.algorithm == algorithms.AUTO else algorithms.spec(self.algorithm).settings
+        settings = None if self.chooses_settings else algorithms.spec(self.algorithm).settings
         if settings is None:
             return None
         own = _names_of(settings)
         return settings(**{name: value for name, value in leaves(self) if name in own})
+
+    @property
+    def chooses_settings(self) -> bool:
+        """Whether the algorithm is auto, forecast or streaming, which a run replaces by its choice."""
+        return self.algorithm in algorithms.SELF_CHOOSING
+
+    @property
+    def meant_algorithm(self) -> str:
+        """The name of the algorithm, which is streaming if auto comes with a request for local steps."""
+        return algorithms.meant_by(
+            self.algorithm, dict(leaves(self)), needs_local_steps=self._needs_local_steps
+        )
+
+    @property
+    def _needs_local_steps(self) -> bool:
+        return self.join is not None or self.training.fsdp
 
     @property
     def of_workload(self) -> Any:
@@ -81,7 +98,7 @@ class Settings(Section):
 
     @property
     def outer_of_auto(self) -> str:
-        """The outer step that `auto` is to use with local steps."""
+        """The outer step that `streaming` is to use."""
         given: str = dict(leaves(self))["outer"]
         return SCALED if given == "none" else given
 
@@ -103,11 +120,15 @@ class Settings(Section):
     def check(self) -> None:
         if (own := self.of_algorithm) is not None:
             own.check()  # Only this object has both the algorithm's own settings and the shared ones.
-        if self.algorithm == algorithms.AUTO and self.outer_of_auto not in (SCALED, WHITENED):
+        if self.chooses_settings and self.outer_of_auto not in (SCALED, WHITENED):
             raise SettingsError(
-                f"--algorithm auto has no --outer {self.outer_of_auto}: give {SCALED} or {WHITENED}, or name an "
-                "algorithm"
+                f"--algorithm {self.algorithm} has no --outer {self.outer_of_auto}: give {SCALED} or {WHITENED}, or "
+                "name another algorithm"
             )
+        if problem := algorithms.problem_with_forecast(
+            self.algorithm, dict(leaves(self)), needs_local_steps=self._needs_local_steps
+        ):
+            raise SettingsError(problem)
         if self.join is not None:
             self._check_join()
         if self.optimizer.global_batch_size is not None:
@@ -160,8 +181,8 @@ class Settings(Section):
             )
 
     def _check_join(self) -> None:
-        if self.algorithm != algorithms.AUTO and getattr(self.of_algorithm, "pace", None) != "own":
-            remedy = "--pace own" if getattr(self.of_algorithm, "is_lean", False) else "--algorithm auto"
+        if not self.chooses_settings and getattr(self.of_algorithm, "pace", None) != "own":
+            remedy = "--pace own" if getattr(self.of_algorithm, "is_lean", False) else "--algorithm streaming"
             raise SettingsError(f"hosts can --join only Local SGD at their own pace: add {remedy}")
         if not self.may_share_data:
             raise SettingsError(
@@ -177,7 +198,7 @@ class Settings(Section):
             )
 
     def _check_sharding(self) -> None:
-        if self.algorithm != algorithms.AUTO and (
+        if not self.chooses_settings and (
             problem := algorithms.problem_with_sharding(self.algorithm, self.of_algorithm)
         ):
             raise SettingsError(problem)
@@ -241,8 +262,8 @@ def from_text(text: str, source: str) -> Settings:
     if isinstance(name, str) and name not in algorithms.BUILT_IN:
         if name not in algorithms.names():
             raise SettingsError(
-                f"{source}: algorithm must be one of {', '.join(algorithms.names())}, {algorithms.AUTO}, but is "
-                f"{reprlib.repr(name)}: {algorithms.PLUGIN_ADVICE}"
+                f"{source}: algorithm must be one of {', '.join([*algorithms.names(), *algorithms.SELF_CHOOSING])}, "
+                f"but is {reprlib.repr(name)}: {algorithms.PLUGIN_ADVICE}"
             )
         algorithms.spec(name)  # This adds its section to the class.
     return settings_file.dataclass_from_yaml(settings_class(), text, source=source, migrate=migrate_settings)
@@ -272,10 +293,10 @@ def only_with() -> list[OnlyWith]:
         for name in _names_of(spec.settings) if spec.settings is not None else ():
             algorithms_of.setdefault(name, []).append(spec.name)
     for name in algorithms.SETTINGS_OF_AUTO:
-        algorithms_of[name].append(algorithms.AUTO)
+        algorithms_of[name].extend([algorithms.AUTO, algorithms.STREAMING])
     rules = [OnlyWith((name,), "algorithm", tuple(names)) for name, names in algorithms_of.items()]
     among_hosts = tuple(spec.name for spec in algorithms.specs().values() if spec.among_hosts)
-    rules.append(OnlyWith(("worker",), "algorithm", (*among_hosts, algorithms.AUTO)))
+    rules.append(OnlyWith(("worker",), "algorithm", (*among_hosts, *algorithms.SELF_CHOOSING)))
     datasets_of: dict[str, list[str]] = {}
     for workload in workloads.specs().values():
         for name, datasets in workload.uses.items():
@@ -309,13 +330,15 @@ def _names_of(section_class: type[Section]) -> tuple[str, ...]:
 def _settings_class(
     algorithm_specs: tuple[AlgorithmSpec, ...], workload_specs: tuple[WorkloadSpec, ...]
 ) -> type[Settings]:
-    names = (*(spec.name for spec in algorithm_specs), algorithms.AUTO)
+    names = (*(spec.name for spec in algorithm_specs), *algorithms.SELF_CHOOSING)
     described = ["The training algorithm.", *(f"- {spec.name}: {spec.summary}" for spec in algorithm_specs)]
-    described.append(
-        f"- {algorithms.AUTO}: measures the link and the steps, and stays as close to one machine's model as the "
-        "link allows. For pre-training, add --outer whitened"
-    )
-    described.append("- FILE.py, or the name of an installed plug-in: your own algorithm")
+    described += [
+        f"- {algorithms.AUTO}: all-reduce SGD in as many bits as the link has time for",
+        f"- {algorithms.FORECAST}: hides a slow link behind provisional steps, in bits that it chooses once",
+        f"- {algorithms.STREAMING}: local steps for the slowest links, with settings that it chooses once. For "
+        "pre-training, add --outer whitened",
+        "- FILE.py, or the name of an installed plug-in: your own algorithm",
+    ]
     datasets = tuple(name for spec in workload_specs for name in spec.datasets)
     listed = [f"The data set: {', '.join(datasets)}.", *(f"- {spec.summary}" for spec in workload_specs)]
     data = make_dataclass(

@@ -28,7 +28,7 @@ ONLY_FOR_THE_API = [
 ]  # fmt: skip
 MISUSES_OF_THE_API = [
     "call step() before finish()", "leave consensus() first", "call finish() first", 'pace="own"',
-    "inside consensus()", "has left consensus()", "consensus() with further averages", 'with algorithm="auto"',
+    "inside consensus()", "has left consensus()", "consensus() with further averages",
     "the optimizer has been closed", "a sharded model cannot train beside", "returns a DistributedOptimizer",
     "has not been through optimizer.prepare()", "give one machine's loader to optimizer.prepare()",
 ]  # fmt: skip

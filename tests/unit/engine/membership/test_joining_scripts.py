@@ -234,7 +234,7 @@ def add_parameter(model, optimizer):
             "before the first",
         ),
         (lambda _, optimizer: wrap(optimizer.communicator), "only one DistributedOptimizer"),
-        (lambda _, optimizer: wrap(optimizer.communicator, algorithm="lasgd"), 'pass algorithm="auto"'),
+        (lambda _, optimizer: wrap(optimizer.communicator, algorithm="lasgd"), 'pass algorithm="streaming"'),
     ],
 )
 @pytest.mark.filterwarnings("ignore:every host has a rank 0")
@@ -261,7 +261,7 @@ def test_a_script_without_the_sampler_is_warned_and_all_its_steps_arrive(on_host
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("", "add --algorithm auto"),
+        ("", "add --algorithm streaming"),
         ("--algorithm localsgd --outer whitened", "add --pace own"),
         ("--algorithm auto --ema-decay 0.9", "moving average"),
         ("--algorithm auto --shards dirichlet", "any batch"),

@@ -1,4 +1,4 @@
-"""`auto` measures the link of hosts that come and go, and all of them switch to its choice in the same round."""
+"""`streaming` measures the link of hosts that come and go, and all of them switch to its choice in the same round."""
 
 import re
 
@@ -72,7 +72,8 @@ def test_a_slow_link_gets_two_bits_and_so_more_rounds(train, capsys):
     name, num_rounds = train(4, [AUTO] * 2)
     assert name == "2bit:hadamard"
     assert (
-        "auto chose `--compression 2bit:hadamard`, because a round in 4 bits waits" in capsys.readouterr().err
+        "streaming chose `--compression 2bit:hadamard`, because a round in 4 bits waits"
+        in capsys.readouterr().err
     )
     assert num_rounds > train(4, [NAMED] * 2)[1]
 

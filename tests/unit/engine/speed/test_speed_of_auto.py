@@ -10,7 +10,6 @@ from slow_cases import slow
 from torch import nn
 
 import pushreduce
-from pushreduce.algorithms.pipesgd.forecast import Forecast
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.batches import micro_batches
 from pushreduce.engine.collectives.coordinator import coordinator_of
@@ -25,6 +24,7 @@ NUM_WEIGHTS = 16 * 256
 class Job:
     """A trainer's job. Its times are seconds on the fastest host, and the link averages `bits` per weight in one."""
 
+    algorithm: str = "auto"
     slowness: tuple = (1, 1)
     ranks_per_host: int = 1
     bits: float = 1e5
@@ -87,7 +87,7 @@ class Job:
         optimizer = pushreduce.DistributedOptimizer(
             torch.optim.AdamW(model.parameters()),
             model,
-            "auto",
+            self.algorithm,
             communicator=ranks,
             divide_batches=not self.has_own_batches,
         )
@@ -182,6 +182,7 @@ def test_the_last_line_is_within_a_tenth_of_the_clock_in_drawn_jobs(seed, capsys
         loading_seconds=draw.choice([0, 0.3]),
         start_seconds=draw.choice([1, 20]),
         has_own_batches=draw.random() < 0.3,
+        algorithm=draw.choice(["auto", "forecast", "streaming"]),
     )
     measured = job.run()
     printed, _ = last_line_of(capsys.readouterr().err)
@@ -189,9 +190,9 @@ def test_the_last_line_is_within_a_tenth_of_the_clock_in_drawn_jobs(seed, capsys
 
 
 def test_a_speed_up_is_printed_only_after_steps_of_the_choice(capsys):
-    Job(bits=9).run()
+    Job("forecast", bits=9).run()
     lines = capsys.readouterr().err.splitlines()
-    assert [line.split()[1] for line in lines] == ["you", "auto", "by", "the"]
+    assert [line.split()[1] for line in lines] == ["you", "forecast", "by", "the"]
     assert [" times " in line for line in lines] == [False, False, True, True]
     assert float(re.search(r"at ([\d.]+) times", lines[2])[1]) == pytest.approx(2, abs=0.02)
 
@@ -215,40 +216,7 @@ def test_the_fastest_host_takes_over_if_parts_take_as_long_as_a_whole_batch(caps
     assert "only_worker=None" not in job.choices[-1][1]
     first_step = 1001 + job.settings.index(job.choices[-1]) + 1
     output = capsys.readouterr().err
-    assert f"from step {first_step} on, you get nearly the same steps as one machine's" in output
-
-
-@pytest.mark.parametrize(("bits", "last"), [(20, "allreduce"), slow(5, "localsgd")])
-def test_a_choice_that_falls_short_is_replaced_for_good(bits, last, monkeypatch, capsys):
-    clocks = {}
-    make = Forecast.make
-
-    def make_slowly(self, *arguments, **keywords):
-        clocks[self._optimizer].sleep(1.0)
-        make(self, *arguments, **keywords)
-
-    def note_clock(
-        self, optimizer, *arguments, original=pushreduce.DistributedOptimizer.__init__, **keywords
-    ):
-        clocks[optimizer] = keywords["communicator"].clock
-        original(self, optimizer, *arguments, **keywords)
-
-    monkeypatch.setattr(Forecast, "make", make_slowly)
-    monkeypatch.setattr(pushreduce.DistributedOptimizer, "__init__", note_clock)
-    job = Job(bits=bits, num_steps=400)
-    assert job.run() > 1.4
-    names = [name for name, _ in job.choices]
-    assert names[names.index("pipesgd") :] == ["pipesgd", last]
-    model = "a different model" if last == "localsgd" else "nearly the same steps"
-    assert len(re.findall(rf"from step \d+ on, you get {model}", capsys.readouterr().err)) == 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("bits", [26, 8.4, 2.3, 0.05])
-def test_uneven_steps_near_a_threshold_do_not_make_it_swing(bits):
-    job = Job(bits=bits, num_steps=600, spread=0.6, num_micro_batches=4, row_seconds=0.5)
-    job.run()
-    assert len(set(job.choices[1:])) == len(job.choices[1:]) <= 2
+    assert f"from step {first_step} on, you get nearly the same model as one machine's" in output
 
 
 @pytest.mark.parametrize(

@@ -239,8 +239,8 @@ def test_only_frozen_weights_may_be_bfloat16(folder, tmp_path):
 
 
 @pytest.mark.parametrize("recipe", ["fine-tune", "lora"])
-def test_auto_gives_both_recipes_the_same_rule(folder, tmp_path, recipe):
-    options = "--algorithm auto --base-lr 0.01 --emulated-step-seconds 1".split()
+def test_streaming_gives_both_recipes_the_same_rule(folder, tmp_path, recipe):
+    options = "--algorithm streaming --base-lr 0.01 --emulated-step-seconds 1".split()
     settings = settings_for(folder, save_chats(tmp_path / "a.jsonl"), *options, recipe=recipe)
 
     def body(communicator):

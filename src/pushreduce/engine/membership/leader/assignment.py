@@ -80,7 +80,7 @@ class HostBatches:
 
     @property
     def max_staleness(self) -> float:
-        """The number of steps that this host may take after an offer. Under `auto`, it covers the reserve."""
+        """The number of steps that this host may take after an offer. Under `streaming`, it covers the reserve."""
         if not self._settings.measure_link:
             return self._settings.max_staleness
         spare_steps = self._steps_in(self._channel.reserve_seconds.spare)
