@@ -2,7 +2,7 @@
 
     python -m experiments.reliability.lost_disk
 
-Two ranks with a directory each train the suite's small GPT, with auto's first setting for AdamW and a checkpoint half
+Two ranks with a directory each train the suite's small GPT, with local steps and a checkpoint half
 way. The run is then resumed from that checkpoint without the second directory.
 """
 

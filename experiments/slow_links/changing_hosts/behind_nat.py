@@ -55,7 +55,7 @@ def measure(seed: int, num_events: int) -> dict[str, Any]:
     options = (
         f"--recipe lora --model {data.model_folder()} --data-dir train.txt --validation-data validation.txt --epochs 1 "
         f"--sequence-length {_TOKENS_PER_STEP} --batch-size-per-rank 1 --evaluate-every-epochs 1 --seed {seed} "
-        "--algorithm auto --join node0"
+        "--algorithm streaming --join node0"
     )
     hosts = TrainHosts(cluster, [f"{options} --emulated-step-seconds {each}" for each in _STEP_SECONDS])
     with tempfile.TemporaryDirectory() as folder:

@@ -20,7 +20,7 @@ from experiments.slow_links.changing_hosts.train_hosts import TrainHosts
 
 HERE = Path(__file__).parent
 _OPTIONS = (
-    "--algorithm auto --join node0 --dataset synthetic --image-size 102 --num-synthetic-samples 512 --model mlp "
+    "--algorithm streaming --join node0 --dataset synthetic --image-size 102 --num-synthetic-samples 512 --model mlp "
     "--optimizer adamw --base-lr 0.0003 --emulated-step-seconds 0.15 --epochs 100000 --evaluate-every-epochs 100000"
 )
 _SECONDS_BEFORE, _SECONDS_AFTER, _OUTAGES = 40, 120, (100, 200)

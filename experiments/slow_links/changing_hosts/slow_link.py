@@ -69,7 +69,7 @@ def train(name: str, fleet: Fleet, seed: int) -> tuple[float, float]:
         optimizer = pushreduce.DistributedOptimizer(
             task.optimizer(model),
             model,
-            "auto",
+            "streaming",
             join="simulated",
             communicator=communicator,
             max_grad_norm=1.0,

@@ -27,8 +27,8 @@ from pushreduce.workloads.fine_tuning.causal_model import CausalModel
 from pushreduce.workloads.fine_tuning.pretrained import checkpoint_activations
 
 HERE = Path(__file__).parent
-COPIES_OF_AUTO, COPIES_IF_OFFLOADED = 2.5, 0.15
-"""What `auto` keeps on a GPU if the hosts are equal, in copies of the trained weights (docs/algorithms.md)."""
+COPIES_OF_STREAMING, COPIES_IF_OFFLOADED = 2.5, 0.15
+"""What `streaming` keeps on a GPU if the hosts are equal, in copies of the trained weights (docs/algorithms.md)."""
 _BATCH = 4, 512
 _NF4_BYTES = 4.127 / 8
 """With double quantisation (Dettmers et al. 2023, section 3)."""
@@ -159,12 +159,12 @@ def main() -> None:
             ours, trl = (count(config, recipe, recomputes=recomputes, is_trl=each) for each in (False, True))
             cells = [
                 f"{(peak := ours.with_copies(each)) / 2**30:.1f} ({peak / trl.step_bytes:.2f})"
-                for each in (COPIES_IF_OFFLOADED, COPIES_OF_AUTO)
+                for each in (COPIES_IF_OFFLOADED, COPIES_OF_STREAMING)
             ]
             options = f"`{recipe}`" + ", with checkpointing" * (recomputes and recipe != "qlora")
             lines.append([name, options, f"{trl.step_bytes / 2**30:.1f}", *cells])
             print(lines[-1], flush=True)
-    headings = ["Model", "Recipe", "TRL", "`auto` on a full GPU", "`auto` on a GPU with room"]
+    headings = ["Model", "Recipe", "TRL", "`streaming` on a full GPU", "`streaming` on a GPU with room"]
     with own_results.beside(HERE, ["device_memory.md"], publish=arguments.publish) as folder:
         write_table(folder / "device_memory.md", markdown_table(headings, lines))
 

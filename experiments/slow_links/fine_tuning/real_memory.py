@@ -2,7 +2,7 @@
 
     python -m experiments.slow_links.fine_tuning.real_memory
 
-It writes real_memory.md. Ours are two ranks with the settings of `auto`, and TRL's is one.
+It writes real_memory.md. Ours are two ranks with the settings of `streaming`, and TRL's is one.
 """
 
 from __future__ import annotations
@@ -22,15 +22,20 @@ import pushreduce
 from experiments.harness import own_results
 from experiments.harness.table_files import markdown_table, write_table
 from experiments.slow_links.fine_tuning import data
-from experiments.slow_links.fine_tuning.device_memory import COPIES_OF_AUTO, count, loss_of, use_loss_of_trl
+from experiments.slow_links.fine_tuning.device_memory import (
+    COPIES_OF_STREAMING,
+    count,
+    loss_of,
+    use_loss_of_trl,
+)
 from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.workloads.fine_tuning.pretrained import Pretrained
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 
 HERE = Path(__file__).parent
 _BATCH, _NUM_STEPS, _TIMEOUT_SECONDS = (2, 128), 7, 1800
-_AUTO = streaming(6, 2, 4, False)
-"""Of the settings that `auto` can choose for equal hosts, these need the most memory."""
+_STREAMING = streaming(6, 2, 4, False)
+"""Of the settings that `streaming` can choose for equal hosts, these need the most memory."""
 
 
 def _bytes_of(field: str) -> int:
@@ -56,7 +61,9 @@ def _train(recipe: str, *, is_trl: bool) -> None:
     if is_trl:
         use_loss_of_trl(model)
     else:
-        optimizer = pushreduce.DistributedOptimizer(optimizer, model, _AUTO.algorithm, **_AUTO.settings)
+        optimizer = pushreduce.DistributedOptimizer(
+            optimizer, model, _STREAMING.algorithm, **_STREAMING.settings
+        )
     _release_free_memory()
     Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
     for _ in range(_NUM_STEPS):
@@ -81,7 +88,7 @@ def main() -> None:
     arguments = own_results.argument_parser(__doc__).parse_args()
     config, lines = AutoConfig.from_pretrained(data.model_folder()), []
     for recipe in ("fine-tune", "lora", "qlora"):
-        for system, num_copies in (("TRL", 0), ("pushreduce", COPIES_OF_AUTO)):
+        for system, num_copies in (("TRL", 0), ("pushreduce", COPIES_OF_STREAMING)):
             options = {"recomputes": recipe == "qlora", "is_trl": system == "TRL"}
             counted = count(config, recipe, batch=_BATCH, on_gpu=False, **options)
             expected, real = counted.with_copies(num_copies), measure(recipe, system)

@@ -1,1 +1,1 @@
-"""Whether a second machine helps, according to the rule of `auto`."""
+"""Whether a second machine helps, according to the rules of `forecast` and `streaming`."""

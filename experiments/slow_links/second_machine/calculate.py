@@ -1,4 +1,4 @@
-"""Calculates what `auto` would choose on two equal GPUs, and its speed-up over one. It measures nothing.
+"""Calculates the speed-up of two equal GPUs over one under `forecast` and `streaming`. It measures nothing.
 
     python -m experiments.slow_links.second_machine.calculate
 
@@ -15,8 +15,7 @@ from experiments.harness.table_files import markdown_table, write_table
 from pushreduce.algorithms.auto.candidates import FORMATS, SCALED, WHITENED
 from pushreduce.algorithms.auto.facts import Facts, Job
 from pushreduce.algorithms.auto.measurement import Link
-from pushreduce.algorithms.auto.memory import FOR_ROUNDING, UNLIMITED
-from pushreduce.algorithms.auto.options import OptionKind, best_option
+from pushreduce.algorithms.auto.options import forecast_option, streaming_option
 
 FOLDER = Path(__file__).parent
 _MEGABITS_PER_SECOND = (30, 100, 1000)
@@ -25,15 +24,12 @@ _LATENCY_SECONDS = 0.075
 _ARITHMETIC_SECONDS_PER_WEIGHT = 0.6e-9
 _BITS_OF_SCALES = 32 / 256
 _JOB = Job(batch_size=32, num_steps=2000)
-_NAMES = {
-    OptionKind.WAITING: "gradients",
-    OptionKind.FORECAST: "forecast",
-    OptionKind.LOCAL_STEPS: "local steps",
-}
+_OPTIONS = {"forecast": forecast_option, "streaming": streaming_option}
 
 
 class Case(NamedTuple):
     name: str
+    algorithm: str
     million_weights: int
     step_seconds: float
     outer: str = SCALED
@@ -41,14 +37,15 @@ class Case(NamedTuple):
 
 
 _CASES = (
-    Case("LoRA", 20, 2.0),
-    Case("Full fine-tuning", 1000, 2.0, has_spare_memory=False),
-    Case("Pre-training, whitened", 124, 1.0, WHITENED),
+    Case("LoRA", "forecast", 20, 2.0),
+    Case("LoRA", "streaming", 20, 2.0),
+    Case("Full fine-tuning", "streaming", 1000, 2.0, has_spare_memory=False),
+    Case("Pre-training, whitened", "streaming", 124, 1.0, WHITENED),
 )
 
 
 def cell(case: Case, megabits_per_second: float) -> str:
-    """Returns the speed-up and the kind of `auto`'s choice."""
+    """Returns the speed-up and the chosen bits or period."""
     rate = 1e6 * megabits_per_second * _PAYLOAD_SHARE
     # Each of two hosts sends one model per average.
     seconds = {name: (bits + _BITS_OF_SCALES * (bits < 16)) / rate for bits, name in FORMATS.items()}
@@ -62,27 +59,24 @@ def cell(case: Case, megabits_per_second: float) -> str:
         arithmetic_seconds=_ARITHMETIC_SECONDS_PER_WEIGHT * num_weights,
         outer=case.outer,
         offloads=not case.has_spare_memory,
-        room=UNLIMITED if case.has_spare_memory else FOR_ROUNDING,
-        obstacle_to_forecast="" if case.has_spare_memory else "no memory",
     )
-    option = best_option(facts)
-    if option.kind is OptionKind.ONE_HOST:
+    option = _OPTIONS[case.algorithm](facts)
+    if option.seconds >= facts.batch.alone:
         return "No gain"
-    name = _NAMES[option.kind]
-    if option.kind is OptionKind.LOCAL_STEPS:
-        name = f"{option.candidate.period} {name}"
-    return f"{facts.batch.alone / option.seconds:.1f} ({name})"
+    candidate = option.candidate
+    choice = f"{candidate.period} local steps" if candidate.period > 1 else f"{candidate.bits} bits"
+    return f"{facts.batch.alone / option.seconds:.1f} ({choice})"
 
 
 def table() -> str:
     """Returns the Markdown table of all cases and links."""
     links = [f"{each:,} Mbit/s" for each in _MEGABITS_PER_SECOND]
     rows = [
-        [case.name, f"{case.million_weights:,} M", f"{case.step_seconds:g} s"]
+        [case.name, f"{case.million_weights:,} M", f"{case.step_seconds:g} s", f"`{case.algorithm}`"]
         + [cell(case, each) for each in _MEGABITS_PER_SECOND]
         for case in _CASES
     ]
-    return markdown_table(["Job", "Trained weights", "One machine's step", *links], rows)
+    return markdown_table(["Job", "Trained weights", "One machine's step", "Algorithm", *links], rows)
 
 
 def report(folder: Path) -> None:

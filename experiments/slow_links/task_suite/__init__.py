@@ -1,1 +1,1 @@
-"""The tasks on which every setting of `--algorithm auto` is validated."""
+"""The tasks on which every setting of `--algorithm streaming` is validated."""

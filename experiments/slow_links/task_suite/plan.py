@@ -34,7 +34,7 @@ class Task:
     """It is that of one worker."""
     num_workers: int = 4
     is_for_tuning: bool = False
-    """Whether `auto`'s rule was tuned on it."""
+    """Whether the rule of `streaming` was tuned on it."""
     variant_of: str = ""
     """The task whose runs on one machine it shares."""
     rate_factor: float = 1.0
@@ -122,13 +122,14 @@ class Rule(NamedTuple):
     """Whether those hosts instead divide the batches of one machine's job."""
 
 
-ALONE, DDP, AUTO, FLEET = "alone", "ddp", "--algorithm auto", "fleet"
-WHITENED = f"{AUTO} --outer whitened"
+ALONE, DDP, FLEET = "alone", "ddp", "fleet"
+FORECAST, STREAMING = "--algorithm forecast", "--algorithm streaming"
+WHITENED = f"{STREAMING} --outer whitened"
 _LOCAL = "--algorithm localsgd --local-steps"
 RULES = {
-    "auto-2.5": Rule("`auto`, 2.5 bits", WHITENED, 2.5),
-    "auto-0.25": Rule("`auto`, 0.25 bits", WHITENED, 0.25),
-    FLEET: Rule("`auto` on unequal hosts", WHITENED, 2.5, speeds=(1, 1 / 2, 1 / 4, 1 / 4)),
+    "auto-2.5": Rule("`streaming`, 2.5 bits", WHITENED, 2.5),
+    "auto-0.25": Rule("`streaming`, 0.25 bits", WHITENED, 0.25),
+    FLEET: Rule("`streaming` on unequal hosts", WHITENED, 2.5, speeds=(1, 1 / 2, 1 / 4, 1 / 4)),
     "isoloco": Rule(
         "IsoLoCo",
         f"{_LOCAL} 5 --num-fragments 3 --staleness 2 --compression 4bit:hadamard --outer isoloco --outer-lr 0.8 "
@@ -161,7 +162,7 @@ DIVIDED_RULES = {
 SAME_MODEL_RULES = {
     f"same-{'+'.join(map(str, fleet))}-{bits}": Rule(
         f"{' + '.join(map(str, fleet))}, {bits} bits",
-        AUTO,
+        FORECAST if bits >= 3 else STREAMING,
         1.1 * bits * sum(fleet) / max(fleet),  # The margin is for the scales and the latency.
         tuple(each / max(fleet) for each in fleet),
         True,

@@ -1,4 +1,4 @@
-"""Measures how close hosts that divide their batches under `auto` come to the weights of one machine.
+"""Measures how close hosts that divide their batches with a forecast or local steps come to one machine's weights.
 
     python -m experiments.slow_links.task_suite.same_model
     python -m experiments.slow_links.task_suite.same_model --tasks recurrent --rules same-1+1-4
@@ -42,7 +42,7 @@ def _weights_of(model: nn.Module) -> torch.Tensor:
 
 
 def _train(task: str, rule: str) -> tuple[Row, torch.Tensor]:
-    """Returns the validation loss with `auto`'s choice, and the change of the weights."""
+    """Returns the validation loss with the chosen settings, and the change of the weights."""
     run = Run(task, rule, *_JOBS[task], 0)
     model = new_model(run)
     for each in model.modules():

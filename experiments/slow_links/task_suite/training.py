@@ -15,7 +15,6 @@ from experiments.slow_links.task_suite.plan import (
     ALL_RULES,
     ALL_TASKS,
     ALONE,
-    AUTO,
     DDP,
     LATENCY_SECONDS,
     STEP_SECONDS,
@@ -84,12 +83,15 @@ def _train_on_cluster(run: Run, problem: Problem, initial: nn.Module) -> dict[st
     def on_rank(communicator: Communicator) -> dict[str, Any]:
         model, options, clock = copy.deepcopy(initial), rule.options, communicator.clock
         optimizer, step_seconds = task.optimizer(model), seconds_by_rank[communicator.rank]
-        if options.startswith(AUTO):
-            outer = parse(options.split()).outer_of_auto
+        if (named := parse(options.split())).chooses_settings:
             chooser = Chooser(
-                communicator, model, optimizer, pace="any" if rule.speeds else "equal", outer=outer
+                communicator,
+                model,
+                optimizer,
+                pace="any" if rule.speeds else "equal",
+                outer=named.outer_of_auto,
             )
-            options = chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank).candidate.options
+            options = chooser.choose(named.algorithm, seconds_by_rank).candidate.options
         algorithm, start = _algorithm_for(options, model, optimizer, communicator), clock.now()
 
         def step(num_samples: int) -> None:
@@ -117,7 +119,7 @@ def _train_on_cluster(run: Run, problem: Problem, initial: nn.Module) -> dict[st
 
 
 def _train_divided(run: Run, problem: Problem, initial: nn.Module) -> dict[str, Any]:
-    """The hosts take the steps of one machine. The time includes the last drain, but not `auto`'s measurement."""
+    """The hosts take the steps of one machine. The time includes the last drain, but not the measurement."""
     task, seconds_by_rank = ALL_TASKS[run.task], [STEP_SECONDS / each for each in ALL_RULES[run.rule].speeds]
     batches = list(islice(problem.shards(1, task.batch_size, run.seed)[0], run.steps))
     typical_rows, min_rows = len(batches[0].targets), 1 + has_batch_statistics(initial)
@@ -126,10 +128,10 @@ def _train_divided(run: Run, problem: Problem, initial: nn.Module) -> dict[str, 
         model, clock, rank = copy.deepcopy(initial), communicator.clock, communicator.rank
         optimizer = task.optimizer(model)
         options = ALL_RULES[run.rule].options
-        if options.startswith(AUTO):
-            chooser = Chooser(communicator, model, optimizer, outer=parse(options.split()).outer_of_auto)
-            chooser.is_timed, chooser.job = True, Job(typical_rows, run.steps)
-            options = chooser.choose(max(seconds_by_rank), seconds_by_rank=seconds_by_rank).candidate.options
+        if (named := parse(options.split())).chooses_settings:
+            chooser = Chooser(communicator, model, optimizer, outer=named.outer_of_auto)
+            chooser.job = Job(typical_rows, run.steps)
+            options = chooser.choose(named.algorithm, seconds_by_rank).candidate.options
         algorithm, start = _algorithm_for(options, model, optimizer, communicator), clock.now()
         shares = Shares(algorithm, typical_rows, min_rows)
         shares.begin_with(seconds_by_rank)

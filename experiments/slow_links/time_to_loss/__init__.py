@@ -1,1 +1,1 @@
-"""Wall-clock time to a fixed validation loss on emulated hosts, for auto and for PyTorch's own systems."""
+"""Wall-clock time to a fixed validation loss on emulated hosts, for streaming and for PyTorch's own systems."""

@@ -115,7 +115,7 @@ class Training:
             ours.finish()
         elif system == plan.OURS:
             pushreduce.init(process_group=False)
-            ours = pushreduce.DistributedOptimizer(optimizer, model, "auto", outer="whitened")
+            ours = pushreduce.DistributedOptimizer(optimizer, model, "streaming", outer="whitened")
             yield model, ours
             ours.finish()
         elif system == plan.TORCHFT:

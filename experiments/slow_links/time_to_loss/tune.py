@@ -70,7 +70,7 @@ def predicted_seconds(folder: Path, setting: Setting, seconds_to_beat: float) ->
     """Returns the setting's time to the target, or infinity if its trial was stopped because it could not win."""
     if setting not in _stored(folder / TRIALS):
         max_batches = min(seconds_to_beat / pace_of(folder, setting), plan.MAX_BATCHES)
-        # Only `auto` takes other steps on another link.
+        # Only `streaming` takes other steps on another link.
         link = link_mbit(folder) if setting.system == plan.OURS else None
         num_hosts = 1 if setting.system in plan.ON_ONE_MACHINE else plan.NUM_HOSTS
         curve = job.run(setting, plan.TUNING_SEED, link, math.ceil(max_batches), num_hosts).curve

@@ -62,7 +62,7 @@ def _alone(command: str, folder: Path) -> list[torch.Tensor]:
 
 def _together(command: str, folder: Path) -> list[torch.Tensor]:
     cluster = Emulated("unchanged")
-    hosts = RunHosts(cluster, [f"--min-hosts 3 {command}"] * 3)
+    hosts = RunHosts(cluster, [f"--algorithm forecast --min-hosts 3 {command}"] * 3)
     try:
         cluster.up("--hosts", "3", "--rate", "30mbit", "--delay", "30", "--private-disks", f"{folder}/disks")
         with capturing(cluster, f"{folder}/capture"):

@@ -24,7 +24,8 @@ _TIMEOUT_SECONDS = 1500
 @contextmanager
 def _started() -> Iterator[tuple[RunHosts, float]]:
     cluster = Emulated("costs")
-    hosts = RunHosts(cluster, [f"{HERE / 'sleeping_job.py'} {_NUM_STEPS} {_STEP_SECONDS} --even"] * 2)
+    options = f"--algorithm forecast {HERE / 'sleeping_job.py'} {_NUM_STEPS} {_STEP_SECONDS} --even"
+    hosts = RunHosts(cluster, [options] * 2)
     with tempfile.TemporaryDirectory() as folder:
         try:
             cluster.up(

@@ -64,7 +64,8 @@ def _alone() -> dict[str, Any]:
 def _together(fleet: _Fleet) -> dict[str, Any]:
     cluster = Emulated("ordinary")
     options = (
-        f"--min-hosts {fleet.num_hosts} --processes {fleet.num_gpus} {_SCRIPT} {_NUM_STEPS} {_STEP_SECONDS}"
+        f"--algorithm forecast --min-hosts {fleet.num_hosts} --processes {fleet.num_gpus} "
+        f"{_SCRIPT} {_NUM_STEPS} {_STEP_SECONDS}"
     )
     hosts = RunHosts(cluster, [options] * fleet.num_hosts)
     link = f"--rate {fleet.megabits * _KILOBITS_PER_MEGABIT:.0f}kbit --delay 30"

@@ -43,7 +43,7 @@ def _on_own_cores(*commands: str) -> list[str]:
 
 
 def _ordinary(num_hosts: int, num_gpus: int, kilobits: int) -> _Case:
-    command = f"{_ON_HOSTS} --min-hosts {num_hosts} --processes {num_gpus} {_ORDINARY}"
+    command = f"{_ON_HOSTS} --algorithm forecast --min-hosts {num_hosts} --processes {num_gpus} {_ORDINARY}"
     alone = _ORDINARY if num_gpus == 1 else f"{_ON_HOSTS} --min-hosts 1 --processes {num_gpus} {_ORDINARY}"
     return _Case(f"--rate {kilobits}kbit --delay 30", [command] * num_hosts, alone)
 

@@ -23,8 +23,9 @@ from experiments.harness.table_files import markdown_table, read_rows, replace_r
 
 HERE = Path(__file__).parent
 _JOB = "--global-batch-size 32 --max-steps 300 --emulated-step-seconds 2"
+_OF_TRAIN = "--algorithm forecast --optimizer adamw --learning-rate 0.004 --run-dir run"
 _PROGRAMS = {
-    "`train`": "-m pushreduce train --algorithm auto --optimizer adamw --learning-rate 0.004 --run-dir run".split(),
+    "`train`": f"-m pushreduce train {_OF_TRAIN}".split(),
     "`Trainer`": [str(HERE / "with_trainer.py")],
 }
 _FLEETS = {
@@ -62,7 +63,7 @@ def measure(seed: int) -> list[dict[str, Any]]:
             "seed": seed,
             "seconds": seconds,
             "validation_loss": loss,
-            "choice": re.findall(r"auto chose `(.*?)`|$", output)[0],
+            "choice": re.findall(r"forecast chose `(.*?)`|$", output)[0],
         }
 
     wanted = [(program, fleet) for fleet in _FLEETS for program in _PROGRAMS]

@@ -59,7 +59,7 @@ def main() -> None:
         )
         trainer = Trainer(model, arguments, train_dataset=rows[_NUM_VALIDATION_SAMPLES:])
         if pushreduce.size() > 1:
-            distribute(trainer, algorithm="auto", divide_batches=True)
+            distribute(trainer, algorithm="forecast", divide_batches=True)
         trainer.train()
     loss = model.eval()(pixels[:_NUM_VALIDATION_SAMPLES], labels[:_NUM_VALIDATION_SAMPLES])["loss"]
     print(f"validation loss {loss.item():.4f}")
