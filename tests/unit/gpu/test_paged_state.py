@@ -7,8 +7,8 @@ from torch import nn
 
 from pushreduce import DistributedOptimizer
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.optimizer_broadcast import broadcast_optimizer_state
 from pushreduce.engine.resuming.part import keeping_own
-from pushreduce.engine.switching import share_state
 
 
 def new_job(make_momentum=paged_like):
@@ -51,14 +51,14 @@ def test_a_forecast_with_paged_state_gives_the_weights_of_one_without():
     torch.testing.assert_close(weights_with(paged_like), weights_with(torch.zeros_like), rtol=0, atol=0)
 
 
-def test_a_switch_to_averaged_gradients_fills_own_tensors_and_gives_an_idle_rank_usable_ones():
+def test_a_broadcast_of_the_state_fills_own_tensors_and_gives_an_idle_rank_usable_ones():
     def body(communicator, gpu):
         rank = communicator.rank
         model, optimizer, momenta = new_job(torch.zeros_like if rank == 2 else paged_like)
         take_steps(model, optimizer, rank, 1)
         if rank == 3:
             optimizer.state.clear()
-        share_state(communicator, model, optimizer)
+        broadcast_optimizer_state(communicator, optimizer, always=True)
         take_steps(model, optimizer, 0, 1)
         momentum = optimizer.state[model.weight]["momentum_buffer"]
         assert is_on_gpu(momentum) if rank == 3 else holds(optimizer, momenta)
@@ -72,7 +72,7 @@ def test_a_rank_that_resumes_exactly_gets_its_own_values_back():
         model, optimizer, momenta = new_job()
         take_steps(model, optimizer, communicator.rank, 1)
         with keeping_own(model, optimizer, is_needed=True):
-            share_state(communicator, model, optimizer)
+            broadcast_optimizer_state(communicator, optimizer, always=True)
         assert holds(optimizer, momenta)
         return [each.cpu().unique().item() for each in momenta]
 
