@@ -163,6 +163,8 @@ def resize_buckets(wrapper: Any, num_bytes: int) -> None:
         )
     # DDP builds a new reducer when it is unpickled, and keeps all attributes that the state does not name.
     nn.parallel.DistributedDataParallel.__setstate__(wrapper, {"process_group": wrapper.process_group})
+    # From now on only torch.compile reads this size. It splits its graphs by it, and refuses a smaller one.
+    wrapper.bucket_bytes_cap = max(num_bytes, torch.distributed._DEFAULT_FIRST_BUCKET_BYTES)
 
 
 def leaves_out_joined_ranks(wrapper: Any) -> bool:
