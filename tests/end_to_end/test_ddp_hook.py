@@ -6,10 +6,11 @@ import pytest
 import torch
 from launch import launched, python, run_command
 from slow_cases import slow
+from test_documents import the_only
 from test_run import SCRIPTS, SECONDS
 from test_run_ddp import distance
 
-from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
+from pushreduce import CompressionState, compression_hook
 
 SCRIPT = str(SCRIPTS / "with_hook.py")
 COMPARED = (
@@ -108,6 +109,22 @@ def test_a_rank_whose_peer_has_left_raises_gloos_error(tmp_path):
 def test_a_compiled_wrapper_takes_the_hook(tmp_path):
     results, _ = results_in(tmp_path, 2, SCRIPT, "compiled")
     assert_like_ddp([each["compiled"] for each in results])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["lightning", "accelerate"])
+def test_a_trainer_takes_the_hook(tmp_path, library):
+    results, _ = results_in(tmp_path, 2, str(SCRIPTS / "trainer_with_hook.py"), library)
+    assert_like_ddp(results)
+
+
+@pytest.mark.slow
+def test_the_manuals_script_trains_and_saves(tmp_path):
+    (script := tmp_path / "train.py").write_text(the_only("hook"))
+    done = under_torchrun(tmp_path, 2, str(script))
+    assert done.exit_code == 0, done.output
+    assert "the same model as DDP's" in done.output
+    CompressionState().load_state_dict(torch.load(tmp_path / "checkpoint.pt")["hook"])
 
 
 @pytest.mark.parametrize("bits", [1, 5, "4", "4bit", None, True])

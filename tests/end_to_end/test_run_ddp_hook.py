@@ -59,6 +59,16 @@ def test_the_hook_differs_from_ddp_only_by_its_rounding(hosts, reference, option
 
 
 @pytest.mark.slow
+def test_a_compiled_wrapper_gets_the_hook_and_small_buckets(hosts, tmp_path):  # noqa: F811
+    habit = "compiled_without_hook"
+    expected = under_torchrun(tmp_path, [habit])[habit]
+    finish(hosts.start_both("--ddp", *COMPRESSED, SCRIPT, habit))
+    first, second = (results[habit] for results in results_of(hosts))
+    assert torch.equal(first["end"], second["end"])
+    assert 0 < distance(first, expected) < 0.01
+
+
+@pytest.mark.slow
 def test_a_single_host_leaves_all_to_ddp(hosts, reference):  # noqa: F811
     words = ["--min-hosts", "1", "--processes", "2", "--ddp", SCRIPT, "validating_first"]
     (output,) = finish([hosts.start(0, *words)])

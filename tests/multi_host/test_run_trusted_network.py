@@ -33,15 +33,22 @@ def output_of(hosts, host):
     return "".join(line for _, line in hosts.lines_of(host))
 
 
-@pytest.mark.parametrize(
-    ("habit", "choices"), [("wide", "pipesgd|localsgd"), ("wide_and_contrastive", "--compression")]
-)
-def test_an_algorithm_takes_over_from_ddp_on_a_slow_link(own, tmp_path, monkeypatch, habit, choices):
+@pytest.mark.parametrize("habit", ["wide", "wide_and_contrastive"])
+def test_the_hook_compresses_on_a_slow_link(own, tmp_path, monkeypatch, habit):
     monkeypatch.setenv("STEP_SECONDS", "0.1")
     hosts = start(own, tmp_path, f"{SCRIPT} {habit}", rate="10mbit")
-    hosts.wait_for(f"auto chose `[^`]*({choices})", 200)
+    hosts.wait_for("the gradients travel in [2348] bits", 200)
     assert hosts.finish(200) == [0, 1]
     first, second = (torch.load(own.disk(rank) / f"rank{rank}.pt")[habit] for rank in range(2))
+    assert torch.equal(first["end"], second["end"])
+
+
+def test_a_forecast_takes_over_from_ddp_on_request(own, tmp_path, monkeypatch):
+    monkeypatch.setenv("STEP_SECONDS", "0.1")
+    hosts = start(own, tmp_path, f"--algorithm forecast {SCRIPT} wide", rate="10mbit")
+    hosts.wait_for("chose `[^`]*pipesgd", 200)
+    assert hosts.finish(200) == [0, 1]
+    first, second = (torch.load(own.disk(rank) / f"rank{rank}.pt")["wide"] for rank in range(2))
     assert torch.dist(first["end"], second["end"]) < torch.dist(first["end"], first["start"]) / 2
 
 

@@ -63,12 +63,12 @@ def shapes_of(model: str) -> list[list[int]]:
 
 
 def choice_in(output: str) -> str:
-    """Returns a few words for what `auto` has chosen, or "" if it has not run."""
-    found = re.search(r"auto chose (.*?), because", output)
+    """Returns a few words for what the job has chosen last, or "" if it has chosen nothing."""
+    if widths := re.findall(r"the gradients (?:travel in (\d+) bits|are (?:not|no longer) rounded)", output):
+        return f"waiting, {widths[-1] or 32} bits"
+    found = re.search(r"chose (`.*?`), because", output)
     if found is None:
         return ""
-    if "hook" in found[1]:
-        return "DDP's hook"
     compression = re.search(r"--compression (bfloat16|\d)", found[1])
     bits = "32" if compression is None else compression[1].removeprefix("bfloat")
     kinds = {"--forecast": "forecast", "localsgd": "local steps", "allreduce": "waiting"}

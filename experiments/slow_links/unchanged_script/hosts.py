@@ -46,7 +46,7 @@ def printed_speed_up(output: str) -> float | None:
 
 def promised_model(output: str) -> str:
     """Returns the model that `auto` has last said the user gets, or "" if the output names none."""
-    return ["", *re.findall(r"pushreduce: you get (.*)", output)][-1]
+    return ["", *re.findall(r"pushreduce: .*?\byou get (.*)", output)][-1]
 
 
 def logged_values(lines: Sequence[tuple[float, str]], name: str, start: float) -> dict[float, float]:

@@ -209,6 +209,14 @@ def compiled_wrapper():
     return train(torch.compile(model, backend="aot_eager"), torch.optim.SGD(model.parameters(), 0.05))
 
 
+def compiled_without_hook():
+    """Compiles its wrapper too, and takes two backward passes in a step without `no_sync()`."""
+    model = torch.compile(DistributedDataParallel(new_model(nn.BatchNorm1d(64))), backend="aot_eager")
+    extra = batches()
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    return train(model, optimizer, lambda: loss_of(model, next(extra)).backward())
+
+
 def copied():
     """Copies its wrapper after training, as for an average of the weights."""
     model = DistributedDataParallel(new_model())
@@ -264,7 +272,7 @@ def public_hook():
     """Is the only habit that knows pushreduce. It also notes on which addresses this process listens."""
     import psutil
 
-    from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
+    from pushreduce import CompressionState, compression_hook
 
     def listening():
         connections = psutil.Process().net_connections()
@@ -278,6 +286,7 @@ def public_hook():
 
 def validating_first(**options):
     """Begins with a pass in inference mode, and notes the number of its buckets. It has 0.5 MB of gradients."""
+    torch.manual_seed(0)
     model = DistributedDataParallel(new_model(*(nn.Linear(64, 64) for _ in range(32))), **options)
     with torch.inference_mode():
         model(torch.ones(1, 16))

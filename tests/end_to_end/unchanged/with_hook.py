@@ -17,7 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
+from pushreduce import CompressionState, compression_hook
 
 NUM_STEPS = 8
 SMALL_BUCKETS = {"bucket_cap_mb": 0.01}
@@ -154,7 +154,7 @@ def sparse():
 def compiled():
     def run(bits):
         torch.compiler.reset()
-        return train(torch.compile(wrapped(Model(), bits, **SMALL_BUCKETS), backend="aot_eager"))
+        return train(torch.compile(wrapped(Model(), bits), backend="aot_eager"))
 
     return compared(run)
 
