@@ -1,7 +1,7 @@
 """Records what a release offers and what it writes, into `releases/NAME/`.
 
     git archive COMMIT | tar -x -C TREE
-    PYTHONPATH=TREE/src:TREE python tests/compatibility/record_release.py NAME TREE [SKIPPED ...]
+    PYTHONPATH=TREE/src python tests/compatibility/record_release.py NAME TREE [SKIPPED ...]
 
 Run it once for each release. The tests need only its results, which must never be edited afterwards.
 SKIPPED names archives of jobs, such as `stopped_jobs`, that would only repeat those of the release before.

@@ -49,7 +49,10 @@ WORDS = {
 NOTES = "notes.txt"
 """A file of the user's that no script reads."""
 _STATES = Path(".pushreduce", "states")
-"""The stored name of a command's folder of states, whose real name depends on the path of Python."""
+"""The stored name of a folder of states of 3b9355a, whose real name depends on the path of Python.
+
+Later releases have the name in their ledger.
+"""
 ON_FREE_PORTS = """
 from pushreduce.cli.main import main
 from pushreduce.cluster.ssh import routes
@@ -118,8 +121,6 @@ def _stop(root: Path) -> None:
             wait_for([job], f"{host}: stopping")
         _release_hold(root, hold)
         outputs_of([job], 128 + signal.SIGTERM)
-    for folder in folders_on_hosts(root):
-        released_folder(folder / "work", UNCHANGED_CASE).rename(folder / "work" / _STATES)
 
 
 def _finish_unseen(root: Path) -> None:
@@ -140,6 +141,18 @@ def _set_directory(root: Path, directory: str) -> None:
     (root / LEDGER).write_text(json.dumps(ledger))
 
 
+def _renew_stamps(root: Path) -> None:
+    """Gives the ledger the inodes' times of the restored copies, which would otherwise count as the hosts' own."""
+    ledger = json.loads((root / LEDGER).read_text())
+    for folder in folders_on_hosts(root):
+        record = ledger["records"][f"~/{folder.relative_to(root / folder.name)}"]
+        for name in record.get("mirrored_files") or ():
+            if (path := folder / "work" / name).exists():
+                status = path.stat()
+                record["mirrored_files"][name] = [status.st_size, status.st_ctime_ns, status.st_ino]
+    (root / LEDGER).write_text(json.dumps(ledger))
+
+
 def _store(root: Path, target: Path) -> None:
     without_caches = shutil.ignore_patterns("__pycache__")
     shutil.copytree(root / TERMINAL, target / TERMINAL, ignore=without_caches)
@@ -149,7 +162,8 @@ def _store(root: Path, target: Path) -> None:
         shutil.copytree(folder / "work", copy / "work", ignore=without_caches)
         (copy / "agent").mkdir()
         shutil.copy(folder / "agent" / "report.json", copy / "agent")
-        for state in (copy / "work" / _STATES).glob("*"):
+    for job in json.loads((target / LEDGER).read_text())["jobs"].values():
+        for state in target.rglob(f".pushreduce/{job['state_folder']}/*"):
             unchanged_jobs.remove_path_of_python(state)
 
 
@@ -157,6 +171,7 @@ def restore(stored: Path, case: str, root: Path) -> None:
     """Gives the terminal and the hosts in the new folder `root` the disks that the release left."""
     shutil.copytree(stored / case, root)
     _set_directory(root, str((root / TERMINAL).resolve()))
+    _renew_stamps(root)
     for work in (folder / "work" for folder in folders_on_hosts(root)):
         if (work / _STATES).exists():
             (work / _STATES).rename(released_folder(work, UNCHANGED_CASE))

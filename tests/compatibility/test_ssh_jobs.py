@@ -17,6 +17,7 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path / "stored"
 
 
+@pytest.mark.slow_except("3b9355a")
 def test_the_results_that_the_release_left_on_the_hosts_are_fetched(stored: Path, tmp_path: Path) -> None:
     root = tmp_path / "machines"
     restore(stored, "unfetched", root)

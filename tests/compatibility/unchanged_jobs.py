@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 import torch
 from stopped_jobs import SOURCE, reserve_port, start_command
 
+from pushreduce.integrations.attached import state_file
+
 HERE = Path(__file__).resolve().parent
 SCRIPT, SIBLING, ARGUMENTS_FILE = "unchanged_trainer.py", "unchanged_rows.py", "arguments.json"
 HOSTS = ("0", "1")
@@ -102,8 +104,6 @@ def steps_in(output: str) -> list[int]:
 
 def remove_path_of_python(state: Path) -> None:
     """Has the release write a state again without this machine's path, which it keeps only for its messages."""
-    from pushreduce.integrations.attached import state_file  # The first releases lack it.
-
     origin = state_file.origin_of(state)
     origin.command_facts["the path of the program"] = ascii("python")
     state_file.write(state, state_file.step_of(state), state_file.read(state), origin)
