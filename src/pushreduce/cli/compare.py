@@ -18,7 +18,7 @@ from pushreduce.training.reporting.summary import read_summary
 
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
-    parser = Parser("pushreduce compare", description=__doc__, allow_abbrev=True)
+    parser = Parser("pushreduce compare", description=__doc__)
     parser.add_argument("runs", nargs="+", type=Path, metavar="RUN", help="The directory of a finished run.")
     parser.add_argument(
         "--output",

@@ -32,7 +32,7 @@ end by up to 5e-2, presumably by crossing kinks of ReLU and max-pooling. So in f
 
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
-    parser = Parser("pushreduce replay", description=__doc__, allow_abbrev=True)
+    parser = Parser("pushreduce replay", description=__doc__)
     parser.add_argument("run", type=Path, metavar="RUN", help="The directory of a run made with --trace.")
     parser.add_argument(
         "--algorithm", metavar="FILE.py", help="The file of the run's algorithm, if it came from one."

@@ -38,7 +38,7 @@ class _Options(Section):
 
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
-    parser = Parser("pushreduce topology", description=__doc__, allow_abbrev=True)
+    parser = Parser("pushreduce topology", description=__doc__)
     parser.add_argument("graph", metavar="GRAPH", help=f"One of {', '.join(GRAPHS)}.")
     parser.add_argument("size", type=int, metavar="SIZE", help="The number of ranks.")
     add_options(parser, _Options())

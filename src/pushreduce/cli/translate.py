@@ -21,7 +21,7 @@ _LINES_AT_A_TIME = 1000
 
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
-    parser = Parser("pushreduce translate", description=__doc__, allow_abbrev=True)
+    parser = Parser("pushreduce translate", description=__doc__)
     parser.add_argument(
         "run", type=Path, metavar="RUN", help="The directory of a finished run with --dataset translation."
     )

@@ -42,7 +42,7 @@ class Parser(argparse.ArgumentParser):
     """An argument parser that reports every mistake in one line, and accepts no abbreviated options."""
 
     def __init__(self, prog: str | None = None, **options: Any) -> None:
-        super().__init__(prog, **{"allow_abbrev": False, "formatter_class": _Formatter, **options})
+        super().__init__(prog, allow_abbrev=False, **{"formatter_class": _Formatter, **options})
         self.advice: Mapping[str, str] = {}
         """The remedy for each option that users know from other programs, or from a settings file."""
         self.topics: dict[str, dict[str, list[argparse.Action]]] = {}

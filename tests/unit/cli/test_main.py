@@ -77,12 +77,9 @@ def test_every_command_has_help_from_the_shared_parser(call, name: str) -> None:
 
 # The commands that run on several ranks start MPI before they report a mistake, and have end-to-end tests.
 @pytest.mark.parametrize("name", sorted(main.COMMANDS.keys() - {"train", "calibrate"}))
-def test_options_can_be_abbreviated_only_where_a_release_allowed_it(call, name: str) -> None:
+def test_options_cannot_be_abbreviated(call, name: str) -> None:
     code, output, errors = call(name, "--hel")
-    if name in ("compare", "plan", "replay", "topology", "translate"):
-        assert (code, output) == (0, main.parser_of(name).format_help())
-    else:
-        assert (code, output, errors.count("\n")) == (2, "", 1)
+    assert (code, output, errors.count("\n")) == (2, "", 1)
 
 
 @pytest.mark.parametrize(
