@@ -69,11 +69,6 @@ def start_tokens(tokenizer: Any) -> list[int]:
     return [token for token in tokenizer("a")["input_ids"][:1] if token == tokenizer.bos_token_id]
 
 
-def tokenise_chat(chat: Chat, tokenizer: Any) -> Example:
-    """Returns the result of `ChatFormat.tokenise`, for a single chat."""
-    return ChatFormat(tokenizer).tokenise(chat)
-
-
 class ChatFormat:
     """The chat template of a tokenizer, in the version that suits training."""
 

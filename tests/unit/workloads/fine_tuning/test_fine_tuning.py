@@ -25,7 +25,7 @@ from pushreduce.workloads.batches import Request
 from pushreduce.workloads.fine_tuning import examples
 from pushreduce.workloads.fine_tuning.chats import Chat, read_chats
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
-from pushreduce.workloads.fine_tuning.templates import PLAIN_TEMPLATE, tokenise_chat
+from pushreduce.workloads.fine_tuning.templates import PLAIN_TEMPLATE, ChatFormat
 from pushreduce.workloads.same_data import open_same_data
 
 TAGGED = (
@@ -67,7 +67,7 @@ def test_only_responses_and_their_ends_count(tokenizer, template):
         {"role": "system", "content": "Be brief."},
         *chat("Yes?", "Yes?", "Größe", "猫", "Bye")["messages"],
     ]
-    tokens, is_response = tokenise_chat(Chat("here", messages), tokenizer)
+    tokens, is_response = ChatFormat(tokenizer).tokenise(Chat("here", messages))
     assert tokenizer.decode(tokens[is_response]) == f"Yes?{END}猫{END}"
 
 
@@ -81,7 +81,7 @@ def test_only_responses_and_their_ends_count(tokenizer, template):
 def test_a_template_that_rewrites_earlier_responses_is_refused(content, cause, tokenizer):
     tokenizer.chat_template = TAGGED.replace("m.content", content)
     with pytest.raises(ValueError, match=f"{cause}: give one response per row"):
-        tokenise_chat(Chat("here", chat("a", "b", "c", "d")["messages"]), tokenizer)
+        ChatFormat(tokenizer).tokenise(Chat("here", chat("a", "b", "c", "d")["messages"]))
 
 
 def test_a_system_message_that_only_the_last_prompt_shows_is_learnt_as_in_generation(tokenizer, tmp_path):
@@ -93,7 +93,7 @@ def test_a_system_message_that_only_the_last_prompt_shows_is_learnt_as_in_genera
     row = {"system": "S", **chat("a", "wrong", "b", "right")}
     row["messages"][1]["weight"] = 0
     (found,) = read_chats(save_rows(tmp_path / "a.jsonl", [row]))
-    tokens, is_response = tokenise_chat(found, tokenizer)
+    tokens, is_response = ChatFormat(tokenizer).tokenise(found)
     assert tokenizer.decode(tokens) == f"26 Jul 2024[a] wrong{END}[Sb] right{END}"
     assert tokenizer.decode(tokens[is_response]) == f" right{END}"
 
