@@ -83,6 +83,8 @@ class SplitPolicy:
         """The reductions that have fitted in all checks, or None until a check has passed."""
         self._max_check_rows = sys.maxsize
         """The most rows that a check may compute at once, which shrinks if one runs out of memory."""
+        self._library_hooks: dict[int, object] = {}
+        """The weights' hooks by their ids, as of the last step in which none was the script's."""
         self.split: Split | None = None
         """The split of the present step, or None if its micro-batches are whole."""
 
@@ -160,12 +162,7 @@ class SplitPolicy:
         It is collective in those steps. In the others, it reports the hook as a difference, and returns "".
         """
         worker = self._divider.worker
-        names = (
-            name
-            for name, weight in worker.model.named_parameters()
-            if weight.requires_grad and not all(map(is_library_code, torch_private.gradient_hooks_of(weight)))
-        )
-        own_name = next(names, "")
+        own_name = self._own_hooked_weight()
         if is_compared:
             names_by_rank: list[str] = worker.coordinator.all_gather_object(
                 "the comparison of hooks", own_name
@@ -176,6 +173,18 @@ class SplitPolicy:
                 f"the gradient hook of {own_name} sees parts of micro-batches for some steps "
                 "(register it before the training)"
             )
+        return ""
+
+    def _own_hooked_weight(self) -> str:
+        """Returns the name of a trainable weight that has a gradient hook of the script on this rank, or ""."""
+        hooks: dict[int, object] = {}
+        for name, weight in self._divider.worker.model.named_parameters():
+            for hook in torch_private.gradient_hooks_of(weight) if weight.requires_grad else ():
+                # Every weight has hooks of pushreduce, and tracing their origin in every step would take too long.
+                if id(hook) not in self._library_hooks and not is_library_code(hook):
+                    return name
+                hooks[id(hook)] = hook
+        self._library_hooks = hooks
         return ""
 
     def _uneven_counts(self, inputs: Any) -> dict[Count, list[float]]:

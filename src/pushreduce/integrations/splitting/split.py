@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -46,7 +48,8 @@ class Split(NamedTuple):
     """The reductions of the values that a pass logs, by their names."""
 
 
-class RowSlice(NamedTuple):
+@dataclass(frozen=True)
+class RowSlice:
     """Some or all rows of one of a step's micro-batches.
 
     For example, a micro-batch has 4 rows with 10, 10, 20 and 60 labels, and a slice has the rows `range(0, 2)`. The
@@ -79,9 +82,9 @@ class RowSlice(NamedTuple):
             return any_layout.take(self.whole, all_rows)
         return self.split.layout.take(self.whole, self.rows)
 
-    @property
+    @cached_property
     def weight(self) -> float:
-        """The factor on this slice's gradient and loss."""
+        """The factor on this slice's gradient and loss. Finding it may count all labels of the micro-batch."""
         return 1 / self.num_copies if self.split is None else self.weight_in(self.split.gradient)
 
     def weight_in(self, reduction: Reduction) -> float:

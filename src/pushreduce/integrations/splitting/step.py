@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 from torch.nn import SyncBatchNorm
@@ -103,7 +104,7 @@ class DividedStep:
             row_slices = []
             for index, rows in own_rows.items():
                 if split is not None and len(rows) < num_rows[index]:
-                    row_slices.append(wholes[index]._replace(rows=rows, split=split))
+                    row_slices.append(replace(wholes[index], rows=rows, split=split))
                 elif rows.start == 0:  # Without a split, the rank with the first row computes all rows.
                     row_slices.append(wholes[index])
             # The gradients of a pass with the weight 0 are discarded.
@@ -129,14 +130,13 @@ class DividedStep:
         """
         logged: dict[str, Any] = {}
         worker = self.divider.worker
-        weight = row_slice.weight
         sends = row_slice is self._sending_slice
         with (
             self._side_effects.seeded(
                 worker.algorithm.parameters.device, *seed, row_slice.number, row_slice.rows.start
             ),
-            weighing_gradients(worker.model, weight),
-            self.divider.last_pass(weight) if sends else nullcontext(),
+            weighing_gradients(worker.model, row_slice.weight),
+            self.divider.last_pass(row_slice.weight) if sends else nullcontext(),
         ):
             yield logged
         if row_slice.num_copies == 1 or self.divider.ranks.rank == 0:
@@ -176,5 +176,5 @@ def _in_equal_parts(wholes: Sequence[RowSlice], num_ranks: int, *, short: Collec
     full = [whole for whole in wholes if whole.number not in short]
     num_divisible = len(full) - len(full) % num_ranks
     copied = full[num_divisible:] + [wholes[number] for number in short]
-    copies = [whole._replace(num_copies=num_ranks) for whole in copied for _ in range(num_ranks)]
+    copies = [replace(whole, num_copies=num_ranks) for whole in copied for _ in range(num_ranks)]
     return [*full[:num_divisible], *copies]
