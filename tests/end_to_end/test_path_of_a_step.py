@@ -9,7 +9,6 @@ import pytest
 from launch import ROOT, launched, python, run_command
 from slow_cases import slow
 from test_run import FINETUNE, finish, hosts  # noqa: F401
-from test_run_ddp import FORECAST
 
 PROGRAM = """
 import contextlib, json, os, sys, threading
@@ -135,5 +134,9 @@ def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tm
 @pytest.mark.slow
 def test_a_step_of_run_follows_the_code_tour(hosts, tmp_path):  # noqa: F811
     (tmp_path / "program.py").write_text(UNDER_RUN)
-    finish(hosts.start_both(*FORECAST, str(tmp_path / "program.py"), FINETUNE))
-    assert files_of_tour("`run` with a forecast") <= {path for path, _ in entered_in(hosts.disk(0))}
+    in_4_bits = ["--algorithm", "allreduce", "--setting", "compression=4bit:factored"]
+    finish(hosts.start_both(*in_4_bits, str(tmp_path / "program.py"), FINETUNE))
+    entered = {(path, name) for path, name in entered_in(hosts.disk(0)) if not path.startswith(("/", "<"))}
+    files = {path for path, _ in entered}
+    print(f"run: {len(entered)} functions in {len(files)} files")
+    assert files_of_tour("`run`") <= files
