@@ -14,7 +14,7 @@ from torch.optim import lr_scheduler, swa_utils
 from variants import MOVES_THE_MEAN, ONE_PER_FAMILY, keywords, trials
 
 import pushreduce
-from pushreduce import algorithms
+from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.worker import build_algorithm
 
@@ -60,10 +60,7 @@ def test_step_equals_the_algorithms_step(ranks, name, settings):
         optimizer.finish()
         plain = least_squares.model()
         inner = torch.optim.SGD(plain.parameters(), **SGD)
-        settings_class = algorithms.spec(name).settings
-        algorithm = build_algorithm(
-            name, plain, inner, communicator, settings_class and settings_class(**settings)
-        )
+        algorithm = build_algorithm(name, plain, inner, communicator, settings_of(name, settings))
         for step in range(20):
             inner.zero_grad()
             least_squares.backward(plain, communicator.rank, step)
