@@ -46,7 +46,9 @@ def _readme_problem() -> problems.Problem:
     text = gzip.decompress((ROOT / "examples" / "small_gpt.txt.gz").read_bytes())
     tokens = torch.tensor(list(text)).unfold(0, 32, 32)
     rows = tokens[torch.randperm(len(tokens), generator=torch.Generator().manual_seed(0))]
-    config = GPT2Config(256, 32, n_embd=128, n_layer=4, n_head=4, bos_token_id=0, eos_token_id=0)
+    config = GPT2Config(
+        vocab_size=256, n_positions=32, n_embd=128, n_layer=4, n_head=4, bos_token_id=0, eos_token_id=0
+    )
 
     def loss(model: nn.Module, batch: Batch) -> torch.Tensor:
         return model(batch.inputs, labels=batch.targets, use_cache=False).loss
