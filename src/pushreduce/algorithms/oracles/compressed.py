@@ -7,8 +7,8 @@ never their bytes.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
-from functools import partial, reduce
+from collections.abc import Sequence
+from functools import reduce
 from itertools import product
 from math import prod
 from typing import Any
@@ -228,7 +228,10 @@ def _with_zero_level(blocks: Vector, bits: int) -> Vector:
     if bits >= 4:
         levels, scales = _quantised(blocks, bits)
         return levels * _as_float32(scales)
-    total: Callable[[Vector], Vector] = partial(np.sum, axis=1, keepdims=True)
+
+    def total(values: Vector) -> Vector:
+        return values.sum(axis=1, keepdims=True)
+
     if bits == 3:
         levels = np.clip(np.rint(_ratio(blocks * total(abs(blocks)), 0.6 * total(blocks**2))), -3, 3)
         return levels * _as_float32(_ratio(total(levels * blocks), total(levels**2)))

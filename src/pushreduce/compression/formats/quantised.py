@@ -319,7 +319,7 @@ def _transform(blocks: torch.Tensor, out: torch.Tensor, *, has_signs: bool) -> t
 
 
 def _may_multiply_in_bfloat16() -> bool:
-    return bool(torch.backends.mkldnn.matmul.fp32_precision == "bf16")
+    return bool(torch.backends.mkldnn.matmul.fp32_precision == "bf16")  # type: ignore[attr-defined]
 
 
 @cache
