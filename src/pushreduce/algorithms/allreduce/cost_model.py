@@ -13,7 +13,7 @@ import numpy as np
 
 from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.communication.interface.clock import FORWARD_SHARE
-from pushreduce.communication.simulated.cluster.encoding import FLOAT32, HALF_PRECISION, Encoding
+from pushreduce.communication.simulated.cluster.encoding import FLOAT32, Encoding
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline, Variant
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, Work
@@ -55,7 +55,6 @@ def overlapped_allreduce(
     compute_seconds: Seconds,
     *,
     has_counters: bool = True,
-    is_rounded: bool = False,
     encoding: Encoding = FLOAT32,
 ) -> Timeline:
     """Returns the timeline of SGD-AR when gradients are sent during the backward pass, as in PyTorch DDP.
@@ -64,9 +63,8 @@ def overlapped_allreduce(
     intervals, from the last parameter to the first. Whenever the link is idle, it averages all buckets that are
     complete on every rank, and later ones wait for the next cycle.
 
-    See `allreduce` for the arguments. `is_rounded` stands for an `encoding` in 16 bits.
+    See `allreduce` for the arguments.
     """
-    encoding = HALF_PRECISION if is_rounded else encoding
     num_workers = compute_seconds.shape[1]
     num_parameters = len(parameter_bytes)
     buckets = split_into_buckets(parameter_bytes)
