@@ -21,7 +21,7 @@ _LOW_RANK_OPERATIONS = 5
 def encoding_of(compression: str, parameter_bytes: Sequence[int]) -> Encoding:
     """Returns the encoding for a value of the setting. For low rank, each parameter counts as a square matrix."""
     chosen = compression_named(compression)
-    if chosen.is_none or chosen.is_auto:
+    if chosen.is_none:
         return FLOAT32
     if chosen.rank is not None:
         num_bytes = sum(
@@ -40,12 +40,14 @@ def compressible(
     work: Work,
     added_passes: float,
     only: Sequence[str] | None = None,
+    sends_buckets: bool = False,
 ) -> Variant:
     """Returns an uncompressed variant that has `with_compression`. The first arguments are those of `Variant`.
 
     Args:
         added_passes: the passes over memory that error feedback adds to `work` in any format.
         only: the formats that the algorithm accepts, if it does not accept all.
+        sends_buckets: whether the algorithm uses `GradientBuckets`, which alone has the factored formats.
     """
 
     def variant(compression: str) -> Variant:
@@ -57,8 +59,16 @@ def compressible(
     def with_compression(compression: str) -> Variant | None:
         if only is not None and compression not in only:
             return None
+        chosen = compression_named(compression)
+        if chosen.is_auto:
+            raise ValueError(
+                "--compression auto chooses by timing real steps, which a plan cannot: give formats such as bfloat16, "
+                "8bit and 4bit:factored instead, or use pushreduce simulate"
+            )
+        if chosen.is_factored and not sends_buckets:
+            return None
         more = replace(work, passes=work.passes + added_passes)
-        if (rank := compression_named(compression).rank) is not None:
+        if (rank := chosen.rank) is not None:
             # Two products give the factors, and two of twice the rank give the residual and the mean.
             more = replace(
                 more,

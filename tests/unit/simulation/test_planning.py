@@ -126,6 +126,12 @@ def test_recommended_options_are_valid_training_options(variant: planning.Varian
     assert (settings.worker == "host") == variant.worker_is_host
 
 
+def test_only_all_reduce_is_planned_with_a_factored_format_and_nothing_with_auto() -> None:
+    assert [variant.name for variant in compressed_variants("3bit:factored")] == ["SGD-AR, 3bit:factored"]
+    with pytest.raises(ValueError, match="auto chooses by timing real steps"):
+        compressed_variants("auto")
+
+
 @pytest.mark.parametrize("compression", ["float16", "bfloat16", "2bit:hadamard", "topk:0.03", "lowrank:8"])
 def test_compressed_variants_are_valid_and_new(compression: str) -> None:
     found = compressed_variants(compression)

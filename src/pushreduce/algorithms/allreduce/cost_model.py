@@ -125,7 +125,13 @@ def _program(
 # Each gradient is copied into its bucket, or added to its residual, by a hook in the backward pass.
 _WORK = Work(passes=COPY, operations_per_parameter=2, is_serial=False, overlap=1 - FORWARD_SHARE)
 _SGD_AR = compressible(
-    "SGD-AR", "--algorithm allreduce", _program, demand=0.0, work=_WORK, added_passes=ADD - COPY
+    "SGD-AR",
+    "--algorithm allreduce",
+    _program,
+    demand=0.0,
+    work=_WORK,
+    added_passes=ADD - COPY,
+    sends_buckets=True,
 )
 VARIANTS = (
     Variant(
