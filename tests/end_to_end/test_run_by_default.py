@@ -1,17 +1,18 @@
-"""The README's command: an unchanged `Trainer` under `pushreduce run` with `auto`, on a slow link."""
+"""The README's command: an unchanged `Trainer` under `pushreduce run` with `auto` or `forecast`, on a slow link."""
 
 import sys
 
+import pytest
 import test_run
 import torch
 from launch import python, run_command
 from safetensors.torch import load_file
+from slow_cases import slow
 from test_run import SCRIPTS, SECONDS, finish, hosts  # noqa: F401
 
 SCRIPT = str(SCRIPTS / "language_model.py")
 BYTES_PER_SECOND = 80_000
-"""A gradient then takes 0.28 s in 4 bits, and a divided batch 0.4 s. Waiting would be far slower than a forecast, and
-local steps no faster, also if a busy machine lengthens the steps."""
+"""A gradient then takes 0.28 s in 4 bits, and a divided batch 0.4 s."""
 ON_SLOW_LINK = f"""
 import asyncio
 from pushreduce.cli.main import main
@@ -30,14 +31,22 @@ def weights_in(folder):
     return torch.cat([each.flatten() for _, each in sorted(load_file(folder / "model.safetensors").items())])
 
 
-def test_auto_hides_a_slow_link_behind_a_forecast_and_gives_nearly_one_machines_model(hosts, monkeypatch):  # noqa: F811
+@pytest.mark.parametrize(
+    ("options", "line"),
+    [
+        ((), "the gradients travel in"),
+        slow(("--algorithm", "forecast"), "forecast chose `--algorithm pipesgd"),
+    ],
+    ids=["auto", "forecast"],
+)
+def test_a_slow_link_gives_nearly_one_machines_model(options, line, hosts, monkeypatch):  # noqa: F811
     monkeypatch.setattr(test_run, "WITHOUT_COST", ON_SLOW_LINK)
-    jobs = hosts.start_both(SCRIPT, "0.05", "1")
+    jobs = hosts.start_both(*options, SCRIPT, "0.05", "1")
     alone = run_command(python(SCRIPT, "0", "1", "2"), cwd=hosts.disk("alone"), timeout_seconds=SECONDS)
     assert alone.exit_code == 0, alone.output
     output, _ = finish(jobs)
     assert "you get nearly the same model as one machine's" in output
-    assert "hides that time behind a forecast" in output, output
+    assert line in output, output
     first, second, expected = (weights_in(hosts.disk(each) / "out1") for each in (0, 1, "alone"))
     reshuffled, untrained = (weights_in(hosts.disk("alone") / each) for each in ("out2", "first"))
     assert first.equal(second)

@@ -182,8 +182,9 @@ def test_the_last_line_is_within_a_tenth_of_the_clock_in_drawn_jobs(seed, capsys
         loading_seconds=draw.choice([0, 0.3]),
         start_seconds=draw.choice([1, 20]),
         has_own_batches=draw.random() < 0.3,
-        algorithm=draw.choice(["auto", "forecast", "streaming"]),
     )
+    # A forecast sends at least 3 bits, so it is for links that carry those.
+    job.algorithm = draw.choice(["auto", "forecast" if job.bits > 3 else "streaming", "streaming"])
     measured = job.run()
     printed, _ = last_line_of(capsys.readouterr().err)
     assert printed == pytest.approx(measured, rel=0.1), job
