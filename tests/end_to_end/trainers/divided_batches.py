@@ -23,7 +23,9 @@ from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
 from pushreduce.integrations.accelerate import distributed_optimizer_in
 from pushreduce.integrations.transformers import _dividing_optimizer, distribute
 
-multiprocessing.set_start_method("fork", force=True)  # Otherwise a loader's workers would run this script again.
+multiprocessing.set_start_method(
+    "fork", force=True
+)  # Otherwise a loader's workers would run this script again.
 pushreduce.init()
 RANK, NUM_SAMPLES = pushreduce.rank(), 101
 INPUTS = torch.randn(NUM_SAMPLES, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

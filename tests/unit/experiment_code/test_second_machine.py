@@ -10,6 +10,6 @@ def test_the_published_table_is_what_auto_would_choose():
 
 
 def test_a_perfect_link_doubles_the_speed_and_a_hopeless_one_gains_nothing():
-    case = calculate.Case("A long step", million_weights=100, step_seconds=100.0)
-    assert calculate.cell(case, 1e6) == "2.0 (gradients)"
+    case = calculate.Case("A long step", "streaming", million_weights=100, step_seconds=100.0)
+    assert calculate.cell(case, 1e6) == "2.0 (4 local steps)"
     assert calculate.cell(case, 0.01) == "No gain"
