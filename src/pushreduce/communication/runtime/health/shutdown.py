@@ -204,12 +204,13 @@ def shut_down() -> None:
     if _is_left_alone.is_set() or agent.has_signal():
         _is_waiting_at_exit.clear()
         return
-    try:
-        if _exit_barrier is not None:
-            _wait_for_all()
-    except _FailedAloneError:
+    # As under torchrun, a rank's exit code ends the job. If it met the others first, their hosts would report success.
+    if _exit_barrier is not None and has_failed() and launch.has_agent() and launch.is_under_ddp():
+        _is_left_alone.set()
         _is_waiting_at_exit.clear()
         return
+    if _exit_barrier is not None:
+        _wait_for_all()
     for actions in (_first_at_shut_down, _before_shut_down):
         while actions:
             actions.pop()()
@@ -237,23 +238,12 @@ def _wait_for_all() -> None:
     def left_undone() -> str:
         return next(filter(None, (describe() for describe in _left_undone)), "")
 
-    # Under torchrun, a rank's exit code ends the job, and no other rank takes that exit for a missing call.
-    ends_job = has_failed() and launch.has_agent() and launch.is_under_ddp()
     barrier.wait_for_all(
         "" if _exit_code else left_undone(),  # With an exit code, another error has already been reported.
         exit_patience_seconds(),
-        when_alone=_fail_alone if ends_job else backend.current().stop,
+        when_alone=backend.current().stop,
         when_awaited=lambda: abort(f"error: rank {backend.current().rank()} {left_undone()}", BAD_INPUT),
     )
-
-
-class _FailedAloneError(Exception):
-    """Ends the wait at the exit barrier of a rank whose exit code will end the job."""
-
-
-def _fail_alone() -> NoReturn:
-    _is_left_alone.set()
-    raise _FailedAloneError
 
 
 def has_failed() -> bool:
