@@ -46,7 +46,7 @@ current_autograd_node = torch._C._current_autograd_node
 
 def set_versions(tensors: Sequence[torch.Tensor], versions: Sequence[int]) -> None:
     """Sets the results of `version_of`."""
-    torch._C._autograd._unsafe_set_version_counter(tensors, versions)
+    torch._C._autograd._unsafe_set_version_counter(tuple(tensors), tuple(versions))
 
 
 def version_of(tensor: torch.Tensor | None) -> int:

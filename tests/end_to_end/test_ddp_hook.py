@@ -13,9 +13,10 @@ from test_run_ddp import distance
 from pushreduce import CompressionState, compression_hook
 
 SCRIPT = str(SCRIPTS / "with_hook.py")
-COMPARED = (
-    "widths bucket_views under_autocast joining static_graph skipped_last_bucket sparse overflow".split()
-)
+COMPARED = [
+    *"widths bucket_views under_autocast joining static_graph skipped_last_bucket".split(),
+    *"sparse overflow retrying".split(),
+]
 OTHERS = "without_gloo subgroup unused_in_turns saving machinery failing".split()
 FARTHEST = {32: 0.0, 16: 0.01, 8: 0.01, 4: 0.1, 3: 0.15, 2: 0.25, "auto": 0.15}
 """The distance from DDP's weights that each width may have, relative to how far those have moved."""

@@ -98,15 +98,26 @@ def test_a_forecast_stays_near_ddp_whatever_the_habits(hosts, reference, tmp_pat
 
 @pytest.mark.slow
 def test_allreduce_gives_ddps_weights_on_hosts_of_unequal_size(hosts, tmp_path, monkeypatch):  # noqa: F811
-    expected = under_torchrun(tmp_path, HABITS[:-3], 3)
+    habits = [*HIDDEN, "gan", "clipping_by_value"]
+    expected = under_torchrun(tmp_path, habits, 3)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
-    words = ["--ddp", *EXACT, SCRIPT, *HABITS[:-3]]
+    words = ["--ddp", *EXACT, SCRIPT, *habits, "hook"]
     output, _ = finish([hosts.start(host, "--processes", str(host + 1), *words) for host in range(2)])
     last = torch.load(hosts.disk(1) / "rank2.pt")
-    for name in HABITS[:-4]:
+    for name in habits:
         assert distance(last[name], expected[name]) < 1e-4, name
     assert list(last["variables"].values()) == ["2", "3", "1", "2", "1", "4,5"]
     assert "you get the same model as DDP's" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["forecast", "streaming"])
+def test_a_name_that_chooses_its_settings_takes_over(hosts, reference, name):  # noqa: F811
+    output, _ = finish(hosts.start_both("--ddp", "--algorithm", name, SCRIPT, "usual"))
+    assert f"{name} chose `" in output
+    assert "Unlike under DDP" in output
+    for each in results_of(hosts):
+        assert 0 < distance(each["usual"], reference["usual"]) < 0.5
 
 
 @pytest.mark.parametrize(

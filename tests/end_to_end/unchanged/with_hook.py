@@ -8,7 +8,7 @@ import io
 import signal
 import sys
 import threading
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 
 import torch
@@ -149,6 +149,26 @@ def sparse():
             return super().forward(images) + self.embedding(images[:, 0, 0, 0].abs().mul(10).long())
 
     return compared(lambda bits: train(wrapped(WithEmbedding(), bits)))
+
+
+def retrying():
+    """An error ends a backward pass after some buckets have left, and the script wraps its model again."""
+
+    def fail(_):
+        raise MemoryError
+
+    def run(bits):
+        first = wrapped(Model(), bits, **SMALL_BUCKETS)
+        start = train(first)["start"]
+        with first.module.convolution.weight.register_hook(fail), suppress(MemoryError):
+            next(losses(first)).backward()
+        second = DistributedDataParallel(first.module, **SMALL_BUCKETS)
+        first._remove_autograd_hooks()
+        if bits is not WITHOUT_HOOK:
+            second.register_comm_hook(first.state, compression_hook)
+        return train(second) | {"start": start}
+
+    return compared(run)
 
 
 def compiled():

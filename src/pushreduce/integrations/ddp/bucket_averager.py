@@ -89,8 +89,9 @@ class BucketAverager:
             link.averaging, self._parameters, compression, name=link.name, has_residuals=has_residuals
         )
         self._round: list[_Bucket] = []
+        self._in_round: set[torch.Tensor] = set()
+        """The parameters of the buckets in `_round`."""
         self._is_first_round = True
-        self._last_bucket_index = -1
         self._watched_passes: set[int] = set()
         """The backward passes at whose end the round is checked."""
         self._never_used: set[torch.Tensor] = set()
@@ -111,9 +112,8 @@ class BucketAverager:
         )
         parameters = bucket.parameters()
         with self._working_on(buffer.device):
-            if self._round and bucket.index() <= self._last_bucket_index and self._is_repeated(parameters[0]):
+            if not self._in_round.isdisjoint(parameters):  # An error has ended an earlier pass.
                 self._discard_round()
-            self._last_bucket_index = bucket.index()
             self._add(buffer, parameters, future)
             backward_pass = torch_private.current_backward_pass()
             # A static graph sends its first gradients after the pass, and does not mark the last bucket.
@@ -162,10 +162,10 @@ class BucketAverager:
             with torch.no_grad(), torch.autocast(device.type, enabled=False):
                 yield
         except Exception as error:
-            failed, self._round = self._round, []
-            for bucket in failed:
+            for bucket in self._round:
                 if not bucket.future.done():
-                    bucket.future.set_exception(error)
+                    bucket.future.set_exception(error)  # type: ignore[arg-type]
+            self._forget_round()
             raise
 
     # -- sending ---------------------------------------------------------------------------------------------------
@@ -177,6 +177,7 @@ class BucketAverager:
         if not self._suits_formats(buffer, parameters):
             work = self._link.group.allreduce([buffer.div_(self._link.group.size())])
         self._round.append(bucket := _Bucket(buffer, parameters, future, work))
+        self._in_round.update(parameters)
         # The choice of bits and a loaded state need all parameters. DDP itself rarely overlaps its first pass.
         if work is None and not self._is_first_round:
             self._number(parameters)
@@ -222,12 +223,15 @@ class BucketAverager:
         if not self._round:
             return
         # The pass of a re-entrant checkpoint ends inside a node of the outer pass, which brings further buckets.
-        if torch_private.current_autograd_node() is not None:
-            sent = {parameter for bucket in self._round for parameter in bucket.parameters}
-            if not self._never_used or not self._indices.keys() <= sent | self._never_used:
-                return
+        is_inner_pass = torch_private.current_autograd_node() is not None
+        if is_inner_pass and not self._has_all_of_static_graph():
+            return
         with self._working_on(self._round[0].buffer.device):
             self._end_round()
+
+    def _has_all_of_static_graph(self) -> bool:
+        """Returns whether the round lacks only parameters that a static graph never uses."""
+        return bool(self._never_used) and self._indices.keys() <= self._in_round | self._never_used
 
     def _end_round(self) -> None:
         self._link.count_round()
@@ -239,8 +243,7 @@ class BucketAverager:
                 # Gloo returns the sum of a sparse tensor in new memory.
                 mean = bucket.buffer if bucket.work is None else bucket.work.get_future().wait()[0]
                 bucket.future.set_result(mean)
-        self._round = []
-        self._watched_passes.clear()
+        self._forget_round()
         if self._buckets.compressed_indices and torch_private.current_backward_pass() != -1:
             self._keep_discarded_later(means)
         if self.chooser is not None:
@@ -262,9 +265,10 @@ class BucketAverager:
         ):  # DDP writes `.grad` in a callback that it has yet to add, so `keep` must be added after that.
             torch_private.at_end_of_backward_pass(partial(torch_private.at_end_of_backward_pass, keep))
 
-    def _is_repeated(self, parameter: torch.Tensor) -> bool:
-        """Returns whether the round has a bucket with this parameter, because an error has ended an earlier pass."""
-        return any(parameter is sent for bucket in self._round for sent in bucket.parameters)
+    def _forget_round(self) -> None:
+        self._round = []
+        self._in_round.clear()
+        self._watched_passes.clear()
 
     def _discard_round(self) -> None:
         self._end_round()

@@ -32,6 +32,7 @@ from pushreduce.communication.torch_distributed.groups import Groups
 from pushreduce.engine import process
 from pushreduce.engine.collectives import process_group, tensors
 from pushreduce.engine.collectives.coordinator import Coordinator, coordinator_of
+from pushreduce.engine.uncompiled import uncompiled
 
 _FUNCTIONAL = f"torch.distributed.{patches.FUNCTIONAL_MODULE}"
 _GATHERED_ARGUMENTS = {
@@ -142,6 +143,7 @@ def _watch_calls(coordinator: Coordinator) -> None:
             coordinator.num_reduced_elements += tensor.numel()
         return original(tensor, *arguments, **keywords)
 
+    @uncompiled
     def time_buffers(
         original: Callable[..., None], group: Any, buffers: Sequence[torch.Tensor], *arguments: Any
     ) -> None:
