@@ -211,7 +211,9 @@ def compiled_wrapper():
 
 def compiled_without_hook():
     """Compiles its wrapper too, and takes two backward passes in a step without `no_sync()`."""
-    model = torch.compile(DistributedDataParallel(new_model(nn.BatchNorm1d(64))), backend="aot_eager")
+    torch.manual_seed(0)
+    net = new_model(nn.Linear(64, 256), nn.BatchNorm1d(256), nn.Linear(256, 64))  # It fills several buckets.
+    model = torch.compile(DistributedDataParallel(net), backend="aot_eager")
     extra = batches()
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
     return train(model, optimizer, lambda: loss_of(model, next(extra)).backward())

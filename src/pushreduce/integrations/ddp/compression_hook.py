@@ -122,8 +122,8 @@ def compression_hook(state: CompressionState, bucket: dist.GradBucket) -> torch.
         raise UsageError(f"the state of compression_hook is {state!r}: pass a pushreduce.CompressionState()")
     if isinstance(bucket, tuple):
         raise UsageError(
-            'compression_hook needs the buckets that "python_reducer" lacks: set torch._dynamo.config.optimize_ddp to '
-            '"ddp_optimizer", or remove the hook'
+            'compression_hook needs the buckets that "python_reducer" lacks: set the option optimize_ddp of '
+            'torch.compile to "ddp_optimizer", or remove the hook'
         )
     return state._average(bucket)
 

@@ -161,10 +161,12 @@ def _obstacle_in(wrapper: DistributedDataParallel) -> str:
 
 def _divide_small_model(wrapper: DistributedDataParallel, trained: Sequence[nn.Parameter]) -> None:
     """Gives a small model several buckets, so that some overlap the backward pass, unless the script has set a size."""
-    num_bytes = max(sum(parameter.nbytes for parameter in trained) // MIN_BUCKETS, _MIN_BUCKET_BYTES)
+    model_bytes = sum(parameter.nbytes for parameter in trained)
+    num_bytes = max(model_bytes // MIN_BUCKETS, _MIN_BUCKET_BYTES)
+    gains_buckets = num_bytes < min(model_bytes, wrapper.bucket_bytes_cap)
     # The new reducer takes the parameters that are trainable now.
     is_unchanged = set(trained) == set(wrappers.trainable_in(wrapper))
-    if torch_private.has_default_buckets(wrapper) and num_bytes < wrapper.bucket_bytes_cap and is_unchanged:
+    if torch_private.has_default_buckets(wrapper) and gains_buckets and is_unchanged:
         # A trainer's first forward pass may be an evaluation in inference mode.
         with torch.inference_mode(False):
             torch_private.resize_buckets(wrapper, num_bytes)
