@@ -15,6 +15,8 @@ from torch import distributed, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
+import pushreduce
+
 POWER_SGD_RANK = 4
 
 
@@ -35,7 +37,7 @@ class DiLoCoSettings(NamedTuple):
 
 @contextmanager
 def ddp(model: nn.Module, hook: str, power_sgd_rank: int = POWER_SGD_RANK) -> Iterator[nn.Module]:
-    """Yields `model` in a DDP wrapper on the default process group. `hook` is "", "fp16" or "powersgd"."""
+    """Yields `model` in a DDP wrapper on the default process group. `hook` is "", "fp16", "powersgd" or "ours"."""
     # The PowerSGD hook deadlocks on gloo if there are several buckets.
     one_bucket_mb = 1 + sum(each.nbytes for each in model.parameters()) // 2**20
     net = nn.parallel.DistributedDataParallel(
@@ -45,6 +47,8 @@ def ddp(model: nn.Module, hook: str, power_sgd_rank: int = POWER_SGD_RANK) -> It
         net.register_comm_hook(None, fp16_compress_hook)
     elif hook == "powersgd":
         net.register_comm_hook(PowerSGDState(None, power_sgd_rank, start_powerSGD_iter=2), powerSGD_hook)
+    elif hook == "ours":
+        net.register_comm_hook(pushreduce.CompressionState(bits="auto"), pushreduce.compression_hook)
     yield net
     net._remove_autograd_hooks()
 

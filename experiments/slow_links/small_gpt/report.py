@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from experiments.harness import timing
 from experiments.harness.table_files import markdown_table, write_table
 from experiments.slow_links.small_gpt import results
-from experiments.slow_links.small_gpt.results import ALONE, HOOKS, PLAIN_DDP, UNDER_RUN, Run
+from experiments.slow_links.small_gpt.results import ALONE, HOOKS, UNDER_RUN, Run
 
 _NUM_WEIGHTS = 830_208
 _GPT2_WEIGHTS = 124e6
@@ -35,7 +35,7 @@ def _results_table(runs: dict[str, list[Run]]) -> str:
         f"To a loss of {target:.3f}, s": (lambda run: run.seconds_to(target), 0),
     }
     lines = []
-    for system in (ALONE, UNDER_RUN, PLAIN_DDP, *HOOKS):
+    for system in (ALONE, UNDER_RUN, *HOOKS):
         line = [system, len(runs[system])]
         for value_of, num_decimals in columns.values():
             values = [value_of(run) for run in runs[system]]
@@ -77,13 +77,12 @@ def _ratio_table(runs: dict[str, list[Run]]) -> str:
 
 def _draw(runs: dict[str, list[Run]], path: Path) -> None:
     """Plots each system's median curve, in a band from its earliest run to its latest."""
-    best_hook = results.best_hook(runs)
     styles = {
         UNDER_RUN: ("Two machines, pushreduce run", "#0072b2", 3.0),
-        best_hook: (f"Two machines, DDP's best hook ({best_hook.removeprefix('DDP with ')})", "#e69f00", 1.8),
         ALONE: ("One machine", "0.35", 1.8),
-        PLAIN_DDP: ("Two machines, DDP", "#cc3311", 1.8),
     }
+    for hook, colour in zip(HOOKS, ("#cc3311", "#009e73", "#e69f00"), strict=True):
+        styles[hook] = (f"Two machines, {hook}", colour, 1.4)
     figure = Figure(figsize=(9, 3.8), layout="constrained")
     axes = figure.subplots()
     for system, (label, colour, width) in styles.items():

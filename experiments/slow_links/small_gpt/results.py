@@ -1,4 +1,4 @@
-"""The systems, their stored runs, and the choice of DDP's best hook."""
+"""The systems and their stored runs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from experiments.harness.table_files import read_rows
 
-MEGABITS_PER_SECOND = 50
+MEGABITS_PER_SECOND = 25
 STEPS_PER_EVALUATION = 20
 TARGET_STEP = 300
 """The systems are compared by their time to the loss that one machine has after this step."""
@@ -19,10 +19,9 @@ CURVES = "curves.csv"
 RUNS = "runs.csv"
 ALONE = "One machine"
 UNDER_RUN = "pushreduce run"
-PLAIN_DDP = "DDP"
 HOOKS = {
     "DDP with float16": "fp16",
-    **{f"DDP with PowerSGD of rank {rank}": f"powersgd{rank}" for rank in (2, 8, 32)},
+    **{f"DDP with PowerSGD of rank {rank}": f"powersgd{rank}" for rank in (8, 32)},
 }
 
 
@@ -69,8 +68,3 @@ def read(folder: Path) -> dict[str, list[Run]]:
 
 def target_loss(runs: dict[str, list[Run]]) -> float:
     return median(point.loss for run in runs[ALONE] for point in run.curve if point.step == TARGET_STEP)
-
-
-def best_hook(runs: dict[str, list[Run]]) -> str:
-    """Returns the system whose hook reached the target soonest in its first run."""
-    return min(HOOKS, key=lambda system: runs[system][0].seconds_to(target_loss(runs)))

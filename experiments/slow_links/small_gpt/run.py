@@ -1,4 +1,4 @@
-"""Times examples/small_gpt.py on one emulated host and on two. It needs root, two cores and 45 minutes.
+"""Times examples/small_gpt.py on one emulated host and on two. It needs root, two cores and 25 minutes.
 
     python -m experiments.slow_links.small_gpt.run
 
@@ -14,10 +14,10 @@ from experiments.harness import own_results, timing
 from experiments.harness.table_files import replace_rows
 from experiments.slow_links.small_gpt import results
 from experiments.slow_links.small_gpt.report import report
-from experiments.slow_links.small_gpt.results import ALONE, HOOKS, PLAIN_DDP, UNDER_RUN
+from experiments.slow_links.small_gpt.results import ALONE, HOOKS, UNDER_RUN
 from experiments.slow_links.unchanged_script import under_ddp
-from experiments.slow_links.unchanged_script.fast_links import choice_in
 from experiments.slow_links.unchanged_script.hosts import (
+    choice_in,
     logged_values,
     on_own_cores,
     promised_model,
@@ -38,7 +38,7 @@ def _commands(system: str) -> list[str]:
         return [f"{sys.executable} -m {_SCRIPT}"] * 2
     if system == UNDER_RUN:
         return [f"{sys.executable} -m pushreduce run --hosts node0,node1 -m {_SCRIPT}"] * 2
-    hook = HOOKS.get(system, "none")
+    hook = HOOKS[system]
     bucket_mb = under_ddp.ONE_BUCKET_MB if hook.startswith("powersgd") else _BUCKET_MB
     return under_ddp.commands(hook, bucket_mb, _SCRIPT, _HALF_THE_BATCH)
 
@@ -66,17 +66,15 @@ def _measure(folder: Path, system: str, run_number: int) -> None:
 
 def main() -> None:
     parser = own_results.argument_parser(__doc__)
-    parser.add_argument("--num-runs", type=int, default=4)
+    parser.add_argument("--num-runs", type=int, default=3)
     arguments = parser.parse_args()
     names = [results.CURVES, results.RUNS, "results.md", "ratio.md", "figure.png"]
     with own_results.beside(HERE, names, publish=arguments.publish) as folder:
-        # Plain DDP mostly waits for the link, so it takes longest and hardly varies.
-        for system in (ALONE, *HOOKS, PLAIN_DDP):
-            _measure(folder, system, 0)
-        best_hook = results.best_hook(results.read(folder))
         for run_number in range(arguments.num_runs):
-            for system in timing.in_turn([UNDER_RUN, best_hook, ALONE], run_number):
+            for system in timing.in_turn([ALONE, UNDER_RUN], run_number):
                 _measure(folder, system, run_number)
+        for system in HOOKS:  # They mostly wait for the link, so they take longest and hardly vary.
+            _measure(folder, system, 0)
         report(folder)
 
 
