@@ -176,7 +176,7 @@ def test_a_headline_figure_is_the_published_one(page, sentence, table, row, colu
     ("sentence", "source", "setting"),
     [
         ("and {} Mbit/s, `trl sft`", "trl_sft/job.py", r"--rate (\d+)mbit"),
-        ("sleeps of {} s", "unchanged_script/fast_links.py", r'_PASS_SECONDS = {"ResNet-50": ([\d.]+)'),
+        ("sleeps of {} s", "unchanged_script/three_links.py", r"_PASS_SECONDS = ([\d.]+)"),
     ],
 )
 def test_a_condition_in_the_readme_is_the_experiments_setting(
