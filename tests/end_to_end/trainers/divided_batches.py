@@ -238,6 +238,8 @@ def grouped_with_workers():
         def on_train_begin(self, args, state, control, train_dataloader, **_):
             assert train_dataloader.dataset[3] == {"rows": 3}
 
+    # A worker that is not forked would run this whole script again.
+    torch.multiprocessing.set_start_method("fork", force=True)
     train(model := Drawing((0.0, 0.05)), Grouping, callbacks=[Looking()], dataloader_num_workers=1)
     rows = [
         each
