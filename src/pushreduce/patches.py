@@ -38,6 +38,8 @@ TARGETS = (
     "torch.nn.utils:clip_grad_norm_",
     "torch.nn.parallel:DistributedDataParallel.__init__",
     "torch.nn.parallel:DistributedDataParallel._lazy_init",
+    "torch.nn.parallel:DistributedDataParallel.join_hook",
+    "torch.nn.parallel:DistributedDataParallel.__getstate__",
     "torch.optim:Optimizer.__init__",
     "torch.optim:Optimizer.state_dict",
     "torch.optim:Optimizer.load_state_dict",

@@ -129,6 +129,17 @@ def has_run_forward(wrapper: Any) -> bool:
     return bool(getattr(wrapper, "_lazy_init_ran", False))
 
 
+def prepare_first_forward(wrapper: Any) -> None:
+    """Completes such a wrapper as its first forward pass would, unless that has run."""
+    if not has_run_forward(wrapper):
+        wrapper._lazy_init()
+
+
+def before_first_forward(state: dict[str, Any]) -> dict[str, Any]:
+    """Returns the pickled state of such a wrapper, as if it had not been called yet."""
+    return {**state, "_lazy_init_ran": False}
+
+
 def has_communication_hook(wrapper: Any) -> bool:
     """Returns whether such a wrapper has a hook, also a built-in one, or averages some gradients later."""
     return bool(wrapper._delay_all_reduce_params or wrapper._get_ddp_logging_data().get("comm_hook"))

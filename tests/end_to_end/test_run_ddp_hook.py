@@ -13,7 +13,7 @@ COMPRESSED = (*EXACT, "--setting", "compression=8bit")
 HOOKED = [
     *HIDDEN,
     *"gan clipping_by_value lbfgs uneven uneven_by_active_ranks without_optimizer copied".split(),
-    *"late_hook new_head validating_first own_bucket_size".split(),
+    *"late_hook new_head validating_first own_bucket_size without_batches training_a_copy".split(),
 ]
 HABITS = [*HOOKED, "hook", "public_hook"]
 FEW_STEPS = {"NUM_STEPS": "14"}

@@ -81,6 +81,34 @@ def test_passes_that_accumulate_without_no_sync_lose_nothing(ranks):
     assert sum(ranks.run(body)).abs().max() < 1e-12
 
 
+@pytest.mark.parametrize("case", ["unused on other ranks", "cancelling"])
+def test_a_second_pass_gives_the_mean_of_both(ranks, case):
+    if ranks.size == 1:
+        pytest.skip("one rank sends nothing")
+    generator = torch.Generator().manual_seed(0)
+    gradients = torch.randn(2, ranks.size, 2, 64, 64, generator=generator)  # [pass, rank, parameter]
+    if case == "cancelling":
+        gradients[1] *= 0.3
+        gradients[1, 0] -= gradients[0, 0]
+    else:
+        gradients[:, 1:, 1] = gradients[1, 0, 1] = 0
+
+    def body(communicator):
+        model = torch.nn.ParameterList(torch.zeros(64, 64) for _ in range(2))
+        optimizer = wrap(communicator, model, compression="4bit:factored")
+        for own in gradients[:, communicator.rank]:
+            pairs = zip(model, own, strict=True)
+            sum((weight * gradient).sum() for weight, gradient in pairs if gradient.any()).backward()
+        mean = model[1].grad.clone()
+        optimizer.step()
+        optimizer.finish()
+        optimizer.close()
+        return mean
+
+    expected = gradients.sum(0).mean(0)[1]
+    assert ranks.run(body)[0].dist(expected) < 0.3 * expected.norm()
+
+
 @pytest.mark.slow_except("*second pass on one*", "*fewer steps*", "*overflow*")
 @pytest.mark.parametrize(
     "event", ["second pass on one", "unequal batches", "fewer steps", "drain", "overflow", "dropped batch"]

@@ -159,7 +159,7 @@ class GradientBuckets:
         """Takes back means that no update will use. Zeros may not stay zero in a block with other values."""
         for compressor in self._compressors:
             own = {index: mean for index, mean in means.items() if index in compressor.feedback.residuals}
-            compressor.feedback.add({index: mean.nan_to_num(0.0, 0.0, 0.0) for index, mean in own.items()})
+            compressor.take_back({index: mean.nan_to_num(0.0, 0.0, 0.0) for index, mean in own.items()})
 
     def reset_residuals(self) -> None:
         """Forgets what the compressors have left out, for a round whose means are discarded."""

@@ -55,6 +55,10 @@ class Compressor(ABC):
             weight: a positive factor, such as this rank's batch size.
         """
 
+    def take_back(self, values: Tensors) -> None:
+        """Adds values to the residuals that are no rounding errors, so that the next message carries all of them."""
+        self.feedback.add(values)
+
     def state_dict(self) -> dict[str, Any]:
         """Returns the live state. Its entry "rests" holds the residuals by index."""
         return {"rests": self.feedback.residuals}

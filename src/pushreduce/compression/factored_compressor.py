@@ -121,9 +121,8 @@ class FactoredCompressor(Compressor):
         message = self._kept_message
         if message is None:
             message = self._norms.new_empty(self._num_blocks * self._format.block_elements)
-        if (
-            message.is_cpu
-        ):  # Fresh memory would cost page faults, whereas a GPU needs the room for its passes.
+        # Fresh memory would cost a CPU page faults, whereas a GPU needs the room for its passes.
+        if message.is_cpu:
             self._kept_message = message
         lengths = [prod(cut.slab) for cut in self._cuts.values()]
         lengths.append(self._format.block_elements - sum(lengths))
@@ -137,10 +136,18 @@ class FactoredCompressor(Compressor):
         norms = torch.stack(
             [own.get(index, last) for index, last in zip(self._cuts, self._norms, strict=True)]
         )
+        # DDP's hook gets zeros in place of a missing gradient.
+        norms = torch.where(norms == 0, self._norms, norms)
         factors = (_KEPT_SHRINKAGE * norms / self._norms).nan_to_num_(nan=1.0).clamp_(max=1.0)
         self._norms = norms
         if not factors.is_cpu or factors.min() < 1:
             torch_private.foreach_mul_(list(self._slabs.values()), factors.unbind())
+
+    def take_back(self, values: Tensors) -> None:
+        super().take_back(values)
+        for place, index in enumerate(self._cuts):
+            if index in values:  # No gradient is smaller than this, so the residual does not shrink.
+                self._norms[place].zero_()
 
     def state_dict(self) -> dict[str, Any]:
         return {**super().state_dict(), "bases": [self._norms]}

@@ -228,6 +228,14 @@ def copied():
     return result
 
 
+def training_a_copy():
+    model = DistributedDataParallel(new_model())
+    with torch.no_grad():
+        loss_of(model, next(iter(batches(1))))
+    model = copy.deepcopy(model)
+    return train(model, adamw(model))
+
+
 def two_wrappers():
     first, _, last = new_model()
     model = nn.Sequential(DistributedDataParallel(first), nn.Tanh(), DistributedDataParallel(last))
@@ -341,6 +349,19 @@ def uneven():
     start = weights_of(model)
     with model.join():
         for batch in batches(NUM_STEPS + 5 * RANK):
+            optimizer.zero_grad()
+            loss_of(model, batch).backward()
+            optimizer.step()
+    return {"start": start, "end": weights_of(model)}
+
+
+def without_batches():
+    """Only rank 0 has batches, so the other ranks join without any forward pass."""
+    model = DistributedDataParallel(new_model())
+    optimizer = adamw(model)
+    start = weights_of(model)
+    with model.join():
+        for batch in batches(NUM_STEPS * (RANK == 0)):
             optimizer.zero_grad()
             loss_of(model, batch).backward()
             optimizer.step()

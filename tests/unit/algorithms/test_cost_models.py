@@ -55,7 +55,7 @@ from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated import exchange
-from pushreduce.communication.simulated.cluster.encoding import HALF_PRECISION
+from pushreduce.communication.simulated.cluster.encoding import Encoding
 from pushreduce.communication.simulated.cluster.gossip import gossip
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import (
@@ -70,6 +70,7 @@ from pushreduce.engine.host_worker import HostWorker
 
 NUM_PARAMETERS = 1000
 NUM_STEPS = 16
+HALF_PRECISION = Encoding(0.5, "half_precision")
 MODEL = ClusterModel(
     num_hosts=8,
     link_bits_per_second=8 * 4 * NUM_PARAMETERS / 0.3,  # Sending the weights takes 0.3 s.

@@ -139,6 +139,17 @@ def test_the_errors_of_a_spike_do_not_return_in_the_next_step():
     SimulatedCluster(2).run(body)
 
 
+def test_a_gradient_of_zeros_sends_the_residual_instead_of_shrinking_it():
+    def body(communicator):
+        buckets = build(communicator, 3)
+        gradients = draw(torch.Generator().manual_seed(0))
+        first = average(buckets, gradients)[0]
+        second = average(buckets, {index: torch.zeros_like(each) for index, each in gradients.items()})[0]
+        assert torch.dist(first + second, gradients[0]) < 0.4 * torch.dist(first, gradients[0])
+
+    SimulatedCluster(2).run(body)
+
+
 def test_a_saved_state_continues_with_the_same_means():
     def body(communicator):
         random = torch.Generator().manual_seed(communicator.rank)

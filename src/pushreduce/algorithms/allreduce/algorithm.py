@@ -560,8 +560,11 @@ class AllReduceSGD(Algorithm):
         Each residual gets the mean minus the own gradient. The next message is thus the one that DDP would send.
         """
         for index, (parameter, own) in enumerate(zip(self._trainable, self._own, strict=True)):
-            if (mean := parameter.grad) is not None:
-                self._buckets.keep_in_residuals({index: mean if own is None else mean - own})
+            if (mean := parameter.grad) is None:
+                continue
+            if own is None:  # A residual travels only with a gradient, and the ranks' residuals must add up.
+                own = self._own[index] = torch.zeros_like(mean)
+            self._buckets.keep_in_residuals({index: mean - own})
 
     def after_finish(self) -> None:
         if self._acts_like_ddp:

@@ -48,6 +48,8 @@ class _Hooks:
             "torch.distributed:destroy_process_group": self._destroy_process_group,
             "torch.nn.parallel:DistributedDataParallel.__init__": self._new_wrapper,
             "torch.nn.parallel:DistributedDataParallel._lazy_init": self._first_forward,
+            "torch.nn.parallel:DistributedDataParallel.join_hook": _join_hook,
+            "torch.nn.parallel:DistributedDataParallel.__getstate__": _state_of_wrapper,
             "torch.optim:Optimizer.__init__": self._new_optimizer,
             "torch.optim:Optimizer.load_state_dict": self._load_state_dict,
             "torch.autograd:backward": self._backward,
@@ -119,6 +121,21 @@ class _Hooks:
     def _backward(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Runs a backward pass, which the `Training` counts and times."""
         return self._training().backward(original, *arguments, **keywords)
+
+
+def _join_hook(original: Callable[..., Any], wrapper: Any, **keywords: Any) -> Any:
+    """Completes a wrapper before it joins, because a rank without batches averages without any forward pass."""
+    from pushreduce import torch_private
+
+    torch_private.prepare_first_forward(wrapper)
+    return original(wrapper, **keywords)
+
+
+def _state_of_wrapper(original: Callable[..., dict[str, Any]], wrapper: Any) -> dict[str, Any]:
+    """Returns the state of a wrapper whose copy gets the hook anew, because DDP copies no hook."""
+    from pushreduce import torch_private
+
+    return torch_private.before_first_forward(original(wrapper))
 
 
 def _clip(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:

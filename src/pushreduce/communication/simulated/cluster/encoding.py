@@ -54,4 +54,3 @@ class Encoding:
 
 
 FLOAT32 = Encoding()
-HALF_PRECISION = Encoding(0.5, "half_precision")
