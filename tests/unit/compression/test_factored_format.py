@@ -57,8 +57,8 @@ def read_by_hand(payload, rank):
     position += -position % 8
     codes = take(np.uint8, ROWS * COLUMNS // 4, 1) >> np.array([0, 2, 4, 6]) & 3
     generator = random.Random(0)
-    signs = np.array([2 * generator.getrandbits(1) - 1 for _ in range(256)])
-    rest = (2.0 * codes.reshape(-1, 256) - 3) @ scipy.linalg.hadamard(256) * signs
+    signs = np.array([2 * generator.getrandbits(1) - 1 for _ in range(32)])
+    rest = ((2.0 * codes.reshape(-1, 32) - 3) @ scipy.linalg.hadamard(32) * signs).reshape(-1, 256)
     return directions + scale * (rest * take(np.float32, len(rest), 1)).reshape(ROWS, COLUMNS)
 
 
@@ -74,7 +74,7 @@ def test_decoding_equals_an_independent_reading_of_the_bytes():
 def test_the_error_is_a_share_of_what_the_directions_leave(bits, error):
     matrix, noise = gradient()
     assert torch.dist(received(matrix, bits), matrix) < error * noise.norm()
-    plain = received(matrix, wire_format=Quantised(bits, is_rotated=True))
+    plain = received(matrix, wire_format=Quantised(bits, rotation_size=256))
     assert torch.dist(plain, matrix) > 1.5 * torch.dist(received(matrix, bits), matrix)
 
 

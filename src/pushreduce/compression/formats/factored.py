@@ -26,6 +26,8 @@ from pushreduce.compression.matrices import first_right
 _BITS_OF_DIRECTIONS = 0.25
 """The bits per value that the directions may take."""
 _MAX_DIRECTIONS = 16
+_ROTATION_SIZE = 32
+"""The scales leave few outliers, so a whole block's rotation would take twice as long for about the same error."""
 _LARGEST_LEVEL = 127
 _RANGE_OF_UNITS = 64
 """The largest ratio of two directions' units. With it, the sums of `_MAX_DIRECTIONS` products fit float32 exactly."""
@@ -88,7 +90,7 @@ class Factored(WireFormat):
     def __init__(self, bits: int, shapes: Sequence[tuple[int, int]], *, is_gathered: bool) -> None:
         self.name = f"{bits}bit:factored"
         self.is_gathered = is_gathered
-        self._rounding = Quantised(bits, is_rotated=True)
+        self._rounding = Quantised(bits, rotation_size=_ROTATION_SIZE)
         self._stacks = [_Stack(len(list(equal)), *shape) for shape, equal in groupby(shapes)]
         lengths = [stack.num_elements for stack in self._stacks]
         self._lengths = [*lengths, -sum(lengths) % self._rounding.block_elements]
