@@ -169,7 +169,12 @@ class BitChooser:
         """Leaves a width at once if the link alone rules it out. The other times of a first round include a warm-up."""
         self._is_warming_up = False
         self._lap_rounds = _ROUNDS_OF_TRIAL
-        if min(times.waiting, self._transfer(self.bits)) > max(times.computing, 10 * _NEGLIGIBLE_SECONDS):
+        wait_for_link = min(times.waiting, self._transfer(self.bits))
+        if wait_for_link <= max(times.computing / 2, 10 * _NEGLIGIBLE_SECONDS):
+            return
+        if self.bits < _EXACT:  # Such a wait is no noise, and the model is no longer exact anyway.
+            self._lap_rounds = 1
+        if wait_for_link > times.computing:
             self._change_to(min(self._best_width(times._replace(overlap=times.computing)), self.bits))
 
     def _search(self, times: RoundTimes) -> None:

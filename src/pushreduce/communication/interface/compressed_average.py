@@ -19,9 +19,11 @@ word, any two flipped bits in a row, and misplaced or missing parts. It is no pr
 from __future__ import annotations
 
 import random
+import threading
 import zlib
 from collections.abc import Callable, Iterator
 from functools import cache, partial
+from itertools import chain
 
 import numpy as np
 import torch
@@ -98,6 +100,8 @@ class CompressedAverage:
             _MAX_CHUNK_ELEMENTS // (num_parts * block),
         )
         self._chunk_elements = max(1, num_blocks) * block * num_parts
+        self._begun_lanes: list[Iterator[Chunk]] | None = None
+        self._lock = threading.Lock()
 
     def among_hosts(self, host: int, num_hosts: int) -> CompressedAverage:
         """Returns the same average with the hosts in the place of the ranks."""
@@ -118,6 +122,17 @@ class CompressedAverage:
         num_lanes = min(len(chunks), max(2, BYTES_IN_FLIGHT // chunks[0].num_bytes)) if chunks else 0
         return [_with_memory(chunks[lane::num_lanes], self.buffer.device) for lane in range(num_lanes)]
 
+    def begun_lanes(self) -> list[Iterator[Chunk]]:
+        """Returns `lanes`, after doing the first chunk's work that needs no other rank. Any thread may call it first."""
+        with self._lock:
+            if self._begun_lanes is None:
+                self._begun_lanes = lanes = self.lanes()
+                if lanes:
+                    first = next(lanes[0])
+                    first.encode()
+                    lanes[0] = chain([first], lanes[0])
+            return self._begun_lanes
+
     def run_alone(self) -> torch.Tensor:
         """Computes the result of a single rank, which only encodes and decodes its values."""
         for lane in self.lanes():
@@ -127,8 +142,10 @@ class CompressedAverage:
         return self.out
 
     def deliver(self, decode: Callable[[list[torch.Tensor]], None], messages: list[torch.Tensor]) -> None:
-        """Decodes checked messages of the second stage now, or leaves that to the reader of a deferred mean."""
-        if self.deferred is None:
+        """Decodes checked messages of the second stage now, or leaves that to a reader that first takes the errors."""
+        blocks = self.wire_format.error_blocks
+        has_errors = blocks is None or len(blocks) > 0
+        if self.deferred is None or not has_errors:
             decode(messages)
         else:  # The next chunk of the lane uses the messages' memory.
             self.deferred.add(partial(decode, [message.clone() for message in messages]))
@@ -143,7 +160,7 @@ class CompressedAverage:
 
 
 class Chunk:
-    """A range of the vector. A backend does the following, and leaves out step 1 if `has_first_stage` is False.
+    """A range of the vector. A backend does the following, and may leave out step 1 if `has_first_stage` is False.
 
     1. Call `encode`, send row j of `outgoing` to rank j, and receive rank j's into row j of `incoming`.
     2. Send the result of `reduce` to all ranks, and receive rank j's into row j of `outgoing`.
@@ -171,6 +188,7 @@ class Chunk:
         self.message_bytes = (num_words + 1) * _WORD_BYTES
         self.num_bytes = average.size * self.message_bytes
         self._peers = [rank for rank in range(average.size) if rank != average.rank]
+        self._is_encoded = False
 
     def use_memory(self, memory: torch.Tensor) -> None:
         """Places the messages in `memory`, a uint8 vector of at least 2 `num_bytes`."""
@@ -178,7 +196,13 @@ class Chunk:
 
     @torch.inference_mode()  # Only this mode may write to tensors that were created in it.
     def encode(self) -> None:
-        """Encodes the other ranks' parts, and leaves the errors in their place."""
+        """Encodes, once, what this rank sends before it has received anything. It leaves the errors in that place."""
+        if self._is_encoded:
+            return
+        self._is_encoded = True
+        if not self.has_first_stage:
+            self._write(self._average.rank, self.incoming[self._average.rank])
+            return
         for rank in self._peers:
             self._write(rank, self.outgoing[rank])
         self.seal_parts()
@@ -190,7 +214,7 @@ class Chunk:
         own = self.values_of(rank)
         message = self.incoming[rank]
         if not self.has_first_stage:
-            self._write(rank, message)
+            self.encode()
             return self.seal_mean()
         self.check_parts()
         for sender in self._peers:

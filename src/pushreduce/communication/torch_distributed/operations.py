@@ -271,7 +271,7 @@ class Runner:
                 for number in range(chunk_batches.NUM_LANES)
             ]
         else:
-            lanes = [map(stages_of_chunk, lane) for average in averages for lane in average.lanes()]
+            lanes = [map(stages_of_chunk, lane) for average in averages for lane in average.begun_lanes()]
         _pipeline(map(chain.from_iterable, lanes), depth=len(lanes) + 1)
 
 
