@@ -48,7 +48,6 @@ _WITH_REPORT = (
     "speed.simulator.against_simgrid",
     "speed.simulator.fair_links",
     "speed.simulator.overlap",
-    "slow_links.time_to_loss.whole_job",
     "slow_links.unchanged_script.three_links",
     "slow_links.unequal_hosts.divided",
 )
