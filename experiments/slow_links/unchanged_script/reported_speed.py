@@ -15,9 +15,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import torch
+import torchvision
+
 from experiments.harness import own_results
 from experiments.harness.table_files import markdown_table, write_table
-from experiments.slow_links.unchanged_script.fast_links import shapes_of
 from experiments.slow_links.unchanged_script.hosts import printed_speed_up, timed_commands
 
 HERE = Path(__file__).parent
@@ -112,8 +114,10 @@ def main() -> None:
         own_results.beside(HERE, ["reported_speed.md"], publish=arguments.publish) as folder,
         tempfile.TemporaryDirectory() as scratch,
     ):
+        with torch.device("meta"):
+            shapes = [list(weight.shape) for weight in torchvision.models.resnet50().parameters()]
         shapes_file = Path(scratch, "shapes.json")
-        shapes_file.write_text(json.dumps(shapes_of("ResNet-50")))
+        shapes_file.write_text(json.dumps(shapes))
         cases = _cases(shapes_file).items()
         rows = [_row_of(title, case, folder) for title, case in cases if re.search(arguments.only, title)]
         headings = ["Job", "Stopwatch", "Last line", "Ratio", "Its largest loss", "Warning"]
