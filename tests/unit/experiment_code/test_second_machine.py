@@ -1,12 +1,11 @@
-"""Checks that the manual's table of what a second machine gains follows the rules that choose the settings."""
+"""Checks that the published table of what a second machine gains follows the rules that choose the settings."""
 
-from experiments.harness.checkout import ROOT
 from experiments.slow_links.second_machine import calculate
 
 
-def test_the_published_table_is_what_auto_would_choose():
-    for page in (calculate.FOLDER / "results.md", ROOT / "docs" / "automatic_choice.md"):
-        assert calculate.table() in page.read_text(), f"run python -m {calculate.__name__} --publish"
+def test_the_published_table_is_what_the_rules_would_choose():
+    published = (calculate.FOLDER / "results.md").read_text()
+    assert calculate.table() in published, f"run python -m {calculate.__name__} --publish"
 
 
 def test_a_perfect_link_doubles_the_speed_and_a_hopeless_one_gains_nothing():

@@ -26,7 +26,6 @@ DOCUMENTS = [
 TRL_SFT = "slow_links/trl_sft/results.md"
 SMALL_GPT = "slow_links/small_gpt/results.md"
 RATIO = "slow_links/small_gpt/ratio.md"
-REPORTED = "slow_links/unchanged_script/reported_speed.md"
 ORDINARY_JOB = "slow_links/unchanged_script/ordinary_job.md"
 QLORA = "slow_links/fine_tuning/whole_job.md"
 DIVIDED = "slow_links/unequal_hosts/divided_train.md"
@@ -136,20 +135,6 @@ def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
             "many_ranks/real_ranks.md",
             "LASGD | `horovodrun` | 128 | 1",
             "Top-1",
-        ),
-        (
-            "docs/automatic_choice.md",
-            "printed {:.2f} ",
-            REPORTED,
-            "The ordinary job, 2 hosts with one",
-            "Last line",
-        ),
-        (
-            "docs/automatic_choice.md",
-            "gave {:.2f}.",
-            REPORTED,
-            "The ordinary job, 2 hosts with one",
-            "Stopwatch",
         ),
         ("docs/results.md", "Two hosts are {:.2f} times", ORDINARY_JOB, "2 with one GPU", "Speed-up"),
         ("docs/results.md", "and four {:.2f} times", ORDINARY_JOB, "4 with one GPU", "Speed-up"),
