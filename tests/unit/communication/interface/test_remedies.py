@@ -23,6 +23,7 @@ ONLY_FOR_THE_API = [
     "engine/keywords.py", "engine/optimizer.py", "engine/process.py", "engine/resuming/saved_state.py",
     "algorithms/components/combined_optimizer.py", "engine/collectives/process_group.py", "communication/mpi/*",
     "communication/runtime/launch.py", "engine/collectives/nccl_handover.py", "communication/runtime/devices/nccl.py",
+    "integrations/ddp/compression_hook.py",
     # Trainers that the script has connected itself
     "integrations/lightning*.py", "integrations/transformers.py",
 ]  # fmt: skip
