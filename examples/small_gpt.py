@@ -10,9 +10,8 @@ from pathlib import Path
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
-TEXT = Path(__file__).with_name(
-    "small_gpt.txt.gz"
-)  # This is a fixed copy of an earlier version of the manual.
+# The text is a fixed copy of an earlier version of the manual.
+TEXT = Path(__file__).with_name("small_gpt.txt.gz")
 BYTES_PER_ROW = 32
 NUM_HELD_OUT_ROWS = 192
 

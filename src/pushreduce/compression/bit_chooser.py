@@ -42,8 +42,10 @@ _FEWEST_BITS = {2: 3, 4: 4}
 _COPIES_OF_RESIDUALS = 3
 """The float32 copies of the weights that fewer than 16 bits take: the residuals, the messages and the means."""
 _COPIES_OF_OPTIMIZER = 2
-_RESERVE = 1.1
-"""The factor by which a later step's peak of memory may exceed the highest so far."""
+_RISE_OF_PEAK = 0.25
+"""The share by which a later step's peak of memory may exceed the highest so far."""
+_HARMLESS_SHARE = 0.2
+"""The share of the memory above that peak that residuals may always take, as those of adapters on a full GPU do."""
 
 _ROUNDS_OF_TRIAL = 4
 _MIN_LAP_SECONDS, _LATENCIES_PER_LAP = 1.0, 200
@@ -266,11 +268,9 @@ class BitChooser:
         if device.type != "cuda":
             return True
         unreserved, _ = torch.cuda.mem_get_info(device)
-        free = (
-            unreserved
-            + torch.cuda.memory_reserved(device)
-            - _RESERVE * torch.cuda.max_memory_allocated(device)
-        )
+        peak = torch.cuda.max_memory_allocated(device)
+        free = unreserved + torch.cuda.memory_reserved(device) - peak
+        room = max(free - _RISE_OF_PEAK * peak, _HARMLESS_SHARE * free)
         # The peak includes the optimizer's state only from the second round on.
         num_copies = _COPIES_OF_RESIDUALS + (_COPIES_OF_OPTIMIZER if self._num_rounds < 2 else 0)
-        return bool(free >= 4 * num_copies * self._num_elements)
+        return bool(room >= 4 * num_copies * self._num_elements)

@@ -142,10 +142,8 @@ class CompressedAverage:
         return self.out
 
     def deliver(self, decode: Callable[[list[torch.Tensor]], None], messages: list[torch.Tensor]) -> None:
-        """Decodes checked messages of the second stage now, or leaves that to a reader that first takes the errors."""
-        blocks = self.wire_format.error_blocks
-        has_errors = blocks is None or len(blocks) > 0
-        if self.deferred is None or not has_errors:
+        """Decodes checked messages of the second stage now, or leaves that to the reader of a deferred mean."""
+        if self.deferred is None:
             decode(messages)
         else:  # The next chunk of the lane uses the messages' memory.
             self.deferred.add(partial(decode, [message.clone() for message in messages]))

@@ -260,9 +260,8 @@ class BucketAverager:
                 {index: mean for index, mean in unused.items() if self._parameters[index].grad is None}
             )
 
-        if (
-            unused
-        ):  # DDP writes `.grad` in a callback that it has yet to add, so `keep` must be added after that.
+        # DDP writes `.grad` in a callback that it has yet to add, so `keep` must be added after that.
+        if unused:
             torch_private.at_end_of_backward_pass(partial(torch_private.at_end_of_backward_pass, keep))
 
     def _forget_round(self) -> None:
