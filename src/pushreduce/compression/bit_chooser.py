@@ -99,6 +99,11 @@ class BitChooser:
         self._announced_bits: int | None = None
         self._has_advised = False
 
+    @property
+    def holds_residuals(self) -> bool:
+        """Whether the next round's width keeps a residual for each weight."""
+        return self.bits < _ROUNDED
+
     def begin(self, num_senders: int) -> None:
         """Measures the link, and chooses the first width. It is collective."""
         fitting = (bits for senders, bits in _FEWEST_BITS.items() if num_senders <= senders)
@@ -268,9 +273,10 @@ class BitChooser:
         if device.type != "cuda":
             return True
         unreserved, _ = torch.cuda.mem_get_info(device)
+        copy_bytes = 4 * self._num_elements
         peak = torch.cuda.max_memory_allocated(device)
+        if self._num_rounds < 2:  # The peak includes the optimizer's state only from the second round on.
+            peak += _COPIES_OF_OPTIMIZER * copy_bytes
         free = unreserved + torch.cuda.memory_reserved(device) - peak
         room = max(free - _RISE_OF_PEAK * peak, _HARMLESS_SHARE * free)
-        # The peak includes the optimizer's state only from the second round on.
-        num_copies = _COPIES_OF_RESIDUALS + (_COPIES_OF_OPTIMIZER if self._num_rounds < 2 else 0)
-        return bool(room >= 4 * num_copies * self._num_elements)
+        return bool(room >= _COPIES_OF_RESIDUALS * copy_bytes)

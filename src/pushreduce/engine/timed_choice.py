@@ -25,6 +25,7 @@ from pushreduce.engine.collectives.coordinator import RESTART
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.sharding import is_sharded
 from pushreduce.engine.speed.step_clock import NUM_TIMED_STEPS, StepClock
+from pushreduce.engine.speed.widths import bit_chooser_of
 
 _ASSUMED_STEP_SECONDS = 1.0
 _NUM_COSTLY_STEPS = 3
@@ -69,7 +70,7 @@ class TimedChoice(AutomaticChoice):
         self._seconds_by_rank = [_ASSUMED_STEP_SECONDS] * communicator.size
         super().__init__(communicator, model, optimizer, Choice(synchronous(communicator), ""), job, pace)
         self.is_final = False
-        self._has_begun = False
+        self._has_begun = self._has_residuals = False
         self._num_timed = 0
         self._own_times: _Times | None = None
         self._times_by_rank: list[_Times | None] = []
@@ -98,7 +99,7 @@ class TimedChoice(AutomaticChoice):
     @property
     def _held_copies(self) -> float:
         """The memory that the running algorithm occupies on a GPU, in copies of the weights."""
-        return held_copies(self.chosen.algorithm, self.chosen.settings)
+        return held_copies(self.chosen.algorithm, self.chosen.settings, has_residuals=self._has_residuals)
 
     def end_passes(self, num_rows: int = 1) -> None:
         """Notes the memory that the passes of a step have taken, as long as the choice depends on it."""
@@ -111,6 +112,8 @@ class TimedChoice(AutomaticChoice):
             return
         self._has_begun = True
         self._num_timed += 1
+        bit_chooser = bit_chooser_of(worker.algorithm)
+        self._has_residuals = bit_chooser is not None and bit_chooser.holds_residuals
         self._chooser.memory.end_step(self._held_copies)
         if self._num_timed < self._num_steps_to_time() or not (
             seconds := self._drain_and_gather(worker, clock)

@@ -51,10 +51,14 @@ FOR_LOCAL_STEPS = Copies(in_passes=4, in_update=4)
 """The need of local steps that do not offload their state, with their intermediate results."""
 
 
-def held_copies(algorithm: str, settings: dict[str, Any]) -> float:
-    """Returns the least memory that a choice occupies on a GPU at all times."""
+def held_copies(algorithm: str, settings: dict[str, Any], *, has_residuals: bool = False) -> float:
+    """Returns the least memory that a choice occupies on a GPU at all times.
+
+    Args:
+        has_residuals: whether all-reduce SGD has taken a width that needs them.
+    """
     if algorithm == ALL_REDUCE.algorithm:
-        return 0.0  # It has residuals only at some widths.
+        return float(has_residuals)
     if algorithm == FORECAST.algorithm:
         return 4.0
     return 0.0 if settings.get("offload") else 1.5

@@ -123,7 +123,7 @@ class CompressedAverage:
         return [_with_memory(chunks[lane::num_lanes], self.buffer.device) for lane in range(num_lanes)]
 
     def begun_lanes(self) -> list[Iterator[Chunk]]:
-        """Returns `lanes`, after doing the first chunk's work that needs no other rank. Any thread may call it first."""
+        """Returns `lanes`, after doing the first chunk's work that needs no other rank. It is thread-safe."""
         with self._lock:
             if self._begun_lanes is None:
                 self._begun_lanes = lanes = self.lanes()
