@@ -17,7 +17,7 @@ COMPARED = [
     *"widths bucket_views under_autocast joining static_graph skipped_last_bucket".split(),
     *"sparse overflow retrying".split(),
 ]
-OTHERS = "without_gloo subgroup unused_in_turns saving machinery failing".split()
+OTHERS = "without_gloo subgroup unused_in_turns saving machinery unequal_bits failing".split()
 FARTHEST = {32: 0.0, 16: 0.01, 8: 0.01, 4: 0.1, 3: 0.15, 2: 0.25, "auto": 0.15}
 """The distance from DDP's weights that each width may have, relative to how far those have moved."""
 
@@ -90,6 +90,11 @@ def test_the_hook_starts_no_job_and_only_rank_0_says_what_auto_gives(job):
     lines = [line for line in output.splitlines() if "pushreduce:" in line]
     assert 0 < len(lines) <= 3  # That many scenarios use "auto".
     assert all(line.endswith("the same model as DDP's") for line in lines)
+
+
+def test_all_ranks_refuse_unequal_bits(job):
+    by_rank, _ = job
+    assert all("have the bits 8 and 4: give all the same" in each["unequal_bits"] for each in by_rank)
 
 
 def test_a_rank_that_waits_in_vain_gets_an_error(job):

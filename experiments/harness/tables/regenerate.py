@@ -48,6 +48,7 @@ _WITH_REPORT = (
     "speed.simulator.against_simgrid",
     "speed.simulator.fair_links",
     "speed.simulator.overlap",
+    "slow_links.task_suite.few_bits",
     "slow_links.unchanged_script.three_links",
     "slow_links.unequal_hosts.divided",
 )

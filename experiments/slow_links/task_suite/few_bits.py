@@ -20,11 +20,11 @@ from torch import nn
 
 from experiments.harness import own_results
 from experiments.harness.checkout import ROOT
-from experiments.harness.table_files import markdown_table, read_rows, replace_rows
+from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.slow_links.task_suite import data, problems
 from experiments.slow_links.task_suite.plan import ALL_TASKS, HERE, Task
 from experiments.slow_links.task_suite.results import Row
-from experiments.slow_links.task_suite.training import _rows_of, rate_factor, validate
+from experiments.slow_links.task_suite.training import rate_factor, rows_of, validate
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.compression.bit_chooser import EARLY_BITS, EARLY_ROUNDS
@@ -53,7 +53,7 @@ def _readme_problem() -> problems.Problem:
     def loss(model: nn.Module, batch: Batch) -> torch.Tensor:
         return model(batch.inputs, labels=batch.targets, use_cache=False).loss
 
-    return problems._of_tensors(lambda: GPT2LMHeadModel(config), loss, rows, rows, 192)
+    return problems.of_tensors(lambda: GPT2LMHeadModel(config), loss, rows, rows, 192)
 
 
 def _trainers_adamw(model: nn.Module) -> torch.optim.Optimizer:
@@ -88,7 +88,7 @@ def _train(name: str, form: str, seed: int) -> tuple[Row, torch.Tensor]:
         for piece in range(host, _NUM_PIECES, num_hosts):
             if bounds[piece] < bounds[piece + 1]:
                 torch.manual_seed((seed * task.num_steps + step) * _NUM_PIECES + piece)
-                part = _rows_of(batch, slice(bounds[piece], bounds[piece + 1]))
+                part = rows_of(batch, slice(bounds[piece], bounds[piece + 1]))
                 (problem.loss(model, part) * (num_hosts * part.num_samples / batch.num_samples)).backward()
         return {index: parameter.grad for index, parameter in enumerate(trained)}
 
@@ -169,6 +169,11 @@ def _table(rows: Sequence[Row]) -> str:
     return markdown_table(["Task", "Uncompressed loss", "Reshuffled", *titles], lines)
 
 
+def report(folder: Path) -> None:
+    """Writes the table of the rows in `folder`."""
+    write_table(folder / "few_bits.md", _table(read_rows(folder / "few_bits.csv")))
+
+
 def main() -> None:
     parser = own_results.argument_parser(__doc__)
     parser.add_argument("--tasks", nargs="*", choices=list(_TASKS), default=list(_TASKS))
@@ -182,7 +187,7 @@ def main() -> None:
         for seed in range(arguments.num_seeds):
             for task in arguments.tasks:
                 _measure(folder / "few_bits.csv", task, seed, arguments.formats)
-        (folder / "few_bits.md").write_text(_table(read_rows(folder / "few_bits.csv")))
+        report(folder)
 
 
 if __name__ == "__main__":

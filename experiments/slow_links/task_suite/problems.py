@@ -148,10 +148,10 @@ def classifier() -> Problem:
     def loss(model: nn.Module, batch: Batch) -> Tensor:
         return functional.cross_entropy(model(batch.inputs), batch.targets)
 
-    return replace(_of_tensors(_TextClassifier, loss, tokens, targets, _NUM_HELD_OUT), has_classes=True)
+    return replace(of_tensors(_TextClassifier, loss, tokens, targets, _NUM_HELD_OUT), has_classes=True)
 
 
-def _of_tensors(
+def of_tensors(
     build_model: Callable[[], nn.Module],
     loss: Callable[[nn.Module, Batch], Tensor],
     inputs: Tensor,
@@ -179,7 +179,7 @@ def little_data() -> Problem:
     whole = fashion("mlp")
     inputs = torch.cat([each.inputs for each in whole.validation])
     targets = torch.cat([each.targets for each in whole.validation])
-    return _of_tensors(whole.build_model, whole.loss, inputs, targets, len(inputs) - 500)
+    return of_tensors(whole.build_model, whole.loss, inputs, targets, len(inputs) - 500)
 
 
 _DECODER = "distilbert/distilgpt2"
@@ -224,7 +224,7 @@ def adapters() -> Problem:
         return -model(batch.inputs).mean() / (_LINE_TOKENS - 1)
 
     _, lines = _short_lines()
-    return _of_tensors(_AdaptedDecoder, loss, lines, lines[:, 0], _NUM_HELD_OUT_LINES)
+    return of_tensors(_AdaptedDecoder, loss, lines, lines[:, 0], _NUM_HELD_OUT_LINES)
 
 
 @cache
@@ -242,6 +242,6 @@ def preferences() -> Problem:
         return -functional.logsigmoid(_DPO_BETA * (margins(model, batch.inputs) - batch.targets)).mean()
 
     with torch.no_grad():
-        return _of_tensors(
+        return of_tensors(
             _AdaptedDecoder, loss, pairs, margins(_AdaptedDecoder(), pairs), _NUM_HELD_OUT_LINES
         )

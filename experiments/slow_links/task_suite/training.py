@@ -143,7 +143,7 @@ def _train_divided(run: Run, problem: Problem, initial: nn.Module) -> dict[str, 
             if not counts[rank]:
                 algorithm.skip_step()
                 continue
-            part = _rows_of(batch, slice(sum(counts[:rank]), sum(counts[: rank + 1])))
+            part = rows_of(batch, slice(sum(counts[:rank]), sum(counts[: rank + 1])))
             with algorithm.accumulating():
                 (problem.loss(model, part) * part.num_samples / task.batch_size).backward()
             clock.sleep(seconds_by_rank[rank] * counts[rank] / num_rows)
@@ -158,7 +158,7 @@ def _train_divided(run: Run, problem: Problem, initial: nn.Module) -> dict[str, 
     return _on_ranks(run, initial, len(seconds_by_rank), on_rank)
 
 
-def _rows_of(batch: Batch, rows: slice) -> Batch:
+def rows_of(batch: Batch, rows: slice) -> Batch:
     """Only translation counts its samples, which are the tokens of the targets."""
     inputs, targets = batch.inputs[rows], batch.targets[rows]
     return Batch(inputs, targets, batch.sample_count and int((targets[:, 1:] != PADDING).sum()))

@@ -166,9 +166,9 @@ class BitChooser:
             return ""
         self._has_advised = True
         faster = (
-            "--algorithm forecast computes meanwhile, on weights that differ a little between the hosts"
+            "Try --algorithm forecast, which computes meanwhile, on weights that differ a little between the hosts"
             if waiting < 2 * computing
-            else "--algorithm streaming sends far less, but takes local steps and gives a different model"
+            else "Try --algorithm streaming, which sends far less, but takes local steps and gives a different model"
         )
         return f"the steps wait for the link {waiting / (computing + waiting):.0%} of the time. {faster}"
 

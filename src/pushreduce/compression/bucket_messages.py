@@ -133,4 +133,12 @@ class CompressedMessage(Message):
         else:  # A compressor would weight the residuals too, which belong to steps with other weights.
             out = self._packed(gradients, weight, buffer)
             values = {index: view for index, view in self.views(out).items() if index in values}
+        if self.compressor.spikes is not None:
+            self.compressor.spikes.before_sending(values)
         self._handle = self.compressor.average_async(values, self._name, out=out)
+
+    def finish(self, wait: Wait) -> torch.Tensor:
+        mean = super().finish(wait)
+        if self.compressor.spikes is not None:
+            self.compressor.spikes.after_receiving(self.views(mean))
+        return mean

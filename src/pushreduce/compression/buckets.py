@@ -29,6 +29,7 @@ from pushreduce.compression.error_feedback import Tensors, shaped_like, views_of
 from pushreduce.compression.factored_compressor import BLOCK_ELEMENTS, FactoredCompressor, suits_factors
 from pushreduce.compression.formats import format_named
 from pushreduce.compression.setting import SIXTEEN_BITS, Compression, compression_of_width
+from pushreduce.compression.spikes import SpikeGuard
 
 _LARGE = 0.1
 """The fraction of the mean parameter size from which a gradient is rounded in blocks.
@@ -50,6 +51,7 @@ class GradientBuckets:
         name: the prefix of the averages' names.
         seed: see `compressor_for`.
         has_residuals: whether what compression leaves out is added to the next gradient. Only 16 bits can do without.
+        guards_spikes: whether the elementwise formats get a `SpikeGuard`, which the factored ones always have.
         layout: the indices in each bucket, if they are known. The state then has all its entries from the start.
     """
 
@@ -62,6 +64,7 @@ class GradientBuckets:
         name: str = "gradients",
         seed: int = 0,
         has_residuals: bool = True,
+        guards_spikes: bool = False,
         layout: Iterable[Sequence[int]] = (),
     ) -> None:
         self._communicator = communicator
@@ -69,6 +72,7 @@ class GradientBuckets:
         self._name = name
         self._seed = seed
         self._has_residuals = has_residuals
+        self._guards_spikes = guards_spikes
         self._layout = [tuple(indices) for indices in layout]
         self.chooser: BitChooser | None = None
         if compression.is_auto:
@@ -299,7 +303,10 @@ class GradientBuckets:
         if self._only_rounds:
             return [RoundedMessage(ranks, self._name_of(large), large, format_named(compression.name))]
         if not compression.is_factored:
-            return [self._with_compressor(large, compressor_for(ranks, compression, large, seed=self._seed))]
+            compressor = compressor_for(ranks, compression, large, seed=self._seed)
+            if self._guards_spikes and not compression.rank:
+                compressor.spikes = SpikeGuard(compressor.feedback, rounds_means=True)
+            return [self._with_compressor(large, compressor)]
         bits = int(compression.bits_per_value)
         return [
             self._with_compressor(piece, FactoredCompressor(ranks, bits, piece, self._num_senders))

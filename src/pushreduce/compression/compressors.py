@@ -15,6 +15,7 @@ from pushreduce.compression.formats import format_named
 from pushreduce.compression.matrices import restore_factors
 from pushreduce.compression.projection import Projection
 from pushreduce.compression.setting import Compression
+from pushreduce.compression.spikes import SpikeGuard
 
 
 class Compressor(ABC):
@@ -24,6 +25,8 @@ class Compressor(ABC):
     """
 
     feedback: ErrorFeedback
+    spikes: SpikeGuard | None = None
+    """If it is set, the caller shows it the values before each average, and the means afterwards."""
     num_bytes: int
     """The bytes of one average for `Stats.bytes_sent`: an all-reduce of that size would load the links equally."""
 
@@ -58,14 +61,21 @@ class Compressor(ABC):
     def take_back(self, values: Tensors) -> None:
         """Adds values to the residuals that are no rounding errors, so that the next message carries all of them."""
         self.feedback.add(values)
+        if self.spikes is not None:
+            self.spikes.spare(values)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the live state. Its entry "rests" holds the residuals by index."""
-        return {"rests": self.feedback.residuals}
+        state = {"rests": self.feedback.residuals}
+        return state if self.spikes is None else {**state, "bases": [self.spikes.norms]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores the state of any compressor, or resets it for an empty one. See also `load_states`."""
         self.feedback.restore(state.get("rests", {}))
+        if self.spikes is not None:
+            (self.spikes.norms,) = restore_factors(
+                state.get("bases", ()), [torch.zeros_like(self.spikes.norms)]
+            )
 
     def _survive_overflow(self, mean: torch.Tensor) -> None:
         if self._may_overflow:
@@ -115,7 +125,8 @@ class ElementwiseCompressor(Compressor):
     def state_dict(self) -> dict[str, Any]:
         """Returns each residual as a vector in its parameter's memory order, as stored states have it."""
         parts = self._residual.split([parameter.numel() for parameter in self._parameters.values()])
-        return {"rests": dict(zip(self._parameters, parts, strict=True)), "weight": self._weight}
+        rests = dict(zip(self._parameters, parts, strict=True))
+        return {**super().state_dict(), "rests": rests, "weight": self._weight}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)

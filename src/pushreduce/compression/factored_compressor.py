@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from math import prod
-from typing import Any
 
 import torch
 
@@ -15,14 +13,12 @@ from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.compression.compressors import CombinedHandle, Compressor
 from pushreduce.compression.error_feedback import ErrorFeedback, Tensors
 from pushreduce.compression.formats.factored import Factored
-from pushreduce.compression.matrices import restore_factors
+from pushreduce.compression.spikes import SpikeGuard
 
 BLOCK_ELEMENTS = 1 << 22
 """The size above which matrices are cut into further blocks, so that the first is sent while the next is encoded."""
 _MIN_ELEMENTS = 1024
 _MIN_SIDE = 4
-_KEPT_SHRINKAGE = 1.25
-"""The factor by which a gradient's norm may fall in one step before its residual shrinks with it."""
 
 
 def suits_factors(shape: torch.Size) -> bool:
@@ -57,9 +53,6 @@ class _Cut:
 class FactoredCompressor(Compressor):
     """Sends matrices in a factored format. An average in flight takes one more copy of them.
 
-    A residual shrinks when its gradient does. Otherwise the errors of a spike, which the script has clipped, would
-    return unclipped in the next step. The sum of the values is therefore not conserved after such a fall.
-
     Args:
         parameters: parameters for which `suits_factors` holds.
         num_senders: the number of ranks that send messages, or of hosts if each sums its ranks' values first.
@@ -74,14 +67,13 @@ class FactoredCompressor(Compressor):
         self._cuts = dict(sorted(cuts.items(), key=lambda item: item[1].slab))
         self._format = Factored(bits, [cut.slab for cut in self._cuts.values()], is_gathered=is_gathered)
         self.num_bytes = self._format.num_bytes(self._num_blocks * self._format.block_elements)
-        self._norms = next(iter(parameters.values())).new_zeros(len(cuts), dtype=self.dtype)
-        """The norm of each matrix in the last average, in the order of `_cuts`."""
-        padded = {index: self._norms.new_zeros(cut.padded) for index, cut in self._cuts.items()}
+        padded = {i: parameters[i].new_zeros(cut.padded, dtype=self.dtype) for i, cut in self._cuts.items()}
         self._slabs = {index: cuts[index].slabs_of(matrix) for index, matrix in padded.items()}
         """The residuals, cut like the matrices."""
         paddings = (cuts[index].padding_of(matrix) for index, matrix in padded.items())
         self._paddings = [padding for padding in paddings if padding.numel()]
         self.feedback = ErrorFeedback(parameters, {i: cuts[i].joined(self._slabs[i]) for i in parameters})
+        self.spikes = SpikeGuard(self.feedback, rounds_means=not is_gathered)
         self._kept_message: torch.Tensor | None = None
 
     @torch.no_grad()
@@ -92,7 +84,6 @@ class FactoredCompressor(Compressor):
         for index in missing:
             places[index].zero_()
         if present:
-            self._shrink_residuals(values)
             self.feedback.add(values)
             torch_private.foreach_copy_([places[i] for i in present], [self._slabs[i] for i in present])
         if weight != 1.0:
@@ -120,7 +111,8 @@ class FactoredCompressor(Compressor):
         """Returns the vector of all blocks, and each matrix's slabs in it. Only its padding is initialised."""
         message = self._kept_message
         if message is None:
-            message = self._norms.new_empty(self._num_blocks * self._format.block_elements)
+            like = next(iter(self._slabs.values()))
+            message = like.new_empty(self._num_blocks * self._format.block_elements)
         # Fresh memory would cost a CPU page faults, whereas a GPU needs the room for its passes.
         if message.is_cpu:
             self._kept_message = message
@@ -130,28 +122,3 @@ class FactoredCompressor(Compressor):
         padding.zero_()
         cuts = zip(self._cuts.items(), pieces, strict=True)
         return message, {index: piece.unflatten(1, cut.slab) for (index, cut), piece in cuts}
-
-    def _shrink_residuals(self, values: Tensors) -> None:
-        own = dict(zip(values, torch_private.foreach_norm(list(values.values()), 2, self.dtype), strict=True))
-        norms = torch.stack(
-            [own.get(index, last) for index, last in zip(self._cuts, self._norms, strict=True)]
-        )
-        # DDP's hook gets zeros in place of a missing gradient.
-        norms = torch.where(norms == 0, self._norms, norms)
-        factors = (_KEPT_SHRINKAGE * norms / self._norms).nan_to_num_(nan=1.0).clamp_(max=1.0)
-        self._norms = norms
-        if not factors.is_cpu or factors.min() < 1:
-            torch_private.foreach_mul_(list(self._slabs.values()), factors.unbind())
-
-    def take_back(self, values: Tensors) -> None:
-        super().take_back(values)
-        for place, index in enumerate(self._cuts):
-            if index in values:  # No gradient is smaller than this, so the residual does not shrink.
-                self._norms[place].zero_()
-
-    def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "bases": [self._norms]}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        super().load_state_dict(state)
-        (self._norms,) = restore_factors(state.get("bases", ()), [torch.zeros_like(self._norms)])

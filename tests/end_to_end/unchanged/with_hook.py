@@ -313,6 +313,13 @@ def failing():
     return error
 
 
+def unequal_bits():
+    try:
+        train(wrapped(Model(), 4 if dist.get_rank() == 0 else 8))
+    except (ValueError, RuntimeError) as raised:
+        return str(raised)
+
+
 def leaving():
     """The other ranks exit while rank 0 waits for their gradients."""
     wrapper = wrapped(Model(), 4)

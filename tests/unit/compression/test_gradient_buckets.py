@@ -128,15 +128,17 @@ def test_an_overflow_reaches_all_ranks_and_resets_all_residuals(index, num_ranks
     SimulatedCluster(num_ranks).run(body)
 
 
-def test_the_errors_of_a_spike_do_not_return_in_the_next_step():
+@pytest.mark.parametrize(("bits", "num_ranks"), [(3, 2), (4, 3), (8, 2)])
+def test_the_errors_of_one_ranks_spike_do_not_return_in_the_next_step(bits, num_ranks):
     def body(communicator):
         random = torch.Generator().manual_seed(0)
-        buckets = build(communicator, 3)
-        average(buckets, {index: 1000 * gradient for index, gradient in draw(random).items()})
+        buckets = build(communicator, bits, guards_spikes=True)
+        factor = 10_000 if communicator.rank == 1 else 1
+        average(buckets, {index: factor * gradient for index, gradient in draw(random).items()})
         gradients = draw(random)
         assert torch.dist(average(buckets, gradients)[0], gradients[0]) < 0.4 * gradients[0].norm()
 
-    SimulatedCluster(2).run(body)
+    SimulatedCluster(num_ranks).run(body)
 
 
 def test_a_gradient_of_zeros_sends_the_residual_instead_of_shrinking_it():

@@ -165,6 +165,7 @@ class AllReduceSGD(Algorithm):
             name=self._name("gradients"),
             seed=seed,
             has_residuals=not self.settings.without_residual,
+            guards_spikes=compression.is_auto,  # A named format follows its paper's equations.
         )
         large = set(new_buckets().large_among(range(len(self._trainable))))
         # Low-rank factors are small, and scripts' stored states hold the bases of a single message.

@@ -86,7 +86,12 @@ class BucketAverager:
         self._indices: dict[torch.Tensor, int] = {}
         """The place of each parameter in `_parameters`. DDP regroups its buckets, so their numbers identify nothing."""
         self._buckets = GradientBuckets(
-            link.averaging, self._parameters, compression, name=link.name, has_residuals=has_residuals
+            link.averaging,
+            self._parameters,
+            compression,
+            name=link.name,
+            has_residuals=has_residuals,
+            guards_spikes=True,
         )
         self._round: list[_Bucket] = []
         self._in_round: set[torch.Tensor] = set()

@@ -67,10 +67,11 @@ class CompressionState:
         Raises:
             ValueError: If `state` is no such result. If it is that of another model, `backward()` may raise the error.
         """
-        if state.keys() != _state_without_residuals().keys():
-            raise UsageError(
-                f"the state has the keys {sorted(state)}: pass a result of CompressionState.state_dict()"
+        if not isinstance(state, dict) or state.keys() != _state_without_residuals().keys():
+            found = (
+                f"has the keys {sorted(state)}" if isinstance(state, dict) else f"is a {type(state).__name__}"
             )
+            raise UsageError(f"the state {found}: pass a result of CompressionState.state_dict()")
         if self._averager is None:
             self._loaded = {**state, "residuals": {i: each.clone() for i, each in state["residuals"].items()}}
         else:
@@ -102,10 +103,25 @@ class CompressionState:
         group = self.process_group or dist.group.WORLD
         assert group is not None
         self._position = [dist.get_rank(), group.size()]
+        _refuse_other_bits(self._bits, group, device)
         bits = self._bits if group.size() > 1 else _EXACT_BITS
         compression = compression_named(bits) if bits == "auto" else compression_of_width(bits)
         # Like DDP's own 16-bit hooks, this one then needs no memory beyond the buckets.
         return BucketAverager(_link_for(group, device), compression, has_residuals=bits != _ROUNDED_BITS)
+
+
+def _refuse_other_bits(bits: int | Literal["auto"], group: dist.ProcessGroup, device: torch.device) -> None:
+    """Raises UsageError on all ranks unless they have the same bits. It is collective."""
+    choices = ["auto", *WIDTHS]
+    counts = torch.tensor([float(choice == bits) for choice in choices], dtype=torch.float32, device=device)
+    group.allreduce([counts]).wait()
+    if (
+        len(given := [str(choice) for choice, count in zip(choices, counts.tolist(), strict=True) if count])
+        > 1
+    ):
+        raise UsageError(
+            f"the ranks' CompressionStates have the bits {' and '.join(given)}: give all the same"
+        )
 
 
 def compression_hook(state: CompressionState, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
