@@ -19,6 +19,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -155,8 +156,20 @@ def test_the_plan_prints_the_documented_recommendation(checkout: Path):
         assert (checkout / name).stat().st_size > 0
 
 
+def python_blocks_of_readme() -> list[str]:
+    return re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), flags=re.DOTALL)
+
+
+def test_the_hooks_line_in_the_readme_registers_it():
+    line, _ = python_blocks_of_readme()
+    model = Mock()
+    exec(line, {"model": model, "pushreduce": pushreduce})
+    state, hook = model.register_comm_hook.call_args.args
+    assert (state.bits, hook) == ("auto", pushreduce.compression_hook)
+
+
 def test_the_example_of_the_readme_trains(checkout: Path):
-    (example,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), flags=re.DOTALL)
+    _, example = python_blocks_of_readme()
     (checkout / "mine.py").write_text(f"""
 import torch
 

@@ -120,15 +120,13 @@ def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
 @pytest.mark.parametrize(
     ("page", "sentence", "table", "row", "column"),
     [
-        ("README.md", "script {:.2f} times as fast", SMALL_GPT, "pushreduce run", "Speed-up"),
+        ("README.md", "script **{:.2f} times as fast", SMALL_GPT, "pushreduce run", "Speed-up"),
         ("README.md", "medians of {:.0f} runs", SMALL_GPT, "pushreduce run", "Runs"),
-        ("README.md", "DDP's speed-up was {:.2f},", SMALL_GPT, "DDP |", "Speed-up"),
-        ("README.md", "float16 hook's {:.2f}", SMALL_GPT, "DDP with float16 |", "Speed-up"),
-        ("README.md", "**{:.2f} times as fast", TRL_SFT, "Two hosts, pushreduce run", "Speed-up"),
+        ("README.md", "float16 hook reached {:.2f}", SMALL_GPT, "DDP with float16 |", "Speed-up"),
+        ("README.md", "finished {:.2f} times as fast", TRL_SFT, "Two hosts, pushreduce run", "Speed-up"),
         ("README.md", "PowerSGD reached {:.2f}.", TRL_SFT, "Two hosts, DDP with PowerSGD", "Speed-up"),
         ("README.md", "steps of {:.0f} s]", TRL_SFT, "One machine |", "A later step"),
         ("README.md", "hosts with {:.0f} Mbit/s", RATIO, "This job", "Link"),
-        ("README.md", "A100s with {:.0f} Mbit/s", RATIO, "GPT-2", "Link"),
         (
             "README.md",
             "reached {:.1f} %",
