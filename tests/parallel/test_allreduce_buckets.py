@@ -57,6 +57,11 @@ def test_buckets_are_few_and_begin_with_the_last_parameters():
     assert buckets == [[29, 30], list(range(16, 29)), list(range(3, 16)), [1, 2], [0]]
 
 
+def test_tapering_buckets_end_with_small_ones():
+    sizes = [len(bucket) for bucket in split_into_buckets([MEGABYTE] * 66, tapers=True)]
+    assert sizes == [3, 17, 17, 15, 7, 7]
+
+
 @pytest.mark.real
 def test_a_step_overlaps_and_all_reduces_nothing_but_its_buckets(ranks, monkeypatch):
     if ranks.size == 1:

@@ -170,7 +170,9 @@ class AllReduceSGD(Algorithm):
         large = set(new_buckets().large_among(range(len(self._trainable))))
         # Low-rank factors are small, and scripts' stored states hold the bases of a single message.
         overlaps = not (self._acts_like_ddp and compression.rank)
-        self._layout = layout_of(self._trainable, large, overlaps=overlaps)
+        # The other formats keep the buckets by which stored runs have rounded.
+        tapers = compression.is_auto or compression.is_factored
+        self._layout = layout_of(self._trainable, large, overlaps=overlaps, tapers=tapers)
         self._buckets = new_buckets(layout=self._layout)
         self._buckets.prepare()
         self._sender = GradientSender(self._buckets, self._trainable, self._layout, self.stats)

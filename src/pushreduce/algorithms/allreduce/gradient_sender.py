@@ -21,12 +21,15 @@ _MAX_CHANGED_ROUNDS = 2
 _NUM_SAMPLED_ELEMENTS = 1024
 
 
-def layout_of(parameters: Sequence[nn.Parameter], large: Set[int], *, overlaps: bool) -> list[list[int]]:
+def layout_of(
+    parameters: Sequence[nn.Parameter], large: Set[int], *, overlaps: bool, tapers: bool
+) -> list[list[int]]:
     """Returns the parameter indices of each bucket.
 
     Args:
         large: the parameters that the format compresses. The others would only hold back their buckets.
         overlaps: whether to split the gradients of one kind into several buckets, which costs round trips.
+        tapers: see `split_into_buckets`.
     """
     groups: dict[tuple[torch.dtype, bool], list[int]] = {}
     for index, parameter in enumerate(parameters):
@@ -34,7 +37,9 @@ def layout_of(parameters: Sequence[nn.Parameter], large: Set[int], *, overlaps: 
     if not overlaps:
         return list(groups.values())
     sizes = [parameter.nbytes for parameter in parameters]
-    return [indices for group in groups.values() for indices in split_into_buckets(sizes, group)]
+    return [
+        indices for group in groups.values() for indices in split_into_buckets(sizes, group, tapers=tapers)
+    ]
 
 
 class _Bucket:

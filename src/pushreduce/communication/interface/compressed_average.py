@@ -19,11 +19,9 @@ word, any two flipped bits in a row, and misplaced or missing parts. It is no pr
 from __future__ import annotations
 
 import random
-import threading
 import zlib
 from collections.abc import Callable, Iterator
 from functools import cache, partial
-from itertools import chain
 
 import numpy as np
 import torch
@@ -100,8 +98,6 @@ class CompressedAverage:
             _MAX_CHUNK_ELEMENTS // (num_parts * block),
         )
         self._chunk_elements = max(1, num_blocks) * block * num_parts
-        self._begun_lanes: list[Iterator[Chunk]] | None = None
-        self._lock = threading.Lock()
 
     def among_hosts(self, host: int, num_hosts: int) -> CompressedAverage:
         """Returns the same average with the hosts in the place of the ranks."""
@@ -121,17 +117,6 @@ class CompressedAverage:
         chunks = self.chunks()
         num_lanes = min(len(chunks), max(2, BYTES_IN_FLIGHT // chunks[0].num_bytes)) if chunks else 0
         return [_with_memory(chunks[lane::num_lanes], self.buffer.device) for lane in range(num_lanes)]
-
-    def begun_lanes(self) -> list[Iterator[Chunk]]:
-        """Returns `lanes`, after doing the first chunk's work that needs no other rank. It is thread-safe."""
-        with self._lock:
-            if self._begun_lanes is None:
-                self._begun_lanes = lanes = self.lanes()
-                if lanes:
-                    first = next(lanes[0])
-                    first.encode()
-                    lanes[0] = chain([first], lanes[0])
-            return self._begun_lanes
 
     def run_alone(self) -> torch.Tensor:
         """Computes the result of a single rank, which only encodes and decodes its values."""
@@ -158,7 +143,7 @@ class CompressedAverage:
 
 
 class Chunk:
-    """A range of the vector. A backend does the following, and may leave out step 1 if `has_first_stage` is False.
+    """A range of the vector. A backend does the following, and leaves out step 1 if `has_first_stage` is False.
 
     1. Call `encode`, send row j of `outgoing` to rank j, and receive rank j's into row j of `incoming`.
     2. Send the result of `reduce` to all ranks, and receive rank j's into row j of `outgoing`.
@@ -186,7 +171,6 @@ class Chunk:
         self.message_bytes = (num_words + 1) * _WORD_BYTES
         self.num_bytes = average.size * self.message_bytes
         self._peers = [rank for rank in range(average.size) if rank != average.rank]
-        self._is_encoded = False
 
     def use_memory(self, memory: torch.Tensor) -> None:
         """Places the messages in `memory`, a uint8 vector of at least 2 `num_bytes`."""
@@ -194,13 +178,7 @@ class Chunk:
 
     @torch.inference_mode()  # Only this mode may write to tensors that were created in it.
     def encode(self) -> None:
-        """Encodes, once, what this rank sends before it has received anything. It leaves the errors in that place."""
-        if self._is_encoded:
-            return
-        self._is_encoded = True
-        if not self.has_first_stage:
-            self._write(self._average.rank, self.incoming[self._average.rank])
-            return
+        """Encodes the other ranks' parts, and leaves the errors in their place."""
         for rank in self._peers:
             self._write(rank, self.outgoing[rank])
         self.seal_parts()
@@ -212,7 +190,7 @@ class Chunk:
         own = self.values_of(rank)
         message = self.incoming[rank]
         if not self.has_first_stage:
-            self.encode()
+            self._write(rank, message)
             return self.seal_mean()
         self.check_parts()
         for sender in self._peers:

@@ -24,6 +24,7 @@ With more ranks, a message to each of them costs more than gloo's ring.
 SMALL_BYTES = 4096
 """Up to this size, every rank receives and sums the whole tensor, which saves the second stage."""
 _PARTS, _MEANS = 0, 1  # the tags of the two stages
+NUM_CHANNELS = 1 << 30
 
 
 class _Transfers:
@@ -76,6 +77,7 @@ def exchange(
     parts: tuple[Sequence[torch.Tensor], Sequence[torch.Tensor]] | None,
     reduce: Callable[[], torch.Tensor],
     means: Sequence[torch.Tensor] | None,
+    channel: int = 0,
 ) -> Stages:
     """Yields the stages of a reduce-scatter and an all-gather.
 
@@ -84,6 +86,7 @@ def exchange(
         reduce: is called once the parts have arrived, and returns the mean that this rank sends to all others.
         means: the tensor that receives each rank's mean, or None to leave out the all-gather. It may be the same as the
             part for that rank, because the mean cannot arrive before that part has been sent.
+        channel: a number below `NUM_CHANNELS`. Only the stages in one channel need the same order on all ranks.
     """
     rank, size = group.rank(), group.size()
     peers = [(rank + distance) % size for distance in range(1, size)]
@@ -91,6 +94,7 @@ def exchange(
     def start(call: Callable[..., Any], tensors: Sequence[torch.Tensor] | None, tag: int) -> list[Any]:
         if tensors is None:
             return []
+        tag += 2 * channel
         return [call([tensors[peer]], peer, tag) for peer in peers if tensors[peer].numel() > 0]
 
     if parts is None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 import time
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -31,6 +33,8 @@ One segment is prepared or finished while another one is being sent.
 _MAX_HOST_SUM_ELEMENTS = 1 << 24
 """The most elements that a host sums at a time, which bounds the float32 copy of a tensor in 16 bits."""
 _NO_TRANSFERS = partial(direct_average.together, [])
+_Lane = Iterator[Any]
+"""The stages of some chunks of a compressed average, one chunk after the other. See `_pipeline`."""
 
 
 @dataclass(eq=False)
@@ -52,6 +56,10 @@ class Operation:
     """On a GPU, marks the end of the work that was queued before the operation."""
     may_use_nccl: bool = True
     """Whether the operation may go through NCCL. It is the same on all ranks."""
+    lanes: list[_Lane] | None = None
+    """The stages that are left after `Runner.begin`."""
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    """Lets either of two threads begin the operation."""
 
     def __post_init__(self) -> None:
         if self.is_on_gpu:
@@ -103,6 +111,28 @@ class Runner:
                 self._average_vector(group, first.source.view(-1), first.target.view(-1))
             else:
                 self._average_fused(group, operations)
+
+    def begin(self, operation: Operation) -> None:
+        """Does what a compressed average can do before it has its place in the order. Any thread may call it.
+
+        It encodes the first chunk. The agents then send that at once, because they need no receiver to be ready.
+        """
+        average = operation.compressed
+        # A host's sum needs its other ranks, and a GPU encodes too quickly to leave the link idle.
+        if average is None or self._host is not None or operation.is_on_gpu:
+            return
+        with operation.lock, torch.inference_mode():
+            if operation.lanes is not None:
+                return
+            operation.lanes = lanes = self._lanes_of(self._gloo, average, None)
+            if not lanes:
+                return
+            start = next(lanes[0])
+            if self._has_collectives:
+                lanes[0] = chain([start], lanes[0])
+            else:
+                transfers = start()
+                lanes[0] = chain([lambda: transfers], lanes[0])
 
     def close(self) -> None:
         """Releases NCCL's resources. All ranks must have completed their operations."""
@@ -209,7 +239,12 @@ class Runner:
         averages = [operation.compressed for operation in operations if operation.compressed is not None]
         # The sum of a host's sparse messages would have more values than the format can hold.
         if self._host is None or self._host.num_hosts == 1 or averages[0].wire_format.is_sparse:
-            self._run_lanes(group, averages, None)
+            lanes = []
+            for operation, average in zip(operations, averages, strict=True):
+                self.begin(operation)
+                lanes += operation.lanes or self._lanes_of(group, average, None)
+                operation.lanes = []  # They would keep the messages' memory.
+            _run_lanes(lanes)
         else:
             averages = [average.among_hosts(self._host.index, self._host.num_hosts) for average in averages]
             self._average_by_host(self._host, averages)
@@ -227,20 +262,24 @@ class Runner:
                 average.buffer.zero_()
             else:
                 average.buffer.div_(ranks_per_host)
-        self._run_lanes(host.leaders, averages, host)
+        _run_lanes([lane for average in averages for lane in self._lanes_of(host.leaders, average, host)])
         if host.leaders is not None:
             synchronise_stream(averages[0].device)
             for average in averages:
                 average.buffer.mul_(ranks_per_host)
 
-    def _run_lanes(self, group: Any, averages: Sequence[CompressedAverage], host: HostSums | None) -> None:
-        """Runs the lanes of all the averages side by side, so that they share their round trips.
+    def _lanes_of(self, group: Any, average: CompressedAverage, host: HostSums | None) -> list[_Lane]:
+        """Returns the lanes of an average, which have not begun yet.
 
         Args:
             group: is None on a rank that only decodes what its leader passes on. All chunks have equally many stages,
                 so they end in the same order on that rank as on the leader.
         """
-        device = averages[0].device
+        device = average.device
+        # An average that `begin` has started may get a later place in the order than one that it has not.
+        channel = (
+            0 if self._has_collectives else zlib.crc32(average.name.encode()) % direct_average.NUM_CHANNELS
+        )
 
         def pass_on(chunk: Chunk) -> None:
             if host is not None:
@@ -250,7 +289,9 @@ class Runner:
             if group is None:
                 yield _NO_TRANSFERS
             else:
-                yield from _send_chunk(group, chunk, is_direct=self._is_direct(group, averages[0].buffer))
+                yield from _send_chunk(
+                    group, chunk, channel, is_direct=self._is_direct(group, average.buffer)
+                )
             pass_on(chunk)
             chunk.decode()
 
@@ -263,16 +304,16 @@ class Runner:
                 pass_on(chunk)
             batch.decode()
 
-        lanes: list[Iterator[Iterator[Any]]]
-        if device.type == "cuda":
-            lanes = [
-                map(stages_of_batch, chunk_batches.lane(batches, number))
-                for batches in map(chunk_batches.batches, averages)
-                for number in range(chunk_batches.NUM_LANES)
-            ]
-        else:
-            lanes = [map(stages_of_chunk, lane) for average in averages for lane in average.begun_lanes()]
-        _pipeline(map(chain.from_iterable, lanes), depth=len(lanes) + 1)
+        if device.type != "cuda":
+            return [chain.from_iterable(map(stages_of_chunk, lane)) for lane in average.lanes()]
+        batches = chunk_batches.batches(average)
+        lanes = (chunk_batches.lane(batches, number) for number in range(chunk_batches.NUM_LANES))
+        return [chain.from_iterable(map(stages_of_batch, lane)) for lane in lanes]
+
+
+def _run_lanes(lanes: Sequence[_Lane]) -> None:
+    """Runs the lanes of several averages side by side, so that they share their round trips."""
+    _pipeline(lanes, depth=len(lanes) + 1)
 
 
 def _summand(source: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
@@ -291,12 +332,12 @@ def _stages_of_allreduce(
     torch.div(total, divisor, out=target)  # Dividing last keeps sums of whole numbers exact.
 
 
-def _send_chunk(group: Any, chunk: Chunk, *, is_direct: bool) -> Iterator[Any]:
+def _send_chunk(group: Any, chunk: Chunk, channel: int, *, is_direct: bool) -> Iterator[Any]:
     """Yields the stages after which a chunk on the CPU can be decoded."""
     if chunk.has_first_stage:
         chunk.encode()
     if is_direct:
-        yield from _exchange(group, chunk, chunk.reduce)
+        yield from _exchange(group, chunk, chunk.reduce, channel)
         return
     if chunk.has_first_stage:
         yield lambda: group.alltoall_base(chunk.incoming.view(-1), chunk.outgoing.view(-1), [], [])
@@ -321,9 +362,11 @@ def _send_batch(group: Any, batch: chunk_batches.Batch, device: torch.device) ->
     yield partial(direct_average.together, [next(exchange) for exchange in exchanges])
 
 
-def _exchange(group: Any, chunk: Chunk, reduce: Callable[[], torch.Tensor]) -> direct_average.Stages:
+def _exchange(
+    group: Any, chunk: Chunk, reduce: Callable[[], torch.Tensor], channel: int = 0
+) -> direct_average.Stages:
     parts = (chunk.outgoing.unbind(), chunk.incoming.unbind()) if chunk.has_first_stage else None
-    return direct_average.exchange(group, parts, reduce, chunk.outgoing.unbind())
+    return direct_average.exchange(group, parts, reduce, chunk.outgoing.unbind(), channel)
 
 
 def _pipeline(

@@ -19,7 +19,6 @@ from contextlib import nullcontext
 from typing import Any
 
 from pushreduce.communication.interface.averages import SEGMENT_BYTES
-from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.errors import CoordinationError
 from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.health import shutdown
@@ -65,8 +64,8 @@ class Scheduler:
             threading.Thread(target=self._run, args=(is_slow,), name="averages", daemon=True)
             for is_slow in self._batches
         ]
-        self._to_encode: queue.SimpleQueue[CompressedAverage | None] = queue.SimpleQueue()
-        self._threads.append(threading.Thread(target=self._encode_ahead, name="averages", daemon=True))
+        self._to_begin: queue.SimpleQueue[Operation | None] = queue.SimpleQueue()
+        self._threads.append(threading.Thread(target=self._begin_early, name="averages", daemon=True))
         for thread in self._threads:
             thread.start()
         shutdown.before_shut_down(self._close)
@@ -86,9 +85,8 @@ class Scheduler:
             self._ranks.isend(["script has NCCL"], 0)
         self._posted[operation.name] = operation
         self._ranks.isend(["posted", operation.name, form, source.numel(), num_bytes, _is_slow(operation)], 0)
-        # A host's sum needs its other ranks, and a GPU encodes too quickly to leave the link idle.
-        if compressed and not (self.sums_within_hosts or operation.is_on_gpu):
-            self._to_encode.put(compressed)
+        if compressed:
+            self._to_begin.put(operation)
 
     def seconds_unanswered(self, operation: Operation) -> float:
         """Returns how long `operation` has waited for other ranks to post it, rather than for earlier transfers."""
@@ -133,17 +131,17 @@ class Scheduler:
             if self._order is not None:
                 self._order.batch_done(is_slow)
 
-    def _encode_ahead(self) -> None:
-        """Encodes the first message of each average while it waits for the other ranks and for earlier transfers."""
-        while (average := self._to_encode.get()) is not None:
-            average.begun_lanes()
-            del average  # It would keep the tensors alive until the next one arrives.
+    def _begin_early(self) -> None:
+        """Begins each compressed average while it waits for the other ranks and for earlier transfers."""
+        while (operation := self._to_begin.get()) is not None:
+            self._runners[True].begin(operation)
+            del operation  # It would keep the tensors alive until the next one arrives.
 
     def _close(self) -> None:
         """Completes the operations that have a place in the order, and drops the others."""
         if self._order is not None:
             self._order.close()
-        self._to_encode.put(None)
+        self._to_begin.put(None)
         for thread in self._threads:
             thread.join()
         self._ranks.barrier()
