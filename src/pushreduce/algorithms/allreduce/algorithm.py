@@ -282,6 +282,10 @@ class AllReduceSGD(Algorithm):
             self._mean_is_outdated = True  # The other ranks have taken a step without this one.
         if self.is_averaged:
             self._own = own
+        if self._traced_format[
+            1
+        ]:  # A run that resumes from here names its format again, and must have this trace.
+            self._traced_format = ("", [])
 
     def _gradient_ready(self, index: int) -> None:
         """Adds one gradient to its bucket. A hook calls it inside `backward()`, once per parameter."""
