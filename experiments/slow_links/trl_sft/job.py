@@ -63,10 +63,8 @@ class Commands:
     def reshuffled(self) -> str:
         return f"{self.alone()} --data_seed 1"
 
-    def under_run(self) -> list[str]:
-        return [
-            f"{sys.executable} -m pushreduce run --hosts node0,node1 --algorithm forecast {self.alone()}"
-        ] * 2
+    def under_run(self, options: str = "") -> list[str]:
+        return [f"{sys.executable} -m pushreduce run --hosts node0,node1 {options} {self.alone()}"] * 2
 
     def under_ddp(self) -> list[str]:
         options = f"{self._options} --gradient_accumulation_steps {_NUM_MICRO_BATCHES // 2}"

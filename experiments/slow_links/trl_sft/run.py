@@ -23,22 +23,25 @@ HERE = Path(__file__).parent
 _ALONE = "One machine"
 _RESHUFFLED = "One machine, reshuffled"
 _UNDER_RUN = "Two hosts, pushreduce run"
+_FORECAST = "Two hosts, with a forecast"
 _UNDER_DDP = "Two hosts, DDP with PowerSGD"
 _STYLES = {
     _ALONE: {"color": "0.7", "linewidth": 4},
     _UNDER_DDP: {"color": "tab:orange", "marker": "."},
     _UNDER_RUN: {"color": "tab:blue", "marker": "."},
+    _FORECAST: {"color": "tab:green", "marker": "."},
 }
 
 
 def _measure_all(commands: Commands, folder: Path, num_runs: int) -> dict[str, list[Result]]:
     """Returns each system's runs. Two of one machine run side by side, so that every host has a busy neighbour."""
     under_run = [_UNDER_RUN], commands.under_run()
+    forecast = [_FORECAST], commands.under_run("--algorithm forecast")
     under_ddp = [_UNDER_DDP], commands.under_ddp()
     twice_alone = [_ALONE, _ALONE], [commands.alone()] * 2
     in_both_orders = [_ALONE, _RESHUFFLED], [commands.alone(), commands.reshuffled()]
-    turns = [under_run, in_both_orders, under_ddp]
-    turns += [under_ddp, under_run, twice_alone, under_run] * (num_runs // 2)
+    turns = [under_run, in_both_orders, forecast, under_ddp]
+    turns += [under_ddp, under_run, forecast, twice_alone, forecast, under_run] * (num_runs // 2)
     results = defaultdict(list)
     for number, (systems, of_hosts) in enumerate(turns):
         if not (path := folder / f"turn_{number}.pt").exists():
@@ -59,7 +62,7 @@ def _table(results: dict[str, list[Result]]) -> str:
         "Distance": (lambda run: float(run.adapters.dist(reference) / reference.norm()), 2),
     }
     lines = []
-    for system in (_ALONE, _UNDER_RUN, _UNDER_DDP, _RESHUFFLED):
+    for system in (_ALONE, _UNDER_RUN, _FORECAST, _UNDER_DDP, _RESHUFFLED):
         line = [system]
         for value_of, num_decimals in columns.values():
             values = [value_of(each) for each in results[system]]
