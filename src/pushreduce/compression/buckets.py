@@ -51,7 +51,7 @@ class GradientBuckets:
         name: the prefix of the averages' names.
         seed: see `compressor_for`.
         has_residuals: whether what compression leaves out is added to the next gradient. Only 16 bits can do without.
-        guards_spikes: whether the elementwise formats get a `SpikeGuard`, which the factored ones always have.
+        guards_spikes: whether 8 bits get a `SpikeGuard`, which the factored formats always have.
         layout: the indices in each bucket, if they are known. The state then has all its entries from the start.
     """
 
@@ -304,7 +304,8 @@ class GradientBuckets:
             return [RoundedMessage(ranks, self._name_of(large), large, format_named(compression.name))]
         if not compression.is_factored:
             compressor = compressor_for(ranks, compression, large, seed=self._seed)
-            if self._guards_spikes and not compression.rank:
+            # The residuals of coarser formats hold many steps' gradients, which must not shrink.
+            if self._guards_spikes and compression == compression_of_width(8):
                 compressor.spikes = SpikeGuard(compressor.feedback, rounds_means=True)
             return [self._with_compressor(large, compressor)]
         bits = int(compression.bits_per_value)

@@ -67,15 +67,14 @@ class Compressor(ABC):
     def state_dict(self) -> dict[str, Any]:
         """Returns the live state. Its entry "rests" holds the residuals by index."""
         state = {"rests": self.feedback.residuals}
-        return state if self.spikes is None else {**state, "bases": [self.spikes.norms]}
+        return state if self.spikes is None else {**state, "bases": [self.spikes.norms, self.spikes.shares]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores the state of any compressor, or resets it for an empty one. See also `load_states`."""
         self.feedback.restore(state.get("rests", {}))
         if self.spikes is not None:
-            (self.spikes.norms,) = restore_factors(
-                state.get("bases", ()), [torch.zeros_like(self.spikes.norms)]
-            )
+            first = [torch.zeros_like(self.spikes.norms), torch.ones_like(self.spikes.shares)]
+            self.spikes.norms, self.spikes.shares = restore_factors(state.get("bases", ()), first)
 
     def _survive_overflow(self, mean: torch.Tensor) -> None:
         if self._may_overflow:

@@ -73,7 +73,7 @@ class FactoredCompressor(Compressor):
         paddings = (cuts[index].padding_of(matrix) for index, matrix in padded.items())
         self._paddings = [padding for padding in paddings if padding.numel()]
         self.feedback = ErrorFeedback(parameters, {i: cuts[i].joined(self._slabs[i]) for i in parameters})
-        self.spikes = SpikeGuard(self.feedback, rounds_means=not is_gathered)
+        self.spikes = SpikeGuard(self.feedback, rounds_means=communicator.size > min(num_senders, 2))
         self._kept_message: torch.Tensor | None = None
 
     @torch.no_grad()

@@ -11,14 +11,16 @@ from pushreduce.compression.error_feedback import ErrorFeedback, Tensors
 
 _KEPT_SHRINKAGE = 1.25
 """The factor by which a gradient's norm may fall in one step before its residual shrinks with it."""
+_DECAY_OF_SHARE = 0.8
+"""The factor by which a rank's usual share may fall in one step, so that a spike of several steps stands out."""
 
 
 class SpikeGuard:
     """Shrinks each residual when its gradient does, so the sum of the values is not conserved after such a fall.
 
     Args:
-        rounds_means: whether this rank also rounds parts of the means. Its residuals then hold errors of the other
-            ranks' spikes too.
+        rounds_means: whether this rank also rounds parts of the means, or its host's sum. Its residuals then hold
+            errors of the other ranks' spikes too.
     """
 
     def __init__(self, feedback: ErrorFeedback, *, rounds_means: bool) -> None:
@@ -26,6 +28,8 @@ class SpikeGuard:
         self._rounds_means = rounds_means
         self.norms = next(iter(self._residuals.values())).new_zeros(len(self._residuals))
         """For each residual, the norm of the values whose errors it holds. With 0, it does not shrink."""
+        self.shares = torch.ones_like(self.norms)
+        """The usual ratio of this rank's norm to the mean's, up to 1. It is small for a small part of a batch."""
 
     def before_sending(self, gradients: Tensors) -> None:
         """Shrinks the residuals of the gradients whose norms have fallen."""
@@ -41,14 +45,18 @@ class SpikeGuard:
 
     def after_receiving(self, means: Tensors) -> None:
         """Notes the norms of the means, if this rank has rounded them."""
-        if self._rounds_means:
-            self.norms = torch.maximum(self.norms, self._norms_of(means))
+        if not self._rounds_means:
+            return
+        norms = self._norms_of(means)
+        shares = (self.norms / norms).nan_to_num_(nan=1.0).clamp_(max=1.0)
+        self.norms = torch.maximum(self.norms, self.shares * norms)
+        self.shares = torch.maximum(shares, _DECAY_OF_SHARE * self.shares)
 
     def spare(self, indices: Collection[int]) -> None:
         """Lets some residuals be sent whole the next time."""
-        for index, norm in zip(self._residuals, self.norms, strict=True):
+        for place, index in enumerate(self._residuals):
             if index in indices:
-                norm.zero_()
+                self.norms[place].zero_()
 
     def _norms_of(self, values: Tensors) -> torch.Tensor:
         """Returns a norm for each residual, which is the previous one if it has no value."""

@@ -141,6 +141,31 @@ def test_the_errors_of_one_ranks_spike_do_not_return_in_the_next_step(bits, num_
     SimulatedCluster(num_ranks).run(body)
 
 
+def missing_share(compression, weights, noise):
+    """Returns how much of the weighted gradients' sum the means of many steps lack, as a share of that sum."""
+
+    def body(communicator):
+        buckets = GradientBuckets(communicator, PARAMETERS, compression, guards_spikes=True)
+        random = torch.Generator().manual_seed(0)
+        gradients = draw(random)
+        factors = (1 + noise * torch.randn(60, generator=random)).abs().tolist()
+        means = [
+            average(buckets, gradients, weight=factor * weights[communicator.rank])[0] for factor in factors
+        ]
+        expected = sum(factors) * sum(weights) / len(weights) * gradients[0]
+        return float(torch.dist(sum(means), expected) / expected.norm())
+
+    return SimulatedCluster(len(weights)).run(body)[0]
+
+
+def test_a_rank_with_a_small_part_of_the_batch_keeps_its_error_feedback():
+    assert missing_share(compression_of_width(4), [0.1, 1.4, 1.5], noise=0.0) < 0.006
+
+
+def test_top_k_keeps_its_residuals_when_the_norms_vary():
+    assert missing_share(compression_named("topk:0.1"), [1.0, 1.0], noise=0.3) < 0.15
+
+
 def test_a_gradient_of_zeros_sends_the_residual_instead_of_shrinking_it():
     def body(communicator):
         buckets = build(communicator, 3)

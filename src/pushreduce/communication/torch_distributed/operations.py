@@ -7,6 +7,7 @@ import time
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -56,7 +57,7 @@ class Operation:
     """On a GPU, marks the end of the work that was queued before the operation."""
     may_use_nccl: bool = True
     """Whether the operation may go through NCCL. It is the same on all ranks."""
-    lanes: list[_Lane] | None = None
+    lanes: Future[list[_Lane]] | None = None
     """The stages that are left after `Runner.begin`."""
     lock: threading.Lock = field(default_factory=threading.Lock)
     """Lets either of two threads begin the operation."""
@@ -115,7 +116,8 @@ class Runner:
     def begin(self, operation: Operation) -> None:
         """Does what a compressed average can do before it has its place in the order. Any thread may call it.
 
-        It encodes the first chunk. The agents then send that at once, because they need no receiver to be ready.
+        It encodes the first chunk. The agents send a gathered one at once, because they need no receiver to be ready.
+        An error waits in the operation, so that `run` raises it.
         """
         average = operation.compressed
         # A host's sum needs its other ranks, and a GPU encodes too quickly to leave the link idle.
@@ -124,15 +126,21 @@ class Runner:
         with operation.lock, torch.inference_mode():
             if operation.lanes is not None:
                 return
-            operation.lanes = lanes = self._lanes_of(self._gloo, average, None)
-            if not lanes:
-                return
-            start = next(lanes[0])
-            if self._has_collectives:
-                lanes[0] = chain([start], lanes[0])
-            else:
-                transfers = start()
-                lanes[0] = chain([lambda: transfers], lanes[0])
+            operation.lanes = Future()
+            try:
+                operation.lanes.set_result(self._begun_lanes(average))
+            except Exception as error:
+                operation.lanes.set_exception(error)
+
+    def _begun_lanes(self, average: CompressedAverage) -> list[_Lane]:
+        if not (lanes := self._lanes_of(self._gloo, average, None)):
+            return []
+        first, *others = lanes
+        start = next(first)
+        if self._has_collectives:
+            return [chain([start], first), *others]
+        transfers = start()
+        return [chain([lambda: transfers], first), *others]
 
     def close(self) -> None:
         """Releases NCCL's resources. All ranks must have completed their operations."""
@@ -242,8 +250,8 @@ class Runner:
             lanes = []
             for operation, average in zip(operations, averages, strict=True):
                 self.begin(operation)
-                lanes += operation.lanes or self._lanes_of(group, average, None)
-                operation.lanes = []  # They would keep the messages' memory.
+                begun = operation.lanes
+                lanes += self._lanes_of(group, average, None) if begun is None else begun.result()
             _run_lanes(lanes)
         else:
             averages = [average.among_hosts(self._host.index, self._host.num_hosts) for average in averages]
