@@ -1,7 +1,7 @@
 """Measures whether hosts that wait for gradients in few bits end with the uncompressed run's loss and weights.
 
     python -m experiments.slow_links.task_suite.few_bits
-    python -m experiments.slow_links.task_suite.few_bits --tasks readme --formats 2:3 --num-seeds 5
+    python -m experiments.slow_links.task_suite.few_bits --tasks readme --formats 2:3 8:8 --num-seeds 5
 
 A format is HOSTS:BITS. Runs that are in runs/slow_links-task_suite/few_bits.csv are not repeated. It takes one core.
 """
@@ -178,7 +178,7 @@ def report(folder: Path) -> None:
 def main() -> None:
     parser = own_results.argument_parser(__doc__)
     parser.add_argument("--tasks", nargs="*", choices=list(_TASKS), default=list(_TASKS))
-    parser.add_argument("--formats", nargs="+", default=["2:3", "4:4"])
+    parser.add_argument("--formats", nargs="+", default=["2:2", "4:4"])
     parser.add_argument("--num-seeds", type=int, default=5)
     arguments = parser.parse_args()
     torch.set_num_threads(1)

@@ -37,7 +37,7 @@ _SLACK_OF_PROBE = 2.0
 
 EARLY_ROUNDS, EARLY_BITS = 20, 4
 """The first rounds keep at least this many bits, because their errors shape the rest of the training."""
-_FEWEST_BITS = {2: 3, 4: 4}
+_FEWEST_BITS = {2: 2, 4: 4}
 """The narrowest width that keeps the uncompressed model, for up to so many senders. More senders take 8 bits."""
 _COPIES_OF_RESIDUALS = 3
 """The float32 copies of the weights that fewer than 16 bits take: the residuals, the messages and the means."""
@@ -48,6 +48,8 @@ _HARMLESS_SHARE = 0.2
 """The share of the memory above that peak that residuals may always take, as those of adapters on a full GPU do."""
 
 _ROUNDS_OF_TRIAL = 4
+_SECONDS_OF_CLOSE_TRIAL, _MAX_ROUNDS_OF_TRIAL = 3.0, 10
+"""The widths from `EARLY_BITS` down differ little, so short steps need more rounds to tell them from noise."""
 _MIN_LAP_SECONDS, _LATENCIES_PER_LAP = 1.0, 200
 """A lap at a settled width is so long that the exchange at its end costs next to nothing."""
 _MAX_LAP_ROUNDS = 100
@@ -135,11 +137,11 @@ class BitChooser:
         if self._is_warming_up:
             self._after_first_round(times)
         elif self._is_searching:
-            self._search(times)
+            self._search(times, num_rounds)
         elif self._is_outdated(times, num_rounds):
             self._probe(wait)
             self._waits = {}
-            self._search(times)
+            self._search(times, num_rounds)
         self.timer.restart()
 
     def announcement(self, reference: str) -> str:
@@ -176,6 +178,9 @@ class BitChooser:
         """Leaves a width at once if the link alone rules it out. The other times of a first round include a warm-up."""
         self._is_warming_up = False
         self._lap_rounds = _ROUNDS_OF_TRIAL
+        if self.bits <= EARLY_BITS:
+            num_rounds = math.ceil(_SECONDS_OF_CLOSE_TRIAL / max(times.computing + times.waiting, 1e-9))
+            self._lap_rounds = min(max(num_rounds, _ROUNDS_OF_TRIAL), _MAX_ROUNDS_OF_TRIAL)
         wait_for_link = min(times.waiting, self._transfer(self.bits))
         if wait_for_link <= max(times.computing / 2, 10 * _NEGLIGIBLE_SECONDS):
             return
@@ -184,9 +189,12 @@ class BitChooser:
         if wait_for_link > times.computing:
             self._change_to(min(self._best_width(times._replace(overlap=times.computing)), self.bits))
 
-    def _search(self, times: RoundTimes) -> None:
+    def _search(self, times: RoundTimes, num_rounds: int) -> None:
         self._is_searching = True
-        self._waits[self.bits] = times.waiting
+        if (
+            self.bits not in self._waits or num_rounds >= _ROUNDS_OF_TRIAL
+        ):  # The early rounds may end any lap.
+            self._waits[self.bits] = times.waiting
         # The round has carried all its bytes, so a slower result of the probe was wrong.
         if (transfer := self._transfer(self.bits)) > (at_most := times.overlap + times.waiting):
             self._link = self._link._replace(

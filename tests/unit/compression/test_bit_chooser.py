@@ -74,18 +74,18 @@ def seconds_of_step(bits, float32_seconds):
     return SimulatedCluster(2, average_seconds=average_seconds).run(body)[0]
 
 
-@pytest.mark.parametrize(("float32_seconds", "bits"), [(0.3, 8), (0.9, 4), (20.0, 3)])
+@pytest.mark.parametrize(("float32_seconds", "bits"), [(0.3, 8), (0.7, 4), (1.1, 4), (20.0, 2)])
 def test_it_takes_the_most_bits_within_five_percent_of_the_fastest(float32_seconds, bits):
-    seconds = {width: seconds_of_step(width, float32_seconds) for width in (32, 16, 8, 4, 3)}
+    seconds = {width: seconds_of_step(width, float32_seconds) for width in (32, 16, 8, 4, 3, 2)}
     assert bits == max(width for width in seconds if seconds[width] <= 1.05 * min(seconds.values()))
-    widths, chooser = train([float32_seconds] * 32)
+    widths, chooser = train([float32_seconds] * 36)
     assert set(widths[-4:]) == {bits}
     assert f"travel in {bits} bits" in chooser.announcement("DDP's")
 
 
 def test_a_slow_link_never_carries_float32_and_keeps_four_bits_at_first():
     widths, chooser = train([60.0] * 26)
-    assert widths == [4] * 20 + [3] * 6
+    assert widths == [4] * 20 + [2] * 6
     assert "--algorithm streaming" in chooser.advice()
     assert chooser.advice() == ""
 
@@ -97,7 +97,7 @@ def test_the_fewest_bits_depend_on_the_hosts_and_the_memory(options, bits):
 
 def test_it_follows_a_link_that_becomes_slow_and_fast_again():
     widths, chooser = train([0.01] * 20 + [20.0] * 30 + [0.01] * 30)
-    assert (widths[19], widths[49], widths[-1]) == (32, 3, 32)
+    assert (widths[19], widths[49], widths[-1]) == (32, 2, 32)
     assert "no longer rounded" in chooser.announcement("DDP's")
 
 
