@@ -35,8 +35,7 @@ class Result(NamedTuple):
 
     seconds: float
     times: list[float]
-    """The times at which the `losses` were logged."""
-    losses: list[float]
+    """The times at which the losses were logged."""
     adapters: torch.Tensor
     printed_speed_up: float | None
 
@@ -87,7 +86,7 @@ def measure(commands: Sequence[str], *, is_one_job: bool) -> list[Result]:
         logs = logged_values(lines, "loss", start)
         adapters = adapters_in(hosts.cluster.disk(host))
         printed = printed_speed_up("".join(line for _, line in lines))
-        return Result(seconds, list(logs), list(logs.values()), adapters, printed)
+        return Result(seconds, list(logs), adapters, printed)
 
     with timed_commands(on_own_cores(commands), _LINK) as (hosts, seconds_by_host, start):
         if is_one_job:

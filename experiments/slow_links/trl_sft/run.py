@@ -1,4 +1,4 @@
-"""Times an unchanged `trl sft` on one emulated host and on two, and plots its loss. It needs root and two cores.
+"""Times an unchanged `trl sft` on one emulated host and on two. It needs root and two cores.
 
     python -m experiments.slow_links.trl_sft.run
 
@@ -13,7 +13,6 @@ from pathlib import Path
 from statistics import median
 
 import torch
-from matplotlib.figure import Figure
 
 from experiments.harness import own_results, timing
 from experiments.harness.table_files import markdown_table, write_table
@@ -25,12 +24,6 @@ _RESHUFFLED = "One machine, reshuffled"
 _UNDER_RUN = "Two hosts, pushreduce run"
 _FORECAST = "Two hosts, with a forecast"
 _UNDER_DDP = "Two hosts, DDP with PowerSGD"
-_STYLES = {
-    _ALONE: {"color": "0.7", "linewidth": 4},
-    _UNDER_DDP: {"color": "tab:orange", "marker": "."},
-    _UNDER_RUN: {"color": "tab:blue", "marker": "."},
-    _FORECAST: {"color": "tab:green", "marker": "."},
-}
 
 
 def _measure_all(commands: Commands, folder: Path, num_runs: int) -> dict[str, list[Result]]:
@@ -71,32 +64,16 @@ def _table(results: dict[str, list[Result]]) -> str:
     return markdown_table(["System", *columns], lines)
 
 
-def _draw(results: dict[str, list[Result]], path: Path) -> None:
-    """Plots each system's run of median duration."""
-    figure = Figure(figsize=(9, 3.4), layout="constrained")
-    by_time, by_step = figure.subplots(1, 2, sharey=True, width_ratios=[3, 2])
-    for system, style in _STYLES.items():
-        runs = sorted(results[system], key=lambda each: each.seconds)
-        run = runs[len(runs) // 2]
-        by_time.plot(run.times, run.losses, label=system, **style)
-        by_step.plot(range(STEPS_PER_LOG, NUM_STEPS + 1, STEPS_PER_LOG), run.losses, **style)
-    by_time.set(xlabel="Seconds since the command", ylabel="Training loss", xlim=(0, None))
-    by_step.set(xlabel="Step")
-    figure.legend(loc="outside upper center", ncols=len(_STYLES), frameon=False)
-    figure.savefig(path, dpi=120)
-
-
 def main() -> None:
     parser = own_results.argument_parser(__doc__)
     parser.add_argument("--num-runs", type=int, choices=(1, 3), default=3)
     arguments = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as texts,
-        own_results.beside(HERE, ["results.md", "figure.png"], publish=arguments.publish) as folder,
+        own_results.beside(HERE, ["results.md"], publish=arguments.publish) as folder,
     ):
         results = _measure_all(Commands(Path(texts)), folder, arguments.num_runs)
         write_table(folder / "results.md", _table(results))
-        _draw(results, folder / "figure.png")
 
 
 if __name__ == "__main__":

@@ -124,6 +124,8 @@ def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
         ("README.md", "medians of {:.0f} runs", SMALL_GPT, "pushreduce run", "Runs"),
         ("README.md", "float16 hook reached {:.2f}", SMALL_GPT, "DDP with float16 |", "Speed-up"),
         ("README.md", "finished {:.2f} times as fast", TRL_SFT, "Two hosts, pushreduce run", "Speed-up"),
+        ("README.md", "and {:.2f} with a forecast", TRL_SFT, "Two hosts, with a forecast", "Speed-up"),
+        ("README.md", "and PowerSGD {:.2f} at", SMALL_GPT, "DDP with PowerSGD of rank 8", "Speed-up"),
         ("README.md", "PowerSGD reached {:.2f}.", TRL_SFT, "Two hosts, DDP with PowerSGD", "Speed-up"),
         ("README.md", "steps of {:.0f} s]", TRL_SFT, "One machine |", "A later step"),
         ("README.md", "hosts with {:.0f} Mbit/s", RATIO, "This job", "Link"),
