@@ -34,12 +34,14 @@ class GradientEdits:
         """Records the gradients' norms after a backward pass of the steps 0, 1, 3, 7, 15 and so on.
 
         It records none if each rank updates its own model from its own gradient, as in local SGD, or if `.grad`
-        holds the gradient of the whole batch.
+        holds the gradient of the whole batch. After a part has been scaled, however, only the later steps can show
+        whether that factor was a constant.
         """
         self._has_called = False
         is_checked = (step + 1).bit_count() == 1  # The check waits for the GPU, so it runs ever less often.
         is_part = self._worker.algorithm.replicas_are_identical and not self._worker.has_mean_gradient
-        self._norms = self._read_norms() if is_checked and is_part else {}
+        has_scaled_part = abs(math.remainder(self._first_exponent or 0.0, 1.0)) > _ROUNDING
+        self._norms = self._read_norms() if is_checked and (is_part or has_scaled_part) else {}
 
     def at_call(self) -> None:
         """Notes a collective call, after which a new factor is accepted, because the ranks may have agreed on it."""
