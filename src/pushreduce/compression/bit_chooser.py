@@ -147,12 +147,19 @@ class BitChooser:
     def announcement(self, reference: str) -> str:
         """Returns what the user gets, once after each change of the settled width, and otherwise "".
 
+        A first search that outlasts the early rounds names its present width, because the job may end before it does.
+
         Args:
             reference: whose model the job aims at, such as "DDP's".
         """
-        if self.settled is None or self.settled.bits == self._announced_bits:
+        bits = self._announced_bits
+        if self.settled is not None:
+            bits = self.settled.bits
+        elif bits is None and self._num_rounds >= EARLY_ROUNDS:
+            bits = self.bits
+        if bits == self._announced_bits:
             return ""
-        bits = self._announced_bits = self.settled.bits
+        self._announced_bits = bits
         if self.fewest_bits_used == _EXACT:
             return f"the gradients are not rounded, so you get the same model as {reference}"
         if bits == _EXACT:
