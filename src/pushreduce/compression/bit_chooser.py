@@ -147,16 +147,14 @@ class BitChooser:
     def announcement(self, reference: str) -> str:
         """Returns what the user gets, once after each change of the settled width, and otherwise "".
 
-        A first search that outlasts the early rounds names its present width, because the job may end before it does.
+        If no width has settled after the early rounds, it names the present one, because the job may end soon.
 
         Args:
             reference: whose model the job aims at, such as "DDP's".
         """
-        bits = self._announced_bits
-        if self.settled is not None:
-            bits = self.settled.bits
-        elif bits is None and self._num_rounds >= EARLY_ROUNDS:
-            bits = self.bits
+        if self.settled is None and (self._num_rounds < EARLY_ROUNDS or self._announced_bits is not None):
+            return ""
+        bits = self.bits if self.settled is None else self.settled.bits
         if bits == self._announced_bits:
             return ""
         self._announced_bits = bits

@@ -19,7 +19,7 @@ def bit_chooser_of(algorithm: Algorithm) -> BitChooser | None:
 
 
 def report_width(algorithm: Algorithm, job: Job | None, say: Callable[[str], None]) -> bool:
-    """Returns whether a new width has settled in the last step. On rank 0, it passes any news to `say`."""
+    """Returns whether the chooser has a new width to announce. On rank 0, it passes any news to `say`."""
     if (chooser := bit_chooser_of(algorithm)) is None:
         return False
     ranks = algorithm.communicator

@@ -58,7 +58,7 @@ class HookLink:
         return handle.wait()
 
     def announce(self, chooser: BitChooser) -> None:
-        """Tells the user which model to expect, if the chooser has settled on a new width."""
+        """Tells the user which model to expect, if the chooser has a new width to announce."""
         if (sentence := chooser.announcement(REFERENCE)) and self.averaging.rank == 0:
             say_above_bars(f"pushreduce: {sentence}")
 

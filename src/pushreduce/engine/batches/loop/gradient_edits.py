@@ -34,13 +34,13 @@ class GradientEdits:
         """Records the gradients' norms after a backward pass of the steps 0, 1, 3, 7, 15 and so on.
 
         It records none if each rank updates its own model from its own gradient, as in local SGD, or if `.grad`
-        holds the gradient of the whole batch. After a part has been scaled, however, only the later steps can show
-        whether that factor was a constant.
+        holds the gradient of the whole batch. The exception is a script that has scaled its own part's gradient in an
+        earlier step. Only a second step can show whether that factor is a constant, or comes from clipping.
         """
         self._has_called = False
         is_checked = (step + 1).bit_count() == 1  # The check waits for the GPU, so it runs ever less often.
         is_part = self._worker.algorithm.replicas_are_identical and not self._worker.has_mean_gradient
-        has_scaled_part = abs(math.remainder(self._first_exponent or 0.0, 1.0)) > _ROUNDING
+        has_scaled_part = _is_fractional(self._first_exponent or 0.0)
         self._norms = self._read_norms() if is_checked and (is_part or has_scaled_part) else {}
 
     def at_call(self) -> None:
@@ -62,9 +62,7 @@ class GradientEdits:
             return
         if self._first_exponent is None or self._has_called:
             self._first_exponent = exponents[0]
-        # A power of two changes an exponent by a whole number, which the remainder leaves out.
-        deviations = (abs(math.remainder(exponent - self._first_exponent, 1.0)) for exponent in exponents)
-        if any(deviation > _ROUNDING for deviation in deviations):
+        if any(_is_fractional(exponent - self._first_exponent) for exponent in exponents):
             warnings.warn(
                 "the gradients were changed before step(), when they still belong to this rank's part of the batch. "
                 "Masks and factors that all ranks share are fine: clip only with clip_grad_norm_ over all parameters, "
@@ -81,3 +79,8 @@ class GradientEdits:
                 dtype = torch.promote_types(gradient.dtype, torch.float32)
                 norms[parameter] = torch.linalg.vector_norm(gradient.detach(), dtype=dtype)
         return norms
+
+
+def _is_fractional(exponent: float) -> bool:
+    """Returns whether a factor with this binary logarithm is no power of two, and so cannot be a loss scale."""
+    return abs(math.remainder(exponent, 1.0)) > _ROUNDING
