@@ -11,6 +11,7 @@ import logging
 import os
 import shlex
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -63,6 +64,8 @@ def open_log(
     run_directory: RunDirectory, communicator: Communicator, on_failure: OnFailure | None = None
 ) -> None:
     """Sends the package's log to the terminal and, on rank 0, to `log.txt`. See `AppendOnlyFile` for `on_failure`."""
+    # tqdm's own lock is a named semaphore, about which Python would warn below an error's line if the job aborts.
+    tqdm.set_lock(threading.RLock())
     package = logging.getLogger("pushreduce")
     package.setLevel(logging.INFO if communicator.rank == 0 else logging.WARNING)
     terminal = _TerminalHandler()
