@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.ssh import ledger
 from pushreduce.cluster.ssh.copying import Download, Upload
 from pushreduce.cluster.ssh.display import Display
 from pushreduce.cluster.ssh.helper.files import Stamp
 from pushreduce.cluster.ssh.helper.wire import Wire
 from pushreduce.cluster.ssh.host import Host
-from pushreduce.cluster.ssh.selection import IGNORE_FILE, Selection
+from pushreduce.cluster.ssh.selection import Selection
 from pushreduce.cluster.ssh.targets import parse_targets
 
 DISPLAY = Display(["a"])

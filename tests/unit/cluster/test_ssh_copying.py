@@ -6,14 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
+from pushreduce.cluster.directory.places import may_be_result
 from pushreduce.cluster.ssh import copying, ledger, outside_paths, selection
 from pushreduce.cluster.ssh.copying import Download, Upload
 from pushreduce.cluster.ssh.display import Display
 from pushreduce.cluster.ssh.helper import outside
 from pushreduce.cluster.ssh.helper.files import stamp_of, stamps_below
 from pushreduce.cluster.ssh.host import Host
-from pushreduce.cluster.ssh.places import may_be_result
-from pushreduce.cluster.ssh.selection import IGNORE_FILE, Selection
+from pushreduce.cluster.ssh.selection import Selection
 from pushreduce.cluster.ssh.targets import parse_targets
 from pushreduce.communication.interface.errors import UsageError
 

@@ -8,6 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from pushreduce.cluster.directory.entries import PARTIAL_PREFIX
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.ssh import ledger
 from pushreduce.cluster.ssh.copying import Upload
 from pushreduce.cluster.ssh.display import Display
@@ -15,7 +17,7 @@ from pushreduce.cluster.ssh.helper import files
 from pushreduce.cluster.ssh.host import Host, assign_folders
 from pushreduce.cluster.ssh.messages import Report
 from pushreduce.cluster.ssh.results import Results
-from pushreduce.cluster.ssh.selection import IGNORE_FILE, Selection
+from pushreduce.cluster.ssh.selection import Selection
 from pushreduce.cluster.ssh.targets import parse_targets
 from pushreduce.communication.interface.errors import UsageError
 
@@ -228,7 +230,7 @@ def test_a_fetch_that_ends_early_says_where_the_results_are(job_on, monkeypatch,
     line = f"{raised.value}{capfd.readouterr().err}"
     assert f"in a:{job.hosts[0].facts.folder}/work" in line
     assert "the same command fetches the rest" in line
-    Path(f"{files.PARTIAL_PREFIX}123").touch()
+    Path(f"{PARTIAL_PREFIX}123").touch()
     job.hosts[0].connect()
     with pytest.raises(UsageError, match="remaining results are here now"):
         job.results.fetch_of_earlier_starts()

@@ -16,7 +16,6 @@ terminal polls. Each poll renews a `Lease`, without which the agent saves and st
 | `outside_paths` | The paths in a job that lead out of the working directory |
 | `copying` | The way of files to a host, and of the results back |
 | `results` | Which files are fetched at the end, or by the next start |
-| `places` | Where a host's file may be written here |
 | `states` | The way of a stopped job's states to this machine, and to any hosts |
 | `ledger` | What the terminal remembers between two starts |
 | `routes` | Which hosts call each other directly, and which through a tunnel |

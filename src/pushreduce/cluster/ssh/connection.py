@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib
+import inspect
 import os
 import re
 import select
@@ -246,10 +248,7 @@ def refusal_of_tunnels(target: Target) -> HostError:
 
 
 def _helper_program(folder: str) -> bytes:
-    package = Path(helper.__file__).parent
-    sources = [
-        (f"{helper.__name__}.{module}", (package / f"{module}.py").read_text()) for module in helper.MODULES
-    ]
+    sources = [(name, inspect.getsource(importlib.import_module(name))) for name in helper.MODULES]
     return _LOADER.format(sources=sources, folder=folder).encode()
 
 

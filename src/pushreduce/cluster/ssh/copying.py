@@ -12,7 +12,9 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from pushreduce.cluster.ssh import places
+from pushreduce.cluster.directory import places
+from pushreduce.cluster.directory.entries import PARTIAL_PREFIX
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, is_missed
 from pushreduce.cluster.ssh.connection import HostError
 from pushreduce.cluster.ssh.display import Display, size_text
 from pushreduce.cluster.ssh.helper import files
@@ -21,14 +23,13 @@ from pushreduce.cluster.ssh.helper.server import WORK
 from pushreduce.cluster.ssh.helper.wire import Wire
 from pushreduce.cluster.ssh.host import Host
 from pushreduce.cluster.ssh.ledger import Ledger, Pair
-from pushreduce.cluster.ssh.selection import IGNORE_FILE, Listing, Selection, is_missed
+from pushreduce.cluster.ssh.selection import Listing, Selection
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.settings.error_text import listed_up_to
 
 _SPARE_BYTES = 50_000_000
 """A disk with less room after the copy counts as full."""
 _NUM_NAMED = 3
-_OF_CODE = (".py", ".sh", ".ipynb", "Makefile")
 
 
 class Upload:
@@ -160,16 +161,23 @@ class Download:
 
     def _is_plain_path(self, name: str) -> bool:
         """Returns whether a result of this name would be written under that name, unless a file is in its way."""
-        return places.may_be_result(name) and places.blocking_folder(name, self._host.record) is None
+        return places.may_be_result(name) and places.blocking_folder(name, self._was_followed) is None
+
+    def _was_followed(self, link: Path) -> bool:
+        """Returns whether the last copy to this host has followed a link to the same place."""
+        record = self._host.record
+        if record.followed_links is None:
+            return str(link) in record.mirrored_paths
+        return record.followed_links.get(str(link)) == os.path.realpath(link)
 
     def may_replace(self, name: str) -> bool:
         """Returns whether a result's place here is free, or has a file that the host has had in its present form."""
         if not self._is_plain_path(name):
             return False
+        if places.would_change_code(name) and not self._ledger.has_come_from_host(name):
+            return False
         if not os.path.lexists(name):
             return True
-        if name.endswith(_OF_CODE) and not self._ledger.has_come_from_host(name):
-            return False  # The user would run it.
         pair = self._host.record.equal_files.get(name)
         stamp = stamp_of(Path(name))
         return pair is not None and stamp is not None and stamp.is_unchanged_since(pair.here)
@@ -201,7 +209,7 @@ class Download:
                     files.remove_partial_files(path.parent)
                     cleaned_folders.add(path.parent)
                 # The user may save the file while it travels, so it gets its place only afterwards.
-                arrived = path.with_name(f"{files.PARTIAL_PREFIX}arrived")
+                arrived = path.with_name(f"{PARTIAL_PREFIX}arrived")
                 files.receive(wire, arrived, count_bytes)
                 if path != Path(name) and not os.path.lexists(path):
                     set_aside[name] = arrived.rename(path)
@@ -216,7 +224,7 @@ class Download:
 
     def _path_for(self, name: str) -> Path:
         """Returns the path with a stand-in for any folder that must not be entered."""
-        blocked = places.blocking_folder(name, self._host.record)
+        blocked = places.blocking_folder(name, self._was_followed)
         if blocked is None:
             return Path(name)
         if blocked not in self._stand_ins:

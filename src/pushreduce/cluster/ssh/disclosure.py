@@ -6,10 +6,11 @@ import os
 import sys
 from collections.abc import Sequence
 
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.ssh.copying import Upload, folders_of, largest_entries
 from pushreduce.cluster.ssh.display import Display, size_text
 from pushreduce.cluster.ssh.ledger import Ledger
-from pushreduce.cluster.ssh.selection import IGNORE_FILE, Listing
+from pushreduce.cluster.ssh.selection import Listing
 from pushreduce.settings.error_text import listed, listed_up_to
 
 _NUM_NAMED = 30

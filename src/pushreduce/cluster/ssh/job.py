@@ -16,6 +16,7 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.run.terminal import printable
 from pushreduce.cluster.ssh import disclosure, installation, outcome, outside_paths, states, supervisor
 from pushreduce.cluster.ssh.connection import HostError, LoginError
@@ -27,7 +28,7 @@ from pushreduce.cluster.ssh.ledger import Ledger, Start, opened
 from pushreduce.cluster.ssh.messages import Command
 from pushreduce.cluster.ssh.results import Results
 from pushreduce.cluster.ssh.routes import Routes
-from pushreduce.cluster.ssh.selection import IGNORE_FILE, Listing, Selection
+from pushreduce.cluster.ssh.selection import Listing, Selection
 from pushreduce.cluster.ssh.targets import Target
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.host_facts import digest

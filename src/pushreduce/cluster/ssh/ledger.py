@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from pushreduce.cluster.ssh.helper.files import OWN_FOLDER, Stamp, stamp_of
+from pushreduce.cluster.directory.entries import OWN_FOLDER
+from pushreduce.cluster.ssh.helper.files import Stamp, stamp_of
 from pushreduce.cluster.ssh.targets import Target
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.settings.atomic_file import write_atomically

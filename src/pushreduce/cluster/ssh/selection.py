@@ -9,28 +9,17 @@ from pathlib import Path, PurePosixPath
 
 from pathspec import GitIgnoreSpec
 
-from pushreduce.cluster.ssh.helper.files import (
-    OWN_FOLDER,
-    PARTIAL_PREFIX,
-    Stamp,
-    is_environment_or_cache,
-    stamp_of,
+from pushreduce.cluster.directory.entries import is_environment_or_cache
+from pushreduce.cluster.directory.ignore_file import (
+    IGNORE_FILE,
+    IgnoreFile,
+    is_left_out_by_default,
+    is_missed,
 )
+from pushreduce.cluster.ssh.helper.files import Stamp, stamp_of
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.settings.text_file import read_small_text
 
-IGNORE_FILE = ".pushreduceignore"
 MAX_FILES = 200_000
-_OF_TOOLS = (
-    ".git .hg .svn .venv .tox .pixi node_modules __pycache__ .cache .*_cache .ipynb_checkpoints .DS_Store"
-)
-_OF_SECRETS = ".env .env.* .envrc .ssh .gnupg .aws .kube .netrc .git-credentials .pypirc *.ppk *.p12 *.pfx"
-_DEFAULTS = GitIgnoreSpec.from_lines(
-    [*_OF_TOOLS.split(), *_OF_SECRETS.split(), OWN_FOLDER, f"{PARTIAL_PREFIX}*"]
-)
-_UNMISSED = GitIgnoreSpec.from_lines(
-    ["__pycache__", ".*_cache", ".ipynb_checkpoints", ".DS_Store", OWN_FOLDER, f"{PARTIAL_PREFIX}*"]
-)
 _PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+[A-Za-z0-9+/]")
 _OF_CREDENTIALS = GitIgnoreSpec.from_lines(
     "*.env *.key service?account*.json kaggle.json auth.json rclone.conf stored_tokens .s3cfg .boto .npmrc .pgpass "
@@ -42,7 +31,6 @@ _WORD_OF_CREDENTIALS = re.compile(
 _TOKEN = re.compile(rb"\b(hf_[A-Za-z]{34}|gh[pousr]_\w{36}|AKIA[0-9A-Z]{16}|sk-[\w-]{40,})\b")
 """The forms of the tokens of Hugging Face, GitHub, AWS and several model providers."""
 _MAX_SECRET_BYTES = 1 << 14
-_MAX_IGNORE_BYTES = 1 << 20
 
 
 @dataclass
@@ -68,25 +56,14 @@ class Selection:
     """The default rules, overridden by the working directory's ignore file. The constructor raises UsageError."""
 
     def __init__(self) -> None:
-        try:
-            text = (
-                read_small_text(IGNORE_FILE, max_bytes=_MAX_IGNORE_BYTES)
-                if os.path.exists(IGNORE_FILE)
-                else ""
-            )
-            # git would silently match nothing with an indented line, or with the ./ of a shell's completion.
-            lines = [re.sub(r"^(!?)\./", r"\1/", line.strip()) for line in text.splitlines()]
-            self._of_user = GitIgnoreSpec.from_lines(lines)
-        except (OSError, ValueError) as error:
-            raise UsageError(f"{IGNORE_FILE} cannot be read ({error}): write it like a .gitignore") from error
-        self._named = {PurePosixPath(line[1:]).name for line in lines if line.startswith("!")}
+        self._ignore_file = IgnoreFile()
 
     def listing(self, max_files: float = MAX_FILES) -> Listing:
         """Returns what is to be copied, apart from `is_private_key`. It follows links, which often lead to data."""
         found = Listing()
         self._add_entries(Path(), found, [Path.cwd()], max_files)
         # A message names only the first few, and the user knows what the ignore file lists.
-        found.omitted.sort(key=self._of_user.match_file)
+        found.omitted.sort(key=self._ignore_file.lists)
         return found
 
     def _add_entries(self, folder: Path, found: Listing, ancestors: list[Path], max_files: float) -> None:
@@ -94,14 +71,14 @@ class Selection:
             if os.path.isdir(path):
                 real = path.resolve()
                 is_loop = any(ancestor.is_relative_to(real) for ancestor in ancestors)
-                if is_loop or self._leaves_out_folder(path):
+                if is_loop or self._ignore_file.leaves_out_folder(path):
                     self._omit_folder(path, found)
                 else:
                     found.folders.append(str(path))
                     if path.is_symlink():
                         found.followed_links[str(path)] = str(real)
                     self._add_entries(path, found, [*ancestors, real], max_files)
-            elif self._leaves_out(str(path)):
+            elif self._ignore_file.leaves_out(str(path)):
                 if is_missed(path.name):
                     found.omitted.append(str(path))
             elif stamp := stamp_of(path):
@@ -116,46 +93,20 @@ class Selection:
         if is_missed(path.name):
             found.omitted.append(f"{path}/")
         is_of_tool = is_left_out_by_default(path.name) or is_environment_or_cache(path)
-        if self._of_user.match_file(f"{path}/") and not is_of_tool:
+        if self._ignore_file.lists(f"{path}/") and not is_of_tool:
             found.ignored_folders.append(str(path))
-
-    def _leaves_out_folder(self, path: Path) -> bool:
-        if path.name == OWN_FOLDER:  # Each host has states of its own.
-            return True
-        if is_environment_or_cache(path) and not self._is_wanted(f"{path}/"):
-            return True
-        return self._leaves_out(f"{path}/")
-
-    def _leaves_out(self, name: str) -> bool:
-        if self._of_user.match_file(name):
-            return True
-        return _DEFAULTS.match_file(PurePosixPath(name).name) and not self._is_wanted(name)
-
-    def _is_wanted(self, name: str) -> bool:
-        """Returns whether a line with ! names this very entry. One for its folder must not bring secrets along."""
-        return PurePosixPath(name).name in self._named and self._of_user.check_file(name).include is False
 
     def is_private_key(self, name: str, stamp: Stamp) -> bool:
         """Returns whether a file must stay here because of its content. It reads the file if that is small."""
-        if stamp.size > _MAX_SECRET_BYTES or self._is_wanted(name):
+        if stamp.size > _MAX_SECRET_BYTES or self._ignore_file.is_wanted(name):
             return False
         return _PRIVATE_KEY.search(Path(name).read_bytes()) is not None
 
     def may_hold_credentials(self, name: str, stamp: Stamp) -> bool:
         """Returns whether a file's name or content suggests credentials. For code, only the content counts."""
-        if stamp.size > _MAX_SECRET_BYTES or self._is_wanted(name):
+        if stamp.size > _MAX_SECRET_BYTES or self._ignore_file.is_wanted(name):
             return False
         has_word = _WORD_OF_CREDENTIALS.search(PurePosixPath(name).name.lower())
         if (has_word or _OF_CREDENTIALS.match_file(name)) and not name.endswith((".py", ".sh")):
             return True
         return _TOKEN.search(Path(name).read_bytes()) is not None
-
-
-def is_left_out_by_default(name: str) -> bool:
-    """Returns whether a path belongs to a tool, to a cache or to the best-known credentials."""
-    return _DEFAULTS.match_file(name)
-
-
-def is_missed(name: str) -> bool:
-    """Returns whether a user may want to know that a path has not travelled."""
-    return not _UNMISSED.match_file(name)

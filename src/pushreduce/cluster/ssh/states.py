@@ -11,10 +11,11 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
+from pushreduce.cluster.directory.entries import OWN_FOLDER
 from pushreduce.cluster.run.options import state_folder_of
 from pushreduce.cluster.ssh.display import Display
 from pushreduce.cluster.ssh.helper import files
-from pushreduce.cluster.ssh.helper.files import OWN_FOLDER, Stamp
+from pushreduce.cluster.ssh.helper.files import Stamp
 from pushreduce.cluster.ssh.helper.server import WORK
 from pushreduce.cluster.ssh.helper.wire import Wire
 from pushreduce.cluster.ssh.host import Host

@@ -4,4 +4,5 @@ Its source travels through the connection, because the host may lack pushreduce.
 the standard library, and names from the modules before them in `MODULES`.
 """
 
-MODULES = ("wire", "files", "outside", "packages", "ports", "agent_process", "server")
+_OWN_MODULES = ("wire", "files", "outside", "packages", "ports", "agent_process", "server")
+MODULES = ("pushreduce.cluster.directory.entries", *(f"{__name__}.{module}" for module in _OWN_MODULES))

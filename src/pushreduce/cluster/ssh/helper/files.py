@@ -5,22 +5,17 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
-import shutil
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from pushreduce.cluster.directory.entries import OWN_FOLDER, PARTIAL_PREFIX, is_environment_or_cache
 from pushreduce.cluster.ssh.helper.wire import Wire
 
-OWN_FOLDER = ".pushreduce"
-PARTIAL_PREFIX = ".pushreduce-partial-"
-"""The start of the name of a file that is still being written."""
 _CHUNK_BYTES = 1 << 18
 _PERMISSIONS = 0o777
-MARKS_OF_ENVIRONMENTS = ("pyvenv.cfg", "conda-meta")
-_MARKS_OF_CACHES = (*MARKS_OF_ENVIRONMENTS, "CACHEDIR.TAG")
 
 
 class Stamp(NamedTuple):
@@ -48,10 +43,6 @@ def stamp_of(path: Path) -> Stamp | None:
     return Stamp(facts.st_size, facts.st_ctime_ns, facts.st_ino) if stat.S_ISREG(facts.st_mode) else None
 
 
-def is_environment_or_cache(folder: Path) -> bool:
-    return any(os.path.exists(folder / mark) for mark in _MARKS_OF_CACHES)
-
-
 def entries_below(root: Path) -> Iterator[Path]:
     """Yields the entries below `root`, without pushreduce's states, environments and caches. It follows no link."""
     for folder, subfolders, names in os.walk(root):
@@ -76,19 +67,6 @@ def digest_of(path: Path) -> str:
         while chunk := file.read(_CHUNK_BYTES):
             digest.update(chunk)
     return digest.hexdigest()
-
-
-def is_inside(path: Path, root: Path) -> bool:
-    """Returns whether a path is still below `root`, or is `root` itself, after all links have been followed."""
-    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(root))
-
-
-def remove(path: Path) -> None:
-    """Removes a file or a whole folder, if it exists. It never follows a link."""
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    elif os.path.lexists(path):
-        path.unlink()
 
 
 def remove_partial_files(folder: Path) -> None:

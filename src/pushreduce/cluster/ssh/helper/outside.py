@@ -9,7 +9,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from pushreduce.cluster.ssh.helper.files import entries_below, is_inside, stamp_of
+from pushreduce.cluster.directory.entries import is_inside
+from pushreduce.cluster.ssh.helper.files import entries_below, stamp_of
 
 _MAX_ENTRIES = 20_000
 """The most entries that are looked at below one path. A larger folder holds data, and could take minutes to list."""

@@ -13,7 +13,7 @@ import sysconfig
 import tempfile
 from pathlib import Path
 
-from pushreduce.cluster.ssh.helper.files import remove
+from pushreduce.cluster.directory.entries import remove
 
 CODE = "code/site-packages"
 """Where pushreduce goes. By that name, the hosts' comparison knows it for a library."""

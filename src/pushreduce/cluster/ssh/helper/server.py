@@ -11,17 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from pushreduce.cluster.directory.entries import is_inside, remove
 from pushreduce.cluster.ssh.helper.agent_process import AgentProcess
-from pushreduce.cluster.ssh.helper.files import (
-    Stamp,
-    digest_of,
-    is_inside,
-    receive,
-    remove,
-    send,
-    stamp_of,
-    stamps_below,
-)
+from pushreduce.cluster.ssh.helper.files import Stamp, digest_of, receive, send, stamp_of, stamps_below
 from pushreduce.cluster.ssh.helper.outside import written_outside
 from pushreduce.cluster.ssh.helper.packages import Packages, installed_versions
 from pushreduce.cluster.ssh.helper.ports import Reservation, probe

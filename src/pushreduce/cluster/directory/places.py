@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import itertools
 import os
+from collections.abc import Callable
 from pathlib import Path, PurePosixPath
 
-from pushreduce.cluster.ssh.helper.files import MARKS_OF_ENVIRONMENTS
-from pushreduce.cluster.ssh.ledger import Record
-from pushreduce.cluster.ssh.selection import IGNORE_FILE, is_left_out_by_default
+from pushreduce.cluster.directory.entries import MARKS_OF_ENVIRONMENTS
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, is_left_out_by_default
 
 _PARTS_OF_ENVIRONMENTS = (*MARKS_OF_ENVIRONMENTS, "bin", "lib", "lib64", "etc")
 _FOLDERS_OF_PACKAGES = {"site-packages", "dist-packages"}
+_OF_CODE = (".py", ".sh", ".ipynb", "Makefile")
 _MAX_NAME_BYTES = 255
 _MAX_STEM_BYTES = 180
 """A longer name is shortened before it gets a host's ending."""
@@ -34,14 +35,19 @@ def may_be_result(name: str) -> bool:
     return path.name.lower() != IGNORE_FILE and not _is_protected(Path(name))
 
 
-def blocking_folder(name: str, record: Record) -> Path | None:
+def would_change_code(name: str) -> bool:
+    """Returns whether a file of this name would change what the user runs. Call it before the file's folders exist."""
+    return name.endswith(_OF_CODE) and os.path.lexists(name)
+
+
+def blocking_folder(name: str, may_follow: Callable[[Path], bool] = lambda _: False) -> Path | None:
     """Returns the first folder of a result's path that must not be entered here, or None.
 
-    That is a file, or a link which the last copy to this host has not followed to the same place.
+    That is a file, or a link which `may_follow` does not accept.
     """
     for folder in reversed(Path(name).parents[:-1]):
         if os.path.islink(folder):
-            if not (os.path.isdir(folder) and _was_followed(folder, record)):
+            if not (os.path.isdir(folder) and may_follow(folder)):
                 return folder
         elif os.path.lexists(folder) and not os.path.isdir(folder):
             return folder
@@ -53,12 +59,6 @@ def free_name_beside(path: Path, label: str) -> Path:
     stem = path.name if len(os.fsencode(path.name)) <= _MAX_STEM_BYTES else path.name[: _MAX_STEM_BYTES // 4]
     names = (path.with_name(f"{stem}.from-{label}{ending}") for ending in endings)
     return next(name for name in names if not os.path.lexists(name))
-
-
-def _was_followed(link: Path, record: Record) -> bool:
-    if record.followed_links is None:
-        return str(link) in record.mirrored_paths
-    return record.followed_links.get(str(link)) == os.path.realpath(link)
 
 
 def _is_protected(path: Path) -> bool:
