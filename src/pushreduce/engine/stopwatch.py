@@ -29,6 +29,8 @@ class Totals:
     calls: float = 0.0
     """The script's own small collective calls."""
     num_calls: int = 0
+    files: float = 0.0
+    """The time by which the copying of files has made those waits and calls longer."""
     arithmetic: float = 0.0
     """The algorithm's work on its messages."""
     bookkeeping: float = 0.0
@@ -47,7 +49,7 @@ class Totals:
     @property
     def overhead(self) -> float:
         """The time that one machine would not spend."""
-        return self.link + self.calls + self.arithmetic + self.bookkeeping + self.set_up
+        return self.link + self.calls + self.files + self.arithmetic + self.bookkeeping + self.set_up
 
     @property
     def booked(self) -> float:
@@ -81,6 +83,12 @@ class Stopwatch:
         self._num_absorbing = 0
         """The number of open blocks that also take the time of the blocks inside them."""
         self._device_timer: DeviceTimer | None = None
+        self.copying_seconds: Callable[[], float] = float
+        """Returns the time for which files have been on their way to or from this rank's host."""
+        self._at_last_step = (0.0, 0.0, 0.0)
+        """That time, and the totals of `link` and `calls`, at the last call of `book_copying`."""
+        self._usual_waits = (0.0, 0.0)
+        """The time of these two causes in the last step without any copying."""
 
     def read(self, *, waits_for_gpu: bool = False) -> Totals:
         """Returns the totals so far. Without the wait, a GPU's times arrive a step or two late."""
@@ -90,6 +98,26 @@ class Stopwatch:
         self._add_stats()
         self._add_core_wait()
         return replace(self._totals)
+
+    def book_copying(self) -> None:
+        """Moves to `files` the unusual part of the waits since the last call, as far as copying explains it.
+
+        Call it after each step. A copy delays its writer's next call, the ranks that wait for that, and all messages.
+        """
+        self._add_stats()
+        totals = self._totals
+        last_copying, last_link, last_calls = self._at_last_step
+        copying = self.copying_seconds()
+        if copying == last_copying:
+            self._usual_waits = totals.link - last_link, totals.calls - last_calls
+        else:
+            usual_link, usual_calls = self._usual_waits
+            in_calls = min(max(totals.calls - last_calls - usual_calls, 0.0), copying - last_copying)
+            in_link = min(max(totals.link - last_link - usual_link, 0.0), copying - last_copying - in_calls)
+            totals.calls -= in_calls
+            totals.link -= in_link
+            totals.files += in_calls + in_link
+        self._at_last_step = copying, totals.link, totals.calls
 
     def unbooked_time(self) -> float:
         """Returns the time on a clock that stops during all causes of `Totals`."""

@@ -36,6 +36,7 @@ from pushreduce.cluster.run.rendezvous import MAX_FAILURES, GroupMember, HostSta
 from pushreduce.cluster.run.script import Script, Start
 from pushreduce.cluster.run.signal_relay import SignalRelay
 from pushreduce.cluster.run.terminal import Terminal
+from pushreduce.cluster.sharing import record
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 from pushreduce.communication.encrypted.switchboard import RankAddress
 from pushreduce.communication.interface.agent_messages import Failed, Interruption, Ready, RendezvousInfo
@@ -223,6 +224,8 @@ class Agent:
             if script is not None:
                 script.update()
                 self._publish(files=script.files.current())
+                while script.directory and script.directory.lines:
+                    self._say(script.directory.lines.popleft())
             self._terminal.update(network, script.utilisation if script else None)
             others = network.statuses()
             for name, status in others.items():
@@ -489,6 +492,8 @@ class Agent:
         if warning and warning != self._last_options_warning:
             self._last_options_warning = warning
             self._say(warning)
+        if self._options.is_ddp and (len(group) > 1 or record.PATH.exists()):
+            script.share_directory(group, group.index(self._own.member))
         self._assign_ranks(script, group)
         self._name_devices(members)
         if self._missing_voters:
@@ -553,6 +558,7 @@ class Agent:
             if self._options.is_ddp:
                 self._relay_signal(relay, script, others)
             if script.has_finished and not self._casts_doubt_on_exit(stop):
+                self._complete_copies(script, has_finished=True)
                 return True
             self._publish(is_leaving=bool(self._signals))
             if relay.signalled_host and self._signals and stop.error is None:
@@ -569,12 +575,47 @@ class Agent:
                     break
         if stop.error is not None:
             raise stop.error
+        self._complete_copies(script, has_finished=False)
         if self._own.resumption == "none" and not self._signals:
             raise _exit_error(f"{stop.reason}, and {_CANNOT_RESUME}", ends_job=True)
         self._count_lost_members()
         if script.has_crashed and not self._signals:
             self._count_crash()
         return script.has_finished and not self._casts_doubt_on_exit(stop)
+
+    def _complete_copies(self, script: Script, *, has_finished: bool) -> None:
+        """Waits until the members have the files that the ended script has left, and this host has theirs.
+
+        A further signal ends the wait. It raises `_ExitError` if a finished job's files cannot arrive here.
+        """
+        directory = script.directory
+        # The last file of a script that was killed may be half written.
+        if directory is None or not directory.is_ready or script.has_crashed:
+            return
+        directory.end_script()
+        num_signals = min(len(self._signals), 1)
+        group = self._own.group
+        peers = {position: member for position, member in enumerate(group) if member != self._own.member}
+        for others in self._ticks(script):
+            if failure := script.reported_failure:
+                raise _ExitError(failure, ends_job=True)
+            is_awaited = False
+            for position, member in peers.items():
+                status = others.get(member.name) or self._seen[member.name]
+                if self._is_gone(member) or status.member != member or status.phase == "failed":
+                    if has_finished and status.phase == "failed" and not directory.has_delivered_to(position):
+                        raise _failure_of(status)
+                else:
+                    is_ending = has_finished or status.phase == "stopping" or status.is_leaving
+                    is_awaited |= not directory.has_delivered_to(position)
+                    is_awaited |= is_ending and not directory.has_all_of(position)
+            if not is_awaited or len(self._signals) > num_signals:
+                break
+        for position, label in enumerate(rendezvous.labels_of(group)):
+            if has_finished and position in peers and (names := directory.missing_from(position)):
+                raise _exit_error(
+                    f"the script has finished, but {names} did not arrive here: take that from {label}"
+                )
 
     def _relay_signal(self, relay: SignalRelay, script: Script, others: Statuses) -> None:
         """Passes this host's signal on to a script under `--ddp`, and tells that script of any member's signal."""
@@ -801,6 +842,9 @@ class Agent:
                 break
         self._say_line_about_files()
         members = rendezvous.statuses_of(group, [self._own, *self._seen.values()])
+        if script.directory is not None:
+            script.directory.close()
+            record.remove()
         # After a banned upload, the states may be the only copy of the model. That holds for any member's upload,
         # because the members may share one folder.
         if not any(status.lacks_upload for status in members):

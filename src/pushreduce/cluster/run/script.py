@@ -26,6 +26,8 @@ from pushreduce.algorithms import AUTO
 from pushreduce.cluster.run.files import ScriptFiles
 from pushreduce.cluster.run.options import Options
 from pushreduce.cluster.run.relay import Outputs
+from pushreduce.cluster.run.rendezvous import WorkerGroup, labels_of
+from pushreduce.cluster.sharing.directory import Member, SharedDirectory
 from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 from pushreduce.communication.encrypted.switchboard import Switchboard
@@ -125,7 +127,7 @@ class Script:
     """The processes of one start of the script on this host.
 
     A script for one GPU starts at once, and waits for the rendezvous when it begins to train. A script for DDP needs
-    its rank in its first lines, so its processes start only in `assign`.
+    its rank in its first lines, so its processes start only after `assign`.
 
     The agent calls `update` regularly, and reads the properties. Once the script is `ready` and the hosts have formed a
     group, it calls `assign` for each process. These properties tell the agent how the script has ended:
@@ -164,6 +166,10 @@ class Script:
         self._options = options
         self._socket = socket
         self._job_start = start
+        self._on_news = network.news.set
+        self.directory: SharedDirectory | None = None
+        """Shares the working directory under DDP, unless this is the job's only host."""
+        self._unstarted: list[RankPosition] = []
         self._ranks: list[_Rank] = []
         if not options.is_ddp:
             for local_rank in range(options.num_ranks):
@@ -173,14 +179,28 @@ class Script:
                 self._start(variables)
 
     def assign(self, local_rank: int, info: RendezvousInfo) -> None:
-        """Sends a process its rank, and under DDP also starts that process.
+        """Sends a process its rank. Under DDP, `update` starts it as soon as the directory is ready.
 
         Call it for the local ranks in ascending order, because the processes are listed in the order of their starts.
         """
         self.switchboard.tell(local_rank, info)
         if self._options.is_ddp:
-            position = RankPosition.among(info.hosts, info.rank)
-            self._start(_for_ddp(self._options, self._socket, self._job_start, position))
+            self._unstarted.append(RankPosition.among(info.hosts, info.rank))
+
+    def share_directory(self, group: WorkerGroup, index: int) -> None:
+        """Begins to share the working directory with a group, in which this host has the position `index`."""
+        members = [
+            Member(label, member.attempt_id, member.num_ranks)
+            for member, label in zip(group, labels_of(group), strict=True)
+        ]
+
+        def send(position: int, letter: bytes) -> None:
+            self.switchboard.post(group[position].name, group[position].attempt_id, index, letter)
+
+        gate_path = os.path.join(os.path.dirname(self._socket), "files")
+        self.directory = SharedDirectory(members, index, send, gate_path, self._on_news)
+        self.switchboard.open_post(self.directory.receive)
+        self.directory.start()
 
     def _start(self, variables: dict[str, str]) -> None:
         """Starts the process of the next local rank, with `variables` as its environment.
@@ -200,7 +220,17 @@ class Script:
         self._ranks.append(_Rank(process))
 
     def update(self) -> None:
-        """Notes which processes have exited, and handles the messages that have arrived from them."""
+        """Starts the processes that are due, notes which have exited, and handles their messages."""
+        directory = self.directory
+        if directory is not None and directory.error:
+            failed = Failed(f"error: {directory.error}", BAD_INPUT, is_printed=False)
+            self.reported_failure = self.reported_failure or failed
+        elif (directory is None or directory.is_ready) and self._interruption is None:
+            gate = directory.gate if directory else ""
+            while self._unstarted:
+                self._start(
+                    _for_ddp(self._options, self._socket, self._job_start, self._unstarted.pop(0), gate)
+                )
         for rank in self._ranks:
             if rank.process.poll() is not None:
                 rank.exited_at = min(rank.exited_at, time.monotonic())
@@ -252,6 +282,11 @@ class Script:
             waiting_share=fmean(utilisation.waiting_share for utilisation in sent),
             speed_up=sent[0].speed_up,
         )
+
+    @property
+    def copying_seconds(self) -> float:
+        """The time for which files have been on their way to or from this host."""
+        return self.directory.copying_seconds if self.directory else 0.0
 
     @property
     def seconds_ready(self) -> float:
@@ -310,7 +345,7 @@ class Script:
     @property
     def has_finished(self) -> bool:
         """Whether all processes have exited with code 0. Under DDP, it means nothing before `assign`."""
-        return all(rank.exit_code == 0 for rank in self._ranks)
+        return not self._unstarted and all(rank.exit_code == 0 for rank in self._ranks)
 
     @property
     def has_stopped(self) -> bool:
@@ -347,6 +382,10 @@ class Script:
         The children of a process that has exited with code 0 are spared, because they may still be uploading the
         script's results, such as its model.
         """
+        if (
+            self.directory is not None
+        ):  # Otherwise it would take the half file of a killed process for a closed one.
+            self.directory.close()
         for rank in self._ranks:
             has_succeeded = rank.process.poll() == 0
             if not has_succeeded:
@@ -375,15 +414,26 @@ def _for_one_gpu(
     return variables
 
 
-def _for_ddp(options: Options, socket: str, start: Start, position: RankPosition) -> dict[str, str]:
+def _for_ddp(
+    options: Options, socket: str, start: Start, position: RankPosition, file_gate: str
+) -> dict[str, str]:
     """Returns the environment of a process that sees all of its host's GPUs, and decides itself whether it reports."""
     request = RankRequest(options.algorithm or AUTO, options.settings, position.rank, position.size)
-    common = _common_variables(options, socket, start, position.local_rank, gpu="", reports=True)
+    common = _common_variables(
+        options, socket, start, position.local_rank, gpu="", reports=True, file_gate=file_gate
+    )
     return common | position.variables() | request.variables()
 
 
 def _common_variables(
-    options: Options, socket: str, start: Start, local_rank: int, gpu: str, *, reports: bool
+    options: Options,
+    socket: str,
+    start: Start,
+    local_rank: int,
+    gpu: str,
+    *,
+    reports: bool,
+    file_gate: str = "",
 ) -> dict[str, str]:
     """Returns the environment that both kinds of script need.
 
@@ -408,6 +458,8 @@ def _common_variables(
         job_began_at=start.began_at,
         script_began_at=time.monotonic(),
         is_restart=start.is_restart,
+        directory=os.getcwd(),
+        file_gate=file_gate,
     )
     variables = {
         name: value

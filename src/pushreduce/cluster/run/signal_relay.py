@@ -31,6 +31,7 @@ class SignalRelay:
         self.signalled_host = ""
         """The label of a member that has received a signal, if any."""
         self._received_at = math.inf
+        self._earlier_copying_seconds = 0.0
         self._ended_at = math.inf
         self._has_passed_on = False
 
@@ -47,7 +48,9 @@ class SignalRelay:
         if not signals:
             return
         now = time.monotonic()
-        self._received_at = min(self._received_at, now)
+        if self._received_at == math.inf:
+            self._received_at = now
+            self._earlier_copying_seconds = self._script.copying_seconds
         if self._script.has_ended:
             self._ended_at = min(self._ended_at, now)
         # A rank that does not know of the signal would take the others' early end for a mistake of the script.
@@ -61,7 +64,9 @@ class SignalRelay:
     def is_waiting(self) -> bool:
         """Whether the script may be handling this host's signal, and has time left for that."""
         delay = _SECONDS_TO_DELIVER if self._script.has_finished else 0.0
-        return time.monotonic() < min(self._received_at + _SECONDS_TO_HANDLE, self._ended_at + delay)
+        # A script that saves may be waiting for its checkpoint to reach the other hosts.
+        seconds = _SECONDS_TO_HANDLE + self._script.copying_seconds - self._earlier_copying_seconds
+        return time.monotonic() < min(self._received_at + seconds, self._ended_at + delay)
 
 
 def line_about(signal_number: int) -> str:

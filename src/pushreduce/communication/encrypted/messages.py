@@ -8,13 +8,13 @@ from msgspec import Meta, Struct
 
 from pushreduce.communication.interface.peer_messages import MAX_HOSTS, Count, Label, Name
 
-PROTOCOL = 6
+PROTOCOL = 7
 """Raise it whenever these messages, those of `engine/membership` or the arithmetic of a round change."""
 MAX_CONTROL_BYTES = 1 << 20
 HEARTBEAT = b"\0"
 GOODBYE = b"\1"
 
-Lane = Literal["control", "rounds", "model"]
+Lane = Literal["control", "rounds", "model", "files"]
 """A kind of traffic between two hosts.
 
 Each has a TCP connection of its own, so that short messages do not queue behind long ones.

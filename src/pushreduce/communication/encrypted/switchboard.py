@@ -28,6 +28,7 @@ from pushreduce.communication.interface.agent_messages import (
 from pushreduce.communication.interface.peer_messages import encode
 
 _LANES: dict[int, Lane] = {Line.SHORT: "rounds", Line.LONG: "model"}
+_AGENT = "agent"
 _JOINED_BYTES = 1 << 16
 """Up to this size, copying a message behind its header is cheaper than a second system call."""
 _REUSED_BYTES = 30 << 20
@@ -88,6 +89,8 @@ class Switchboard:
         self.inbox: deque[tuple[int, FromRank]] = deque()
         """The ranks' messages to the agent, with their local ranks."""
         self._network = network
+        self._agent_address = f"{self.attempt_id} {_AGENT} "
+        self._receive_letter: Callable[[int, bytes], None] | None = None
         self._writers: dict[str, asyncio.Transport] = {}
         self._transports: list[asyncio.Transport] = []
         self._early: defaultdict[str, list[bytes | bytearray]] = defaultdict(list)
@@ -102,6 +105,25 @@ class Switchboard:
     def tell(self, local_rank: int, message: ToRank) -> None:
         address = self._own_address(local_rank, Line.CONTROL)
         streams.event_loop().call_soon_threadsafe(self._deliver, address, encode(message))
+
+    def post(self, host: str, attempt_id: str, sender: int, letter: bytes) -> None:
+        """Sends a letter about files to another host's agent. `sender` is this host's position in the worker group."""
+
+        def send() -> None:
+            self._network.channel_to(host, "files").send(f"{attempt_id} {_AGENT} {sender}", letter)
+
+        streams.event_loop().call_soon_threadsafe(send)
+
+    def open_post(self, receive: Callable[[int, bytes], None]) -> None:
+        """Passes the other agents' letters on with their senders, beginning with those that have come already."""
+
+        async def begin() -> None:
+            self._receive_letter = receive
+            for address in [address for address in self._early if address.startswith(self._agent_address)]:
+                for letter in self._early.pop(address):
+                    self._deliver(address, letter)
+
+        streams.run(begin())
 
     def close(self) -> None:
         async def end() -> None:
@@ -144,7 +166,9 @@ class Switchboard:
 
     def _deliver(self, address: str, data: bytes | bytearray) -> None:
         writer = self._writers.get(address)
-        if writer is None and address.startswith(self.attempt_id):
+        if writer is None and self._receive_letter and address.startswith(self._agent_address):
+            self._receive_letter(int(address.removeprefix(self._agent_address)), bytes(data))
+        elif writer is None and address.startswith(self.attempt_id):
             self._early[address].append(data)
         elif writer is not None and not writer.is_closing():
             header = HEADER.pack(0, len(data))

@@ -60,6 +60,10 @@ class RankEnvironment(Struct, frozen=True):
     script_began_at: float = 0.0
     is_restart: bool = False
     """Whether an earlier start of the script has trained under the same agent."""
+    directory: str = ""
+    """The working directory of the command, which the script may leave."""
+    file_gate: str = ""
+    """The socket at which a rank under `--ddp` waits for its files to reach the other hosts, if any have to."""
 
     @property
     def is_started_over_ssh(self) -> bool:

@@ -25,7 +25,9 @@ _FIRST_EXIT_CHECK_SECONDS = 1.0  # Most waits are shorter and never pay for this
 _STALL_SECONDS = 1.0  # A longer pause between polls means that the process could not run.
 
 stalled_seconds = 0.0
-"""The part of this process's waiting time during which it could not run."""
+"""The part of this process's waiting time that no time limit counts: it could not run, or the wait `is_excused`."""
+is_excused: Callable[[], bool] = bool
+"""Returns whether the other ranks have a reason to be late, as while a checkpoint is copied."""
 
 
 class SingleRankHandle:
@@ -113,7 +115,7 @@ def wait_until(
             next_exit_check = now + shutdown.exit_patience_seconds()
         pause = _PAUSE_SHARE * (now - start)
         pause_for(min(max(pause, _SHORTEST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS))
-        if (paused := time.perf_counter() - now) > _STALL_SECONDS:
+        if (paused := time.perf_counter() - now) > _STALL_SECONDS or is_excused():
             stalled_seconds += paused
     if has_reported:
         shutdown.report_unblocked()

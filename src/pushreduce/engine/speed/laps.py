@@ -45,6 +45,7 @@ class Lap(NamedTuple):
     arithmetic: float = 0.0
     bookkeeping: float = 0.0
     set_up: float = 0.0
+    files: float = 0.0
 
     def plus(self, other: Lap) -> Lap:
         return Lap(*map(add, self, other, strict=False))
@@ -55,7 +56,7 @@ class Lap(NamedTuple):
     @property
     def waiting(self) -> float:
         """The time of all waits for other ranks."""
-        return self.stragglers + self.link + self.calls
+        return self.stragglers + self.link + self.calls + self.files
 
     @property
     def computing(self) -> float:
@@ -75,6 +76,7 @@ class Loss(Enum):
     MEASURING = auto()
     LINK = auto()
     CALLS = auto()
+    FILES = auto()
     SLOWER_HOST = auto()
     UNEVEN_PARTS = auto()
     IDLE_RANKS = auto()
@@ -147,6 +149,7 @@ class Comparison:
             Loss.MEASURING: lap.set_up,
             Loss.LINK: lap.link,
             Loss.CALLS: lap.calls,
+            Loss.FILES: lap.files,
             self._cause_of_imbalance(): lap.passes + lap.stragglers - perfect_passes,
             Loss.SMALL_PARTS: lap.small_parts,
             Loss.SHARED_CORES: lap.cores,

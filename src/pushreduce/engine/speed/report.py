@@ -17,7 +17,7 @@ from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.speed.laps import Comparison, Lap, Loss, is_low
-from pushreduce.engine.speed.wording import describe, remedy_for, speed_text, time_text
+from pushreduce.engine.speed.wording import EXCLUDING, describe, remedy_for, speed_text, time_text
 
 MIN_MEASURED_SECONDS = 3.0
 """The least training time from which a speed-up is reported."""
@@ -98,9 +98,10 @@ class SpeedReport:
             self._warn(f"the other hosts have {effect}", longest, losses)
         in_training = sum(part.seconds_alone for part, _ in phases) / sum(part.seconds for part, _ in phases)
         largest = max(losses, key=losses.__getitem__)
+        advice = f". To avoid that, {EXCLUDING}" if largest is Loss.FILES else ""
         self._say(
             f"{line}, at {speed_text(speed_up, longest)} ({in_training:.2f} from its first step to its last). Its "
-            f"largest loss, {time_text(losses[largest])}, was {self._describe(largest, longest)}"
+            f"largest loss, {time_text(losses[largest])}, was {self._describe(largest, longest)}{advice}"
         )
 
     def _compare_job(
@@ -108,6 +109,7 @@ class SpeedReport:
     ) -> tuple[float, dict[Loss, float]]:
         """Returns the time that the fastest host alone would need for the whole job, and the job's losses."""
         stopwatch = self._coordinator.stopwatch
+        stopwatch.book_copying()
         totals = stopwatch.read()
         # One machine would do all that this rank has done for the script, and the other ranks' work too.
         in_script = seconds - agent_seconds - totals.overhead - stopwatch.cores_at_start
@@ -126,6 +128,8 @@ class SpeedReport:
             seconds_alone += last_evaluation * (1 / own_share - 1)
         outside_steps = seconds - in_steps.seconds - last_evaluation - stopwatch.cores_at_start
         script_outside_steps = in_script - in_steps.in_script - last_evaluation
+        outside_steps -= totals.files - in_steps.files
+        losses[Loss.FILES] = totals.files
         losses[Loss.START_UP] += outside_steps - (1 - longest.divisible_share) * script_outside_steps
         return seconds_alone, losses
 

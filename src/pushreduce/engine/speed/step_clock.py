@@ -70,6 +70,7 @@ class StepClock:
 
     def end_step(self, *, waits_for_gpu: bool, num_samples: float = 1.0) -> None:
         """Ends a step and begins the next. Without the wait, a GPU's times arrive a step or two late."""
+        self._stopwatch.book_copying()
         totals = self._stopwatch.read(waits_for_gpu=waits_for_gpu)
         now = self._stopwatch.clock.now() - totals.booked + totals.update
         seconds = now - self._ended_at
@@ -150,6 +151,7 @@ class StepClock:
             arithmetic=added.arithmetic,
             bookkeeping=added.bookkeeping,
             set_up=added.set_up,
+            files=added.files,
         )
         step_seconds = self._step_seconds
         self._lap = Lap()

@@ -11,6 +11,7 @@ _LOSSES = {
     Loss.MEASURING: "pushreduce's trials and measurements, which get rarer as a job goes on",
     Loss.LINK: "waiting for the link",
     Loss.CALLS: "the script's own collective calls, of which it makes {num_calls:.3g} in a step",
+    Loss.FILES: "copying the script's files between the hosts",
     Loss.SLOWER_HOST: "a slower host, {slowest}",
     Loss.UNEVEN_PARTS: "waiting for the rank with the most work in each step",
     Loss.IDLE_RANKS: "ranks that have too little work of their own",
@@ -21,11 +22,13 @@ _LOSSES = {
     Loss.EVALUATIONS: "evaluations and checkpoints",
 }
 _LONGER_STEPS = "use larger batches or more gradient accumulation"
+EXCLUDING = "list the folders that no other rank reads in .pushreduceignore"
 _REMEDIES = {
     Loss.START_UP: "keep several hosts for longer jobs",
     Loss.MEASURING: "keep several hosts for longer jobs",
     Loss.LINK: f"{_LONGER_STEPS}, get a faster link",
     Loss.CALLS: "make fewer of them, as by replacing SyncBatchNorm, which makes two per layer, with BatchNorm",
+    Loss.FILES: f"save less often, {EXCLUDING}",
     Loss.SLOWER_HOST: "leave that host out",
     Loss.UNEVEN_PARTS: f"{_LONGER_STEPS}, group the samples by length",
     Loss.IDLE_RANKS: _LONGER_STEPS,

@@ -28,7 +28,7 @@ from pushreduce.engine import process
 from pushreduce.engine.collectives import process_group
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.integrations.attached import facts
-from pushreduce.integrations.ddp import torch_group
+from pushreduce.integrations.ddp import shared_files, torch_group
 from pushreduce.integrations.ddp.messages import PeerMessages
 from pushreduce.integrations.ddp.own_groups import WorldGroup
 from pushreduce.integrations.ddp.request import RankRequest
@@ -54,6 +54,7 @@ def start(
     arguments_by_name = inspect.signature(original).bind(*arguments, **keywords).arguments
     _check_position(request, arguments_by_name)
     given_timeout = arguments_by_name.get("timeout")
+    shared_files.before_call_over_all_ranks()
     # The ranks stay connected if the script destroys its group and starts another.
     if _num_setup_calls is None:
         _allow_waits_of(given_timeout or timedelta())
@@ -137,6 +138,7 @@ def _connect(request: RankRequest) -> None:
     os.environ.update(placeholders)
     facts.compare(own_code.facts(), ranks, "init_process_group()")
     _num_setup_calls = coordinator_of(ranks).num_calls
+    shared_files.watch_calls(coordinator_of(ranks).stopwatch)
     if ranks.rank == 0:
         shutdown.say(
             f"pushreduce: with --ddp, the job aims at the model that torchrun would train on {ranks.size} "

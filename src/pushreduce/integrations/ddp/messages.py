@@ -90,10 +90,16 @@ class PeerMessages:
             RankEndedError: If one of the missing ranks has ended. Any other rank may.
         """
         began_at = time.monotonic()
-        deadline = began_at + seconds
+        ranks = self._communicator
+        stood_still = ranks.stood_still_seconds
+
+        def seconds_left() -> float:
+            return began_at + seconds + ranks.stood_still_seconds - stood_still - time.monotonic()
+
         while True:
             try:
-                return self._communicator.wait_until(lambda: not missing_ranks(), deadline - time.monotonic())
+                ranks.wait_until(lambda: not missing_ranks() or seconds_left() <= 0)
+                return not missing_ranks()
             except RankEndedError:
                 ended = shutdown.exiting_ranks().intersection(missing_ranks())
                 heard_at = (max(self._heard_at.get(rank, began_at), began_at) for rank in ended)

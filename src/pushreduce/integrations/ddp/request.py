@@ -39,13 +39,14 @@ class RankPosition(NamedTuple):
         )
 
     def variables(self) -> dict[str, str]:
-        """Returns the variables that torchrun would set."""
+        """Returns the variables that torchrun would set, and those of the launchers that `run` replaces."""
         values = {
             "RANK": self.rank,
             "WORLD_SIZE": self.size,
             "LOCAL_RANK": self.local_rank,
             "LOCAL_WORLD_SIZE": self.local_size,
             "GROUP_RANK": self.group_rank,
+            "NODE_RANK": self.group_rank,  # Composer's launcher sets it, and Composer needs it.
             "GROUP_WORLD_SIZE": self.num_groups,
             "ROLE_RANK": self.rank,
             "ROLE_WORLD_SIZE": self.size,

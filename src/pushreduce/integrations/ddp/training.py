@@ -40,7 +40,7 @@ from pushreduce.engine.speed.step_clock import StepClock, steps_in_state
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.utilisation import UtilisationMeter
 from pushreduce.engine.worker import unfrozen
-from pushreduce.integrations.ddp import connection, resumption, torch_group, wrappers
+from pushreduce.integrations.ddp import connection, resumption, shared_files, torch_group, wrappers
 from pushreduce.integrations.ddp.checkpoints import Checkpoints
 from pushreduce.integrations.ddp.default_hook import DefaultHooks
 from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
@@ -151,6 +151,7 @@ class Training:
                 if not (attached.is_closed or parameters.isdisjoint(parameters_of(optimizer))):
                     attached.finish()
 
+        shared_files.before_call()
         self.wrappers.build(drain, original, wrapper, *arguments, **keywords)
 
     @uncompiled
@@ -217,7 +218,7 @@ class Training:
         meter.after_step()
         self._utilisation.speed_up = meter.speed_up
         totals = coordinator_of(process.own_communicator()).stopwatch.read()
-        self._utilisation.count_step(totals.link + totals.calls)
+        self._utilisation.count_step(totals.link + totals.calls + totals.files)
 
     def _meter_of(self, optimizer: Optimizer) -> SpeedMeter:
         """Returns the meter of an optimizer's steps. The first call is collective."""

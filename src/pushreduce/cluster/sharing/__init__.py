@@ -1,0 +1,27 @@
+"""The working directory that the hosts of `pushreduce run --ddp` share, although each has its own disk.
+
+An agent learns of its host's changes from the kernel, and announces each file as soon as it is closed. The other agents
+pull the content that they lack into a folder of their own. Before a collective call, or after a quiet moment, the
+writer commits its changes, and the others put them all in place at once.
+
+The script's calls over all ranks divide the job into epochs. A file that two hosts write in one epoch stays each host's
+own. A host puts nothing in place before its ranks have reached the call too, unless they keep the writer waiting.
+
+| Module | Subject |
+| --- | --- |
+| `directory` | The thread that does the work, from the start of a worker group to its end |
+| `exchange` | That work, once the hosts know which of them share a disk anyway |
+| `messages` | What the agents tell each other |
+| `peer` | What an agent knows about another host |
+| `gate_server` | The ranks that wait before a call. Their side is in `communication/runtime/file_gate`. |
+| `watcher` | The kernel's notifications, and which files are still open |
+| `scope` | Which entries may travel |
+| `record` | The versions that this host has, which outlast a stopped job |
+| `outbox` | This host's changes, until all others have them |
+| `inbox` | Another host's changes, until they are in place |
+| `downloads` | The content of those changes |
+| `conflicts` | Whether such a change counts here |
+| `placing` | Applies such a change |
+| `disk` | The renamings by which it does, and the host's own files that are set aside |
+| `progress` | The lines about a long copy |
+"""

@@ -1,0 +1,144 @@
+"""Puts other hosts' entries in place, and sets aside the files of this host that they replace or delete."""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import os
+import shutil
+import tempfile
+import time
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+
+from rich.filesize import decimal
+
+from pushreduce.cluster.directory.entries import OWN_FOLDER, PARTIAL_PREFIX, remove
+from pushreduce.cluster.directory.places import free_name_beside
+from pushreduce.cluster.sharing import record
+from pushreduce.communication.interface.errors import UsageError
+
+SET_ASIDE = Path(OWN_FOLDER, "set-aside")
+_SHARE_OF_DISK = 0.2
+"""The share of the disk that the files in `SET_ASIDE` may take."""
+_INCOMING_PREFIX = "incoming-"
+
+
+class Disk:
+    """One agent's access to the directory.
+
+    An entry gets or loses its real name in one renaming, so no reader finds a part of it. The other name begins with
+    `PARTIAL_PREFIX`, by which the watchers of all jobs on this machine tell it from a script's work.
+
+    Args:
+        agent: A name for the agent that stays the same in its next start, which then replaces what it has left.
+    """
+
+    def __init__(self, agent: str) -> None:
+        self._partial_name = f"{PARTIAL_PREFIX}{agent}"
+        self._numbers = itertools.count()
+        self._lock: int | None = None
+        self.aside_folder = SET_ASIDE / time.strftime("%Y-%m-%d_%H-%M-%S")
+        self.newly_aside: list[str] = []
+        """The names that have been set aside since the caller has last emptied this list."""
+        _remove_abandoned_copies()
+
+    @cached_property
+    def _incoming(self) -> Path:
+        record.FOLDER.mkdir(parents=True, exist_ok=True)
+        folder = tempfile.mkdtemp(prefix=_INCOMING_PREFIX, dir=record.FOLDER)
+        self._lock = os.open(folder, os.O_RDONLY)
+        fcntl.flock(self._lock, fcntl.LOCK_SH)
+        return Path(folder)
+
+    def new_path(self) -> Path:
+        """Returns a free path at which content can wait for its place."""
+        return self._incoming / str(next(self._numbers))
+
+    def close(self) -> None:
+        if self._lock is not None:
+            shutil.rmtree(self._incoming, ignore_errors=True)  # The script may have deleted it.
+            os.close(self._lock)
+
+    def put(self, source: Path, name: str) -> None:
+        """Moves a file, a link or an empty folder to its name, whose parent must exist."""
+        partial = self._partial_beside(name)
+        try:
+            shutil.move(source, partial)  # The name may be on another file system.
+            partial.replace(name)
+        finally:
+            remove(partial)
+
+    def delete(self, name: str) -> None:
+        """Deletes a file, a link or an empty folder."""
+        partial = self._partial_beside(name)
+        os.rename(name, partial)
+        if partial.is_dir() and not partial.is_symlink() and any(partial.iterdir()):
+            partial.rename(name)  # The script has just written into it.
+        else:
+            remove(partial)
+
+    def set_aside(self, name: str) -> None:
+        """Moves an entry into `aside_folder`.
+
+        Raises:
+            UsageError: If that would take too much of the disk, even without what earlier jobs have set aside.
+        """
+        self._make_room(name)
+        destination = self.aside_folder / name
+        destination.parent.mkdir(parents=True, exist_ok=True)
+        if os.path.lexists(destination):
+            destination = free_name_beside(destination, "later")
+        # Under the usual name, the next start would delete it if this one were killed now.
+        partial = Path(name).with_name(f"{self._partial_name}-{self.aside_folder.name}")
+        os.rename(name, partial)
+        try:
+            shutil.move(partial, destination)
+        except OSError:
+            partial.rename(name)
+            raise
+        self.newly_aside.append(name)
+
+    @cached_property
+    def _sizes_aside(self) -> dict[Path, int]:
+        """The size of each job's folder in `SET_ASIDE`, from the oldest."""
+        return {folder: _size_of(folder) for folder in sorted(SET_ASIDE.glob("*"))}
+
+    def _make_room(self, name: str) -> None:
+        sizes = self._sizes_aside
+        limit = int(_SHARE_OF_DISK * shutil.disk_usage(os.curdir).total)
+        own_size = sizes.get(self.aside_folder, 0) + _size_of(Path(name))
+        if own_size > limit:
+            raise UsageError(
+                f"another host replaces or deletes {name}, but this host's earlier files would take more than the "
+                f"{decimal(limit)} that can be set aside: move or delete them, or give the script a new output folder"
+            )
+        sizes[self.aside_folder] = own_size
+        for folder in [folder for folder in sizes if folder != self.aside_folder]:
+            if sum(sizes.values()) > limit:
+                remove(folder)
+                del sizes[folder]
+
+    def _partial_beside(self, name: str) -> Path:
+        partial = Path(name).with_name(self._partial_name)
+        remove(partial)
+        return partial
+
+
+def _size_of(path: Path) -> int:
+    if path.is_symlink() or not path.is_dir():
+        return path.lstat().st_size
+    return sum(map(_size_of, path.iterdir()))
+
+
+def _remove_abandoned_copies() -> None:
+    """Deletes the incomplete copies of agents that were killed. A running agent holds a lock on its folder."""
+    for folder in record.FOLDER.glob(f"{_INCOMING_PREFIX}*"):
+        with suppress(BlockingIOError, FileNotFoundError):
+            descriptor = os.open(folder, os.O_RDONLY)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                shutil.rmtree(folder)
+            finally:
+                os.close(descriptor)

@@ -1,0 +1,261 @@
+"""Exchanges the changes of the directory with the other hosts, and releases the ranks that wait for that."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from pushreduce.cluster.sharing.conflicts import Conflicts
+from pushreduce.cluster.sharing.disk import Disk
+from pushreduce.cluster.sharing.downloads import Downloads
+from pushreduce.cluster.sharing.gate_server import WaitingRank
+from pushreduce.cluster.sharing.inbox import Inbox
+from pushreduce.cluster.sharing.messages import Applied, Changes, Chunk, Commit, Keeps, Line, Message, Pull
+from pushreduce.cluster.sharing.outbox import Outbox
+from pushreduce.cluster.sharing.peer import Peer
+from pushreduce.cluster.sharing.placing import Placing
+from pushreduce.cluster.sharing.progress import Progress
+from pushreduce.cluster.sharing.record import Entry, Record, facts_of
+from pushreduce.cluster.sharing.scope import Scope
+from pushreduce.cluster.sharing.watcher import Watcher, open_for_writing
+from pushreduce.communication.runtime.file_gate import Board
+from pushreduce.settings.error_text import listed_up_to
+
+TICK_SECONDS = 0.1
+_QUIET_SECONDS = 2.0
+"""The time without a further change after which a script is taken to have finished its saving."""
+_LONGEST_SECONDS_UNCOMMITTED = 60.0
+_SAVING_BYTES = 1 << 20
+"""The growth of the open files between two looks which shows that the script is saving, and not only logging."""
+_SECONDS_BETWEEN_LOOKS = 0.5
+_MAX_WARNINGS = 5
+_NUM_NAMED = 3
+
+
+class Exchange:
+    """One host's side, once it knows with which hosts it shares what. A single thread must use it.
+
+    Args:
+        process_ids: The ranks of this host, as far as they have started.
+        say: Shows a line on this host.
+    """
+
+    def __init__(
+        self,
+        label: str,
+        peers: Sequence[Peer],
+        watcher: Watcher,
+        scope: Scope,
+        board: Board,
+        disk: Disk,
+        process_ids: Sequence[int],
+        say: Callable[[str], object],
+    ) -> None:
+        self._label = label
+        self._peers = peers
+        self._watcher = watcher
+        self._board = board
+        self._disk = disk
+        self._process_ids = process_ids
+        self._say = say
+        self._record = record = Record()
+        self._outbox = Outbox(peers, watcher, record, scope, board)
+        self._conflicts = conflicts = Conflicts(record, watcher, self._outbox)
+        placing = Placing(disk, record, scope, watcher, conflicts)
+        self.inboxes = {
+            peer: Inbox(
+                peer,
+                Downloads(peer, disk, record, scope),
+                record,
+                conflicts,
+                placing,
+                partial(self._warn, peer),
+            )
+            for peer in peers
+        }
+        self._progress = {
+            peer: Progress(inbox.downloads, f"from {peer.label} to {label}")
+            for peer, inbox in self.inboxes.items()
+        }
+        self._waiting: list[tuple[WaitingRank, dict[Peer, int]]] = []
+        """The ranks before the gate, each with the commits that it waits for."""
+        self.has_running_script = False
+        self._warnings: set[str] = set()
+        self._has_named_folder = False
+        self._ticked_at = self._looked_at = self._saved_at = 0.0
+        self._open_bytes = 0
+
+    @property
+    def is_delivered(self) -> bool:
+        """Whether all hosts have the changes that have been committed."""
+        return not any(peer.undelivered for peer in self._peers)
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether content is on its way to or from this host."""
+        is_sending = any(peer.is_pulling and peer.undelivered for peer in self._peers)
+        return is_sending or any(inbox.downloads.missing_bytes for inbox in self.inboxes.values())
+
+    @property
+    def awaits_ranks(self) -> bool:
+        """Whether another host waits for this one's ranks to reach a call, which they do without a message."""
+        return any(inbox.commit and not inbox.downloads.missing_bytes for inbox in self.inboxes.values())
+
+    def take(self, peer: Peer, message: Message) -> None:
+        """Handles a message about changes."""
+        inbox = self.inboxes[peer]
+        match message:
+            case Changes():
+                self._note_changes()
+                inbox.add(message.changes)
+            case Commit():
+                inbox.take_commit(message)
+            case Chunk():
+                inbox.take_chunk(message.data)
+            case Pull():
+                self._outbox.serve(peer, message)
+            case Applied():
+                self._outbox.note_applied(peer, message.number)
+            case Keeps():
+                self._conflicts.note(message, peer)
+            case Line():
+                self._say(message.text)
+
+    def admit(self, rank: WaitingRank) -> None:
+        """Commits the changes so far for a rank that waits before a call."""
+        self._note_all_changes()
+        # The changes belong to the epoch before the call, and other hosts may be waiting for this count.
+        call = self._board.count_call(rank.local_rank) if rank.is_counted else 0
+        self._waiting.append((rank, self._outbox.commit(call)))
+
+    def commit(self) -> None:
+        """Asks the other hosts to put all changes in place at once."""
+        self._note_all_changes()
+        self._outbox.commit(call=0)
+
+    def _note_changes(self) -> None:
+        self._watcher.update()
+        self._outbox.note_changes()
+
+    def _note_all_changes(self) -> None:
+        self._watcher.settle()
+        self._outbox.note_changes()
+
+    def advance(self) -> None:
+        """Does what has become possible since the last call."""
+        self._note_changes()
+        num_calls = self._board.num_calls if self.has_running_script else math.inf
+        for inbox in self.inboxes.values():
+            if inbox.is_due(num_calls):
+                self._apply(inbox)
+        if time.monotonic() > self._ticked_at + TICK_SECONDS:
+            self._tick()
+            self._ticked_at = time.monotonic()
+        self._watcher.set_flag(has_other_changes=not self._outbox.is_empty)
+        for entry in list(self._waiting):
+            rank, commits = entry
+            if all(peer.num_applied >= number for peer, number in commits.items()):
+                self._waiting.remove(entry)
+                rank.release()
+
+    def _apply(self, inbox: Inbox) -> None:
+        self._note_all_changes()
+        may_replace = any(map(facts_of, inbox.pending))
+        inbox.apply(open_for_writing(self._process_ids) if may_replace else ())
+        self._name_files_aside()
+
+    def _tick(self) -> None:
+        now = time.monotonic()
+        if now > self._looked_at + _SECONDS_BETWEEN_LOOKS:
+            self._looked_at = now
+            self._note_all_changes()
+            open_bytes = sum(facts.st_size for facts in map(facts_of, self._watcher.open) if facts)
+            if open_bytes > self._open_bytes + _SAVING_BYTES:
+                self._saved_at = now
+            self._open_bytes = open_bytes
+        outbox = self._outbox
+        outbox.announce_new()
+        if outbox.first_change_at is not None:
+            is_quiet = time.monotonic() > max(outbox.last_change_at, self._saved_at) + _QUIET_SECONDS
+            if is_quiet or now > outbox.first_change_at + _LONGEST_SECONDS_UNCOMMITTED:
+                outbox.commit(self._board.num_calls + 1)
+        for peer, inbox in self.inboxes.items():
+            inbox.drop_needless_content()
+            if line := self._progress[peer].line():
+                self._tell(line, [peer])
+        self._record.save()
+
+    # -- the start -------------------------------------------------------------------------------------------------
+
+    def offer_earlier_changes(self) -> None:
+        self._outbox.note_earlier_changes()
+
+    def close_gaps(self) -> None:
+        """Deals with the files whose copy was interrupted in an earlier start, and that no host has supplied since.
+
+        A script would take this host's part of such a checkpoint for the latest one, so that part is set aside.
+        """
+        for peer, inbox in self.inboxes.items():
+            if number := inbox.num_placed_files:
+                files = "1 file" if number == 1 else f"{number} files"
+                self._tell(
+                    f"{self._label} has got {files} that an unfinished job had left on {peer.label}", [peer]
+                )
+        missing = [
+            entry for entry in self._record if entry.kind == "awaited" and facts_of(entry.name) is None
+        ]
+        for folder in sorted({os.path.dirname(entry.name) for entry in missing} - {""}):
+            if os.path.isdir(folder) and self._record.holds_only_own_files(folder):
+                self._disk.set_aside(folder)
+                self._watcher.cleared.add(folder)
+                self._tell(
+                    f"{folder}/ is incomplete, because a host was lost before it had sent its part. {self._label} "
+                    f"has moved the rest to {self._disk.aside_folder}/",
+                    self._peers,
+                )
+        self._disk.newly_aside.clear()
+        if names := [
+            entry.name for entry in missing if os.path.isdir(os.path.dirname(entry.name) or os.curdir)
+        ]:
+            self._tell(
+                f"warning: {self._label} lacks {listed_up_to(_NUM_NAMED, names)}, because a host was lost during the "
+                "copy",
+                self._peers,
+            )
+        for entry in missing:
+            self._record.put(Entry(entry.path, "deleted"))
+
+    # -- lines -----------------------------------------------------------------------------------------------------
+
+    def _tell(self, line: str, peers: Sequence[Peer]) -> None:
+        """Shows a line on this host and on some others."""
+        line = line.encode(errors="replace").decode()  # A file's name need not be UTF-8.
+        self._say(line)
+        for peer in peers:
+            peer.send(Line(line))
+
+    def _warn(self, peer: Peer, name: str, obstacle: str) -> None:
+        subject = obstacle if obstacle.endswith("there") else name
+        if subject not in self._warnings and len(self._warnings) < _MAX_WARNINGS:
+            self._warnings.add(subject)
+            self._tell(
+                f"warning: {peer.label} has changed {name}, which stays as it is on {self._label}, because {obstacle}",
+                [peer],
+            )
+
+    def _name_files_aside(self) -> None:
+        if self._disk.newly_aside and not self._has_named_folder:
+            self._has_named_folder = True
+            self._tell(
+                f"{self._label} keeps its earlier {listed_up_to(_NUM_NAMED, self._disk.newly_aside)} in "
+                f"{self._disk.aside_folder}/, with any further file that another host replaces or deletes",
+                (),
+            )
+        self._disk.newly_aside.clear()
+
+    def close(self) -> None:
+        for rank, _ in self._waiting:
+            rank.connection.close()

@@ -1,0 +1,163 @@
+"""Holds another host's changes until their content is here and they are committed, and then applies them together."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+
+from pushreduce.cluster.sharing.conflicts import Conflicts
+from pushreduce.cluster.sharing.downloads import Downloads
+from pushreduce.cluster.sharing.messages import Applied, Change, Commit
+from pushreduce.cluster.sharing.peer import Peer
+from pushreduce.cluster.sharing.placing import Placing
+from pushreduce.cluster.sharing.record import Entry, Record, facts_of, folders_of
+
+_SECONDS_FOR_RANKS = 5.0
+"""The longest time for which complete changes wait for this host's ranks, which may in turn be waiting for a file."""
+
+
+class Inbox:
+    """The changes of one peer.
+
+    Args:
+        on_obstacle: Gets a name that cannot be shared, and the reason.
+    """
+
+    def __init__(
+        self,
+        peer: Peer,
+        downloads: Downloads,
+        record: Record,
+        conflicts: Conflicts,
+        placing: Placing,
+        on_obstacle: Callable[[str, str], None],
+    ) -> None:
+        self.peer = peer
+        self.downloads = downloads
+        self._record = record
+        self._conflicts = conflicts
+        self._placing = placing
+        self._on_obstacle = on_obstacle
+        self.pending: dict[str, Change] = {}
+        """The changes that are not in place, by their keys."""
+        self.commit: Commit | None = None
+        self._committed_at = 0.0
+        self.num_placed_files = 0
+
+    def add(self, changes: Iterable[Change]) -> None:
+        """Takes announced changes, and begins to get their content."""
+        changes = list(changes)
+        cleared: set[str] = set()
+        latest: dict[str, Change] = {}
+        for change in reversed([*self.pending.values(), *changes]):
+            if cleared.isdisjoint(folders_of(change.name)):
+                latest.setdefault(change.key, change)
+            if change.kind == "cleared":
+                cleared.add(change.name)
+        self.pending = {key: change for key, change in reversed(latest.items()) if change.kind != "open"}
+        for change in changes:
+            if self.pending.get(change.key) is change and self._needs_content(change):
+                if facts_of(change.name) is None:
+                    self._record.put(Entry(change.path, "awaited"))
+                with suppress(
+                    OSError
+                ):  # The commit tries again. Until then, the other script can finish its saving.
+                    self.downloads.begin(change)
+
+    def take_chunk(self, data: bytes) -> None:
+        try:
+            gone = self.downloads.take(data)
+        except OSError:
+            if self.commit is not None:
+                raise
+        else:
+            if gone is not None:
+                self.pending = {key: change for key, change in self.pending.items() if change.digest != gone}
+
+    def take_commit(self, commit: Commit) -> None:
+        if self.commit is None:
+            self._committed_at = time.monotonic()
+        self.commit = Commit(commit.number, min(commit.call, (self.commit or commit).call))
+
+    def drop_needless_content(self) -> None:
+        """Stops the copies of files that have been replaced, or that this host has written too."""
+        digests = self.downloads.by_digest.keys()
+        if (current := self.downloads.current) is not None and self.pending.get(current.key) is current:
+            self._counts(current)
+        for digest in digests - {change.digest for change in self.pending.values()}:
+            self.downloads.drop(digest)
+
+    def is_due(self, num_calls: float) -> bool:
+        """Returns whether a commit can be applied, given the number of calls that this host's ranks have reached."""
+        if self.commit is None or self.downloads.missing_bytes:
+            return False
+        # Before its first call, a script may still be importing, and has yet to open its log.
+        is_overdue = num_calls > 0 and time.monotonic() > self._committed_at + _SECONDS_FOR_RANKS
+        return num_calls >= self.commit.call or is_overdue
+
+    def apply(self, open_names: Collection[str]) -> None:
+        """Puts the changes in place and answers the commit, unless some content turns out to be missing.
+
+        Args:
+            open_names: The files that this host's ranks have opened for writing, even if they have not written yet.
+        """
+        for name in self.pending.keys() & set(open_names):
+            self._conflicts.keep_own(name, self.peer)
+        files = [change for change in list(self.pending.values()) if self._needs_content(change)]
+        for change in files:
+            self.downloads.begin(change)
+        self.drop_needless_content()
+        if self.downloads.missing_bytes:
+            return
+        self._apply_all_but_files()
+        num_uses = Counter(change.digest for change in files)
+        # A file that points to the latest checkpoint comes last, as on the host that has written it.
+        for change in sorted(files, key=lambda change: change.modified_ns):
+            num_uses[change.digest] -= 1
+            content = self.downloads.by_digest[change.digest].path
+            self._placing.put_file(content, change, self.peer, is_needed_again=num_uses[change.digest] > 0)
+        self.num_placed_files += len(files)
+        self.pending = {}
+        self.drop_needless_content()
+        self._record.save()
+        assert self.commit is not None
+        self.peer.send(Applied(self.commit.number))
+        self.commit = None
+
+    def _apply_all_but_files(self) -> None:
+        changes = sorted(self.pending.values(), key=lambda change: change.name)
+        arriving = {change.name for change in changes if change.kind in ("file", "folder", "link")}
+        for change in reversed(changes):
+            if change.kind == "cleared":
+                self._placing.clear(change, self.peer, spared=arriving)
+        for change in reversed(changes):
+            if change.kind == "deleted":
+                self._placing.delete(change, self.peer)
+        for change in changes:
+            if change.kind == "folder":
+                self._placing.put_folder(change, self.peer)
+            elif change.kind == "link":
+                self._placing.put_link(change, self.peer)
+
+    def _needs_content(self, change: Change) -> bool:
+        """Returns whether a change is that of a file which this host is to get. One that does not count is dropped."""
+        return self._counts(change) and change.kind == "file" and not self._is_here(change)
+
+    def _is_here(self, change: Change) -> bool:
+        return change.kind == "file" and self._record.has_content(change.name, change.size, change.digest)
+
+    def _counts(self, change: Change) -> bool:
+        """Returns whether a change may be applied, and drops it otherwise."""
+        name = change.name
+        if not self._placing.includes(change):
+            self._conflicts.refuse(name, self.peer)
+        elif self._conflicts.admit(change, self.peer) and not self._placing.is_outdated(name, change):
+            obstacle = self._placing.obstacle_to(change)
+            if not obstacle or self._is_here(change):
+                return True
+            if change.kind != "deleted" or facts_of(name) is not None:
+                self._on_obstacle(name, obstacle)
+        del self.pending[change.key]
+        return False

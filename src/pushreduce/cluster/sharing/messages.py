@@ -1,0 +1,126 @@
+"""What the agents tell each other about their directory. Names are bytes, because a file's need not be UTF-8."""
+
+from __future__ import annotations
+
+import os
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from pushreduce.communication.interface.peer_messages import Count
+
+CHUNK_BYTES = 1 << 18
+EARLIER = -1
+"""The epoch of the changes that an earlier start of the script has made."""
+
+Kind = Literal["file", "folder", "link", "deleted", "cleared", "open"]
+"""What has become of a name.
+
+A folder that has gone is "cleared", with all that it held. A file is "open" if it is being written again, which
+withdraws its last announcement.
+"""
+
+
+class Change(Struct, frozen=True, omit_defaults=True):
+    """The new state of one name."""
+
+    path: bytes
+    kind: Kind
+    epoch: Annotated[int, Meta(ge=EARLIER)]
+    """The number of calls over all ranks that came before the change."""
+    modified_ns: Annotated[int, Meta(ge=-(1 << 62), le=1 << 62)] = 0
+    """The time of the change, by the clock of the host that has made it."""
+    size: Count = 0
+    mode: Count = 0
+    digest: bytes = b""
+    """The SHA-256 of a file's content, or the path in the directory to which a link leads."""
+    former_path: bytes = b""
+    """The path that a renamed file had, at which the receiver may have its content."""
+    base: bytes = b""
+    """The digest of the last version, if the file has only grown since."""
+    tail: bytes = b""
+    """What follows that version, or without one the whole content, if it is short."""
+
+    @property
+    def name(self) -> str:
+        return os.fsdecode(self.path)
+
+    @property
+    def key(self) -> str:
+        """The key under which a later change replaces this one."""
+        return key_of(self.name, self.kind)
+
+
+def key_of(name: str, kind: Kind) -> str:
+    """Returns a change's key. A cleared folder has its own, because a new folder of that name does not undo it."""
+    return f"{name}/" if kind == "cleared" else name
+
+
+class Probe(Struct, frozen=True, tag=True):
+    """The sender has put a file with its attempt's ID into the directory, and into each mount below it."""
+
+    folders: list[bytes]
+    has_record: bool
+
+
+class Seen(Struct, frozen=True, tag=True):
+    """The folders of a `Probe` in which the sender sees that file, and which the two hosts therefore share."""
+
+    folders: list[bytes]
+
+
+class Reached(Struct, frozen=True, tag=True):
+    """The sender has finished its next stage of the start, and all have its changes."""
+
+    disk: Count
+    """The first host that sees the same directory as the sender."""
+
+
+class Changes(Struct, frozen=True, tag=True):
+    changes: list[Change]
+
+
+class Commit(Struct, frozen=True, tag=True):
+    """Asks for the changes so far to be put in place, once the receiver's ranks have reached the call `call`."""
+
+    number: Count
+    call: Count
+
+
+class Applied(Struct, frozen=True, tag=True):
+    """The changes up to a `Commit` are in place."""
+
+    number: Count
+
+
+class Pull(Struct, frozen=True, tag=True):
+    """Asks for one chunk of the content with a digest."""
+
+    digest: bytes
+    offset: Count
+
+
+class Chunk(Struct, frozen=True, tag=True):
+    """Answers the oldest `Pull`. It is empty if the sender no longer has that content."""
+
+    data: bytes
+
+
+class Keeps(Struct, frozen=True, tag=True):
+    """Says whether the sender keeps another version of a file, and so wants none of the receiver's."""
+
+    path: bytes
+    is_kept: bool
+
+
+class Line(Struct, frozen=True, tag=True):
+    """A line for the user, who may be watching either host."""
+
+    text: Annotated[str, Meta(max_length=5000)]
+
+
+class Last(Struct, frozen=True, tag=True):
+    """The sender's script has ended, and the receiver has all its changes."""
+
+
+Message = Probe | Seen | Reached | Changes | Commit | Applied | Pull | Chunk | Keeps | Line | Last

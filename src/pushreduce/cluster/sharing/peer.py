@@ -1,0 +1,52 @@
+"""What an agent knows about another member of its worker group."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from pushreduce.cluster.sharing.messages import Message, Probe, Seen
+from pushreduce.cluster.sharing.scope import is_within
+
+
+@dataclass(eq=False)
+class Peer:
+    """Another host."""
+
+    index: int
+    """Its position in the worker group."""
+    label: str
+    attempt_id: str
+    send: Callable[[Message], None]
+    disk: int
+    """The first host that sees the same directory as this peer. It receives the files for all of them."""
+    probes: deque[Probe] = field(default_factory=deque)
+    answers: deque[Seen] = field(default_factory=deque)
+    has_record: bool = False
+    """Whether an unfinished job has left shared files on it."""
+    common_folders: set[str] = field(default_factory=set)
+    """The folders that it shares with this host anyway, as through NFS."""
+    num_stages: int = 0
+    """The number of stages of the start that it has finished."""
+    kept: set[str] = field(default_factory=set)
+    """The files of which it keeps another version."""
+    refused: set[str] = field(default_factory=set)
+    """The files of which this host has told it that it keeps another version."""
+    undelivered: dict[str, int] = field(default_factory=dict)
+    """The keys of this host's changes that it has yet to put in place, with the number of their commit."""
+    num_committed: int = 0
+    num_applied: int = 0
+    is_pulling: bool = False
+    """Whether it has asked for content since it has last applied a commit."""
+    has_all: bool = False
+    """Whether this host's script has ended, and the peer has all its changes."""
+    has_ended: bool = False
+    """Whether its script has ended, and this host has all its changes."""
+
+    @property
+    def is_receiver(self) -> bool:
+        return self.disk == self.index and "" not in self.common_folders
+
+    def wants(self, name: str) -> bool:
+        return name not in self.kept and not any(is_within(name, folder) for folder in self.common_folders)

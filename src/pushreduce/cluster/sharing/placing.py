@@ -1,0 +1,194 @@
+"""Applies another host's changes to this host's directory, as far as a host may write there."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import time
+from collections.abc import Container
+from pathlib import Path
+
+from pushreduce.cluster.directory import places
+from pushreduce.cluster.directory.entries import is_inside
+from pushreduce.cluster.sharing.conflicts import Conflicts
+from pushreduce.cluster.sharing.disk import Disk
+from pushreduce.cluster.sharing.messages import EARLIER, Change
+from pushreduce.cluster.sharing.peer import Peer
+from pushreduce.cluster.sharing.record import Entry, Record, facts_of, folders_of, kind_of
+from pushreduce.cluster.sharing.scope import Scope
+from pushreduce.cluster.sharing.watcher import Watcher
+
+_PERMISSIONS = 0o777
+
+
+class Placing:
+    """Writes and deletes the entries that other hosts have changed."""
+
+    def __init__(
+        self, disk: Disk, record: Record, scope: Scope, watcher: Watcher, conflicts: Conflicts
+    ) -> None:
+        self._disk = disk
+        self._record = record
+        self._scope = scope
+        self._watcher = watcher
+        self._conflicts = conflicts
+        self._began_ns = time.time_ns()
+
+    def includes(self, change: Change) -> bool:
+        """Returns whether a change concerns a name that this host shares."""
+        if change.kind in ("folder", "cleared"):
+            return places.may_be_result(change.name) and self._scope.includes_folder(change.name)
+        return self._scope.includes(change.name)
+
+    def obstacle_to(self, change: Change) -> str:
+        """Returns why a host must not make a change here, as a phrase, or ""."""
+        name = change.name
+        if link := next(filter(self._is_own_link, (name, *folders_of(name))), None):
+            return f"{link} is a link there"
+        if change.kind in ("folder", "cleared"):
+            return ""
+        if places.would_change_code(name) and not self._is_received(name):
+            return "no host may change another's code"
+        if change.kind == "link":
+            target = os.fsdecode(change.digest)
+            if not (self._scope.includes(target) and is_inside(Path(target), Path())):
+                return "it is a link to a place that the hosts do not share"
+            if places.would_change_code(f"{name}/__init__.py") and os.path.isfile(f"{target}/__init__.py"):
+                return "no host may change another's code"
+        return ""
+
+    def _is_own_link(self, name: str) -> bool:
+        """Returns whether a name is a link to a folder that has not been made in the course of a shared job."""
+        entry = self._record.get(name)
+        return os.path.islink(name) and os.path.isdir(name) and (entry is None or entry.kind != "link")
+
+    def _is_received(self, name: str) -> bool:
+        entry = self._record.get(name)
+        return entry is not None and entry.is_received and entry.is_on_disk()
+
+    def is_outdated(self, name: str, change: Change) -> bool:
+        """Returns whether the agent of another job in this directory has brought a later version of a file."""
+        facts = facts_of(name)
+        entry = self._record.get(name)
+        if facts is None or kind_of(facts) != "file" or (entry is not None and entry.is_on_disk()):
+            return False
+        return facts.st_ctime_ns > self._began_ns and facts.st_mtime_ns > change.modified_ns
+
+    # -- new entries -----------------------------------------------------------------------------------------------
+
+    def put_folder(self, change: Change, peer: Peer) -> None:
+        self._make_folders(change.name, change, peer)
+
+    def put_link(self, change: Change, peer: Peer) -> None:
+        source = self._disk.new_path()
+        source.symlink_to(
+            os.path.relpath(os.fsdecode(change.digest), os.path.dirname(change.name) or os.curdir)
+        )
+        self._put(source, change, peer)
+
+    def put_file(self, content: Path, change: Change, peer: Peer, *, is_needed_again: bool) -> None:
+        """Moves or copies content to its name. The file keeps its time, by which scripts find their last checkpoint."""
+        source = Path(shutil.copyfile(content, self._disk.new_path())) if is_needed_again else content
+        source.chmod(change.mode & _PERMISSIONS | stat.S_IRUSR)
+        os.utime(source, ns=(change.modified_ns, change.modified_ns))
+        self._put(source, change, peer)
+
+    def _put(self, source: Path, change: Change, peer: Peer) -> None:
+        name = change.name
+        self._make_folders(os.path.dirname(name), change, peer)
+        if (facts := facts_of(name)) is not None and kind_of(facts) == "folder":
+            self.clear(change, peer, spared=())
+            self._disk.delete(name)
+        elif facts is not None and (change.epoch == EARLIER or self._is_own(name, facts)):
+            self._disk.set_aside(name)
+        self._disk.put(source, name)
+        self._note(name, change, peer)
+
+    def _make_folders(self, folder: str, change: Change, peer: Peer) -> None:
+        """Makes a folder and those above it. It replaces a file or a link, so that nothing is written through one."""
+        for name in reversed([folder, *folders_of(folder)] if folder else []):
+            facts = facts_of(name)
+            if facts is not None and kind_of(facts) == "folder":
+                continue
+            if facts is not None:
+                if places.would_change_code(name) and not self._is_received(name):
+                    raise FileExistsError(f"{name} is code here")
+                self._discard(name, facts)
+            source = self._disk.new_path()
+            source.mkdir()
+            try:
+                self._disk.put(source, name)
+            except OSError:
+                if not os.path.isdir(name):  # Otherwise the script has just made it too.
+                    raise
+            self._note(name, change, peer)
+            self._watcher.update()  # A file that arrives before the folder is watched would pass for the script's.
+
+    def _note(self, name: str, change: Change, peer: Peer) -> None:
+        """Enters the present state of a name into the record."""
+        facts = facts_of(name)
+        kind = (facts and kind_of(facts)) or "deleted"
+        old = self._record.get(name)
+        self._record.put(
+            Entry(
+                os.fsencode(name),
+                kind,
+                facts.st_mtime_ns if facts and kind == "file" else change.modified_ns,
+                facts.st_size if facts and kind == "file" else 0,
+                change.digest if kind == change.kind else b"",
+                is_received=True,
+                is_kept=kind == "file" and old is not None and old.is_kept_now,
+                author=peer.disk,
+                epoch=change.epoch,
+            )
+        )
+
+    # -- entries that go -------------------------------------------------------------------------------------------
+
+    def delete(self, change: Change, peer: Peer) -> None:
+        """Deletes a file, a link or an empty folder."""
+        self._remove(change.name, change, peer)
+
+    def clear(self, change: Change, peer: Peer, spared: Container[str]) -> None:
+        """Removes what a folder holds, apart from the `spared` names and from what has been written meanwhile."""
+        if os.path.islink(change.name):
+            return
+        below: list[str] = []
+        for folder, subfolders, names in os.walk(change.name):
+            subfolders[:] = [name for name in subfolders if self._scope.includes_folder(f"{folder}/{name}")]
+            below += [f"{folder}/{name}" for name in (*subfolders, *names)]
+        for name in reversed(below):
+            entry = self._record.get(name)
+            is_newer = (
+                entry is not None
+                and entry.is_on_disk()
+                and self._conflicts.is_concurrent(entry, change, peer)
+            )
+            is_code = places.would_change_code(name) and not self._is_received(name)
+            is_in_use = name in spared or name in self._watcher.open or self.is_outdated(name, change)
+            if self._scope.includes(name) and not (is_newer or is_code or is_in_use):
+                self._remove(name, change, peer)
+        self._record.note_vanished([change.name], change.modified_ns)
+
+    def _remove(self, name: str, change: Change, peer: Peer) -> None:
+        if (facts := facts_of(name)) is not None:
+            if kind_of(facts) != "folder":
+                self._discard(name, facts)
+            elif not os.listdir(name):
+                self._disk.delete(name)
+        if facts_of(name) is None:
+            self._note(name, change, peer)
+
+    def _discard(self, name: str, facts: os.stat_result) -> None:
+        if self._is_own(name, facts):
+            self._disk.set_aside(name)
+        else:
+            self._disk.delete(name)
+
+    def _is_own(self, name: str, facts: os.stat_result) -> bool:
+        """Returns whether this host has had a file before the job's start, or has kept it beside another host's."""
+        entry = self._record.get(name)
+        if entry is None or not entry.is_on_disk():
+            return facts.st_ctime_ns <= self._began_ns or (entry is not None and entry.is_kept)
+        return not entry.is_received and (entry.epoch == EARLIER or entry.is_kept)

@@ -1,0 +1,182 @@
+"""The versions of the shared entries that this host has. A file keeps them for the next start until a job finishes."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from pushreduce.cluster.directory.entries import OWN_FOLDER
+from pushreduce.cluster.sharing.messages import CHUNK_BYTES, EARLIER, Kind, key_of
+from pushreduce.cluster.sharing.scope import is_within
+
+FOLDER = Path(OWN_FOLDER, "sharing")
+PATH = FOLDER / "record.jsonl"
+HERE = -1
+"""The author of what has been written on this host. Any other is the index of a host in the worker group."""
+UNKNOWN = -2
+"""The author of the entries from an earlier start."""
+
+
+class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One version of a name. It is "awaited" if another host has announced it, and this one has none yet."""
+
+    path: bytes
+    kind: Kind | Literal["awaited"]
+    modified_ns: int = 0
+    size: int = 0
+    digest: bytes = b""
+    """As in `Change`. A file's is empty until it has been read."""
+    is_received: bool = False
+    is_kept: bool = False
+    """Whether another host has written the name too, so that each keeps its version."""
+    author: int = UNKNOWN
+    epoch: int = EARLIER
+
+    @property
+    def name(self) -> str:
+        return os.fsdecode(self.path)
+
+    @property
+    def is_kept_now(self) -> bool:
+        """Whether `is_kept` holds for this start of the script. In the next, a single host may write the name."""
+        return self.is_kept and self.epoch != EARLIER
+
+    def is_on_disk(self) -> bool:
+        """Returns whether the name still has this version."""
+        facts = facts_of(self.name)
+        if facts is None or self.kind != kind_of(facts):
+            return False
+        return self.kind != "file" or (facts.st_size, facts.st_mtime_ns) == (self.size, self.modified_ns)
+
+
+class Record:
+    """The latest entry of each key. See `Change.key`."""
+
+    def __init__(self) -> None:
+        self._entries: dict[str, Entry] = {}
+        self._names_by_digest: dict[bytes, set[str]] = {}
+        self._digests: dict[tuple[int, int, int], bytes] = {}
+        """The digests of the files that have been read, by their inodes, sizes and times, which outlast a renaming."""
+        self._unsaved: list[Entry] = []
+        with suppress(FileNotFoundError), PATH.open("rb") as file:
+            for line in file:
+                with suppress(msgspec.DecodeError):  # A killed host may have left half a line.
+                    self._put(replace(msgspec.json.decode(line, type=Entry), author=UNKNOWN, epoch=EARLIER))
+
+    def __iter__(self) -> Iterator[Entry]:
+        return iter(list(self._entries.values()))
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def get(self, key: str) -> Entry | None:
+        return self._entries.get(key)
+
+    def put(self, entry: Entry) -> None:
+        self._put(entry)
+        self._unsaved.append(entry)
+
+    def _put(self, entry: Entry) -> None:
+        key = entry.name if entry.kind == "awaited" else key_of(entry.name, entry.kind)
+        if (old := self._entries.pop(key, None)) is not None and old.digest in self._names_by_digest:
+            self._names_by_digest[old.digest].discard(key)
+            if not self._names_by_digest[old.digest]:
+                del self._names_by_digest[old.digest]
+        self._entries[key] = entry
+        if entry.kind == "file" and entry.digest:
+            self._names_by_digest.setdefault(entry.digest, set()).add(key)
+
+    def note_vanished(self, folders: Iterable[str], modified_ns: int) -> list[str]:
+        """Notes which entries have gone with some folders, and returns their names."""
+        folders = set(folders)
+        below = (entry for entry in self if not folders.isdisjoint(folders_of(entry.name)))
+        gone = [entry for entry in below if entry.kind in ("file", "link", "folder", "awaited")]
+        gone = [entry for entry in gone if facts_of(entry.name) is None]
+        for entry in gone:
+            self.put(Entry(entry.path, "deleted", modified_ns))
+        return [entry.name for entry in gone]
+
+    def save(self) -> None:
+        """Appends the new entries to the file."""
+        if self._unsaved:
+            FOLDER.mkdir(parents=True, exist_ok=True)
+            with PATH.open("ab") as file:
+                # The first line end parts them from a line that a killed host has left unfinished.
+                file.write(b"\n" + msgspec.json.Encoder().encode_lines(self._unsaved))
+            self._unsaved = []
+
+    def names_with(self, digest: bytes) -> list[str]:
+        """Returns the files whose entries have a digest, even if they have changed since."""
+        return sorted(self._names_by_digest.get(digest, ()))
+
+    def file_with(self, digest: bytes) -> str | None:
+        """Returns a shared file that has the content with a digest."""
+        return next((name for name in self.names_with(digest) if self._entries[name].is_on_disk()), None)
+
+    def has_content(self, name: str, size: int, digest: bytes) -> bool:
+        """Returns whether a name is a file with some content. It reads the file if it must."""
+        facts = facts_of(name)
+        if facts is None or kind_of(facts) != "file" or facts.st_size != size:
+            return False
+        entry = self._entries.get(name)
+        if entry is not None and entry.digest and entry.is_on_disk():
+            return entry.digest == digest
+        if not self.known_digest(facts):
+            with open(name, "rb") as file:
+                self.remember_digest(facts, hashlib.file_digest(file, "sha256").digest())
+        return self.known_digest(facts) == digest
+
+    def known_digest(self, facts: os.stat_result) -> bytes:
+        """Returns the digest of a file that has been read under any name, or b""."""
+        return self._digests.get((facts.st_ino, facts.st_size, facts.st_mtime_ns), b"")
+
+    def remember_digest(self, facts: os.stat_result, digest: bytes) -> None:
+        self._digests[facts.st_ino, facts.st_size, facts.st_mtime_ns] = digest
+
+    def holds_only_own_files(self, folder: str) -> bool:
+        """Returns whether a folder is new, and this host's script has written all files in it."""
+        entries = [entry for entry in self if is_within(entry.name, folder) and entry.is_on_disk()]
+        written = {entry.name for entry in entries if not entry.is_received}
+        files = {os.path.join(parent, name) for parent, _, names in os.walk(folder) for name in names}
+        return folder in {entry.name for entry in entries} and files <= written
+
+
+def remove() -> None:
+    """Deletes the record of a job that has finished, and the folders that this leaves empty."""
+    with suppress(OSError):  # Other jobs may have their files there, and the disk may be read-only.
+        PATH.unlink(missing_ok=True)
+        os.removedirs(FOLDER)
+
+
+def facts_of(name: str) -> os.stat_result | None:
+    """Returns what the system knows of an entry, without following a link, or None if there is none."""
+    try:
+        return os.lstat(name)
+    except FileNotFoundError, NotADirectoryError:
+        return None
+
+
+def kind_of(facts: os.stat_result) -> Kind | None:
+    """Returns None for an entry that cannot travel, such as a pipe."""
+    kinds: dict[int, Kind] = {stat.S_IFREG: "file", stat.S_IFDIR: "folder", stat.S_IFLNK: "link"}
+    return kinds.get(stat.S_IFMT(facts.st_mode))
+
+
+def folders_of(name: str) -> Iterator[str]:
+    """Yields the folders above a name, from the nearest."""
+    while name := name.rpartition("/")[0]:
+        yield name
+
+
+def chunks_of(path: str | Path) -> Iterator[bytes]:
+    with open(path, "rb") as file:
+        while chunk := file.read(CHUNK_BYTES):
+            yield chunk

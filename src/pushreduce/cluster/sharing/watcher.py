@@ -1,0 +1,259 @@
+"""Follows the kernel's notifications about the working directory, and knows which changed files are still open."""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+import psutil
+from inotify_simple import INotify, flags
+
+from pushreduce.cluster.directory.entries import PARTIAL_PREFIX
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
+from pushreduce.cluster.sharing.scope import Scope, is_within
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.file_gate import Board
+
+_ARRIVES = flags.CREATE | flags.MOVED_TO
+_LEAVES = flags.DELETE | flags.MOVED_FROM
+_MASK = (
+    _ARRIVES
+    | _LEAVES
+    | flags.MODIFY
+    | flags.CLOSE_WRITE
+    | flags.ONLYDIR
+    | flags.DONT_FOLLOW
+    | flags.EXCL_UNLINK
+)
+_SECONDS_BETWEEN_READS = 0.005
+"""The time in which the kernel merges the notifications of a file that is being written."""
+_POLL_MILLISECONDS = 100
+
+
+class Watcher:
+    """Collects the names that have changed. Apart from its own reader, one thread must use it.
+
+    It leaves out what an agent puts in place or removes, which passes through a name with `PARTIAL_PREFIX`.
+
+    Args:
+        on_news: Is called when there are notifications for `update`.
+
+    Raises:
+        UsageError: If the directory has more folders or changes than the kernel follows.
+    """
+
+    def __init__(self, scope: Scope, board: Board, on_news: Callable[[], object]) -> None:
+        self._scope = scope
+        self._board = board
+        self._on_news = on_news
+        self._inotify = INotify()
+        self._began_ns = time.time_ns()
+        self._folders: dict[int, str] = {}
+        """The name of each watched folder, by the kernel's number for the watch."""
+        self._events: deque[Any] = deque()
+        self._lock = threading.Lock()
+        self.changed: dict[str, str] = {}
+        """The closed names that have changed, each with its former name if it has only been renamed."""
+        self.cleared: set[str] = set()
+        """The folders that have gone."""
+        self.open: set[str] = set()
+        """The files that are being written."""
+        self._unsure: dict[str, str] = {}
+        """Those of them that may never be closed, such as a new hard link, with their former names."""
+        self._leaving: tuple[int, str, str, bool] = (0, "", "", False)
+        """The first half of the last renaming: its cookie, the name, its former name, and whether it is open."""
+        self.mounts: list[str] = []
+        """The folders below the directory at which another file system begins."""
+        self._watch("", is_new=False)
+        self._is_closed = False
+        self._reader = threading.Thread(target=self._read_until_closed, name="notifications", daemon=True)
+        self._reader.start()
+
+    def fileno(self) -> int:
+        return int(self._inotify.fileno())
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self.changed or self.cleared or self._unsure)
+
+    def set_flag(self, *, has_other_changes: bool) -> None:
+        """Lets the ranks pass without asking, unless the caller or this watcher has changes."""
+        with self._lock:
+            self._board.has_changes = has_other_changes or bool(self._events) or self.has_changes
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._reader.join()
+        self._inotify.close()
+
+    def _read_until_closed(self) -> None:
+        """Keeps the kernel's queue short while the other thread works on the disk."""
+        poller = select.poll()
+        poller.register(self.fileno(), select.POLLIN)
+        while not self._is_closed:
+            if poller.poll(_POLL_MILLISECONDS):
+                self._read()
+                self._on_news()
+                time.sleep(_SECONDS_BETWEEN_READS)
+
+    def _read(self) -> None:
+        with self._lock:
+            had_changes = self._board.has_changes
+            self._board.has_changes = True  # A rank that finds the queue empty must find the flag.
+            events = self._inotify.read(timeout=0)
+            self._events.extend(events)
+            self._board.has_changes = had_changes or bool(events)
+
+    def update(self) -> None:
+        """Takes in all notifications up to this moment."""
+        self._read()
+        events = [self._events.popleft() for _ in range(len(self._events))]
+        of_agents = {event.cookie for event in events if event.name.startswith(PARTIAL_PREFIX)} - {0}
+        if self._leaving[1].rpartition("/")[2].startswith(PARTIAL_PREFIX):
+            of_agents.add(self._leaving[0])
+        for event in events:
+            if event.mask & flags.Q_OVERFLOW:
+                raise UsageError(
+                    f"the script changes more files at once than Linux reports: list their folder in {IGNORE_FILE}, "
+                    "or raise fs.inotify.max_queued_events with sysctl"
+                )
+            if event.mask & flags.IGNORED:
+                self._folders.pop(event.wd, None)
+            elif (folder := self._folders.get(event.wd)) is not None and event.name:
+                name = os.path.join(folder, event.name)
+                if event.mask & flags.MOVED_FROM:
+                    is_renamed_only = name not in self.changed and name not in self.open
+                    former = name if is_renamed_only else self.changed.get(name, "")
+                    self._leaving = event.cookie, name, former, name in self.open
+                if event.name.startswith(PARTIAL_PREFIX):
+                    continue
+                if event.mask & flags.ISDIR:
+                    self._note_folder(name, event, is_by_agent=event.cookie in of_agents)
+                elif event.cookie not in of_agents:
+                    self._note_file(name, event)
+
+    def _note_file(self, name: str, event: Any) -> None:
+        cookie, _, former, was_open = self._leaving
+        is_renamed = bool(event.mask & flags.MOVED_TO) and cookie == event.cookie
+        if event.mask & (flags.CREATE | flags.MODIFY) or (is_renamed and was_open):
+            if name not in self.open or event.mask & _ARRIVES:
+                self._note_unsure(name, "")
+        elif not event.mask & flags.CLOSE_WRITE or name in self.open or self._is_modified(name):
+            self.open.discard(name)
+            self._unsure.pop(name, None)
+            self.changed[name] = former if is_renamed else ""
+
+    def _is_modified(self, name: str) -> bool:
+        """Returns whether a closed file may have been written through a memory map, which causes no notification."""
+        try:
+            return os.lstat(name).st_mtime_ns >= self._began_ns
+        except FileNotFoundError, NotADirectoryError:
+            return False
+
+    def _note_unsure(self, name: str, former: str) -> None:
+        self.open.add(name)
+        self._unsure[name] = former
+        self.changed.pop(name, None)
+
+    def _note_folder(self, name: str, event: Any, *, is_by_agent: bool) -> None:
+        if event.mask & _ARRIVES:
+            cookie, old_name, _, _ = self._leaving
+            is_renamed = bool(event.cookie) and cookie == event.cookie
+            self._watch(name, is_new=True, former=old_name if is_renamed else "")
+            if is_by_agent:
+                self.changed.pop(name, None)
+        elif event.mask & _LEAVES:
+            if event.mask & flags.MOVED_FROM:  # A deleted folder is empty, and loses its watch by itself.
+                self._forget_below(name)
+            self.changed.pop(name, None)
+            if not is_by_agent:
+                self.cleared.add(name)
+
+    def _forget_below(self, folder: str) -> None:
+        for number, name in list(self._folders.items()):
+            if is_within(name, folder):
+                del self._folders[number]
+                with suppress(OSError):  # The folder may have been deleted since.
+                    self._inotify.rm_watch(number)
+        for name in [name for name in (*self.changed, *self.open) if is_within(name, folder)]:
+            self.changed.pop(name, None)
+            self.open.discard(name)
+            self._unsure.pop(name, None)
+
+    def _watch(self, folder: str, *, is_new: bool, former: str = "") -> None:
+        """Watches a folder and all below it. The entries of a new one count as changed, as they may be older."""
+        if not self._scope.includes_folder(folder):
+            return
+        try:
+            self._folders[self._inotify.add_watch(folder or os.curdir, _MASK)] = folder
+            device = os.lstat(folder or os.curdir).st_dev
+            with os.scandir(folder or os.curdir) as scan:
+                entries = [entry for entry in scan if is_new or entry.is_dir(follow_symlinks=False)]
+        except FileNotFoundError, NotADirectoryError, PermissionError:
+            return  # It has gone already, or the script cannot read it either.
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            raise UsageError(
+                f"the working directory has more folders than Linux can watch, as in {folder.partition('/')[0]}/: "
+                f"list those of data in {IGNORE_FILE}, or raise fs.inotify.max_user_watches with sysctl"
+            ) from error
+        if is_new:
+            self.changed[folder] = ""
+        elif folder and device != os.lstat(os.path.dirname(folder) or os.curdir).st_dev:
+            self.mounts.append(folder)
+        for entry in entries:
+            name = os.path.join(folder, entry.name)
+            its_former = former and os.path.join(former, entry.name)
+            if entry.is_dir(follow_symlinks=False):
+                self._watch(name, is_new=is_new, former=its_former)
+            else:
+                self._note_unsure(name, its_former)
+
+    def look_at(self, name: str) -> None:
+        """Counts a file as changed, because it is not as it was noted, unless it is open."""
+        if name not in self.open:
+            self.changed.setdefault(name, "")
+
+    def settle(self) -> None:
+        """Finds out which of the files without a notification of their closing are in fact closed."""
+        self.update()
+        unsure = dict(self._unsure)
+        if not unsure:
+            return
+        written = open_for_writing(psutil.pids())
+        # A file that was closed before that look has its notification by now, and one that was opened again too.
+        stamps = {name: _time_of(name) for name in unsure.keys() - written}
+        self.update()
+        for name, former in unsure.items():
+            if self._unsure.pop(name, None) is not None and name in stamps:
+                if stamps[name] == _time_of(name):
+                    self.open.discard(name)
+                    self.changed[name] = former
+                else:
+                    self._unsure[name] = ""
+
+
+def _time_of(name: str) -> int | None:
+    try:
+        return os.lstat(name).st_mtime_ns
+    except FileNotFoundError, NotADirectoryError:
+        return None
+
+
+def open_for_writing(process_ids: Iterable[int]) -> set[str]:
+    """Returns the files below the working directory that these processes have opened for writing."""
+    prefix = os.path.join(os.getcwd(), "")
+    names = set()
+    for process_id in process_ids:
+        with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+            files = psutil.Process(process_id).open_files()
+            names |= {file.path.removeprefix(prefix) for file in files if file.mode != "r"}
+    return names

@@ -1,0 +1,120 @@
+"""The gate that a rank under `--ddp` passes before a collective call, once its host's files are on all others.
+
+While nothing has changed, passing it takes one system call. The rank looks at the kernel's queue of notifications, and
+then at a flag that the agent raises before it takes any from there.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import select
+import socket
+import struct
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+
+REQUEST = struct.Struct("<BH")
+"""What a rank wants from its agent, and the rank's index on its host."""
+ATTACH, PASS, PASS_AND_COUNT = range(3)
+_POLL_SECONDS = 0.1
+_HAS_CHANGES, _IS_COPYING, _COPYING_SECONDS, _FIRST_COUNT = range(4)
+
+
+class Board:
+    """The numbers that an agent and its ranks share in memory."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        self._numbers = memoryview(mmap.mmap(descriptor, 0)).cast("d")
+
+    @classmethod
+    def create(cls, num_ranks: int) -> Board:
+        with tempfile.TemporaryFile(buffering=0) as file:
+            file.write(bytes(struct.calcsize("d") * (_FIRST_COUNT + num_ranks)))
+            return cls(os.dup(file.fileno()))
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether the agent knows of a change that another host may lack."""
+        return bool(self._numbers[_HAS_CHANGES])
+
+    @has_changes.setter
+    def has_changes(self, value: bool) -> None:
+        self._numbers[_HAS_CHANGES] = value
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether a file is on its way to or from this host."""
+        return bool(self._numbers[_IS_COPYING])
+
+    @is_copying.setter
+    def is_copying(self, value: bool) -> None:
+        self._numbers[_IS_COPYING] = value
+
+    @property
+    def copying_seconds(self) -> float:
+        """The time for which the agent has worked on files, or has had some on their way."""
+        return self._numbers[_COPYING_SECONDS]
+
+    @copying_seconds.setter
+    def copying_seconds(self, value: float) -> None:
+        self._numbers[_COPYING_SECONDS] = value
+
+    @property
+    def num_calls(self) -> int:
+        """The number of calls over all ranks that every rank of this host has reached."""
+        return int(min(self._numbers[_FIRST_COUNT:]))
+
+    def count_call(self, local_rank: int) -> int:
+        """Notes that a rank has reached its next call over all ranks, and returns that call's number."""
+        self._numbers[_FIRST_COUNT + local_rank] += 1
+        return int(self._numbers[_FIRST_COUNT + local_rank])
+
+
+class FileGate:
+    """A rank's side of the gate. Any thread may use it.
+
+    Args:
+        while_waiting: Is called regularly during a wait. It may end the process.
+    """
+
+    def __init__(self, socket_path: str, local_rank: int, while_waiting: Callable[[], object]) -> None:
+        self._socket_path = socket_path
+        self._local_rank = local_rank
+        self._while_waiting = while_waiting
+        with self._ask(ATTACH) as connection:
+            _, (self._notifications, board), _, _ = socket.recv_fds(connection, 1, 2)
+        os.set_inheritable(self._notifications, False)
+        os.set_inheritable(board, False)
+        self.board = Board(board)
+
+    def is_open(self) -> bool:
+        """Returns whether all hosts have what this one has written and closed so far."""
+        poller = select.poll()
+        poller.register(self._notifications, select.POLLIN)
+        return not poller.poll(0) and not self.board.has_changes
+
+    def count_call(self) -> None:
+        """Passes the open gate before a call over all ranks."""
+        self.board.count_call(self._local_rank)
+
+    def wait(self, request: int) -> None:
+        """Waits until all hosts have what this one has written and closed. `request` is `PASS` or `PASS_AND_COUNT`."""
+        with self._ask(request) as connection:
+            connection.settimeout(_POLL_SECONDS)
+            while True:
+                with suppress(TimeoutError):
+                    if connection.recv(1):
+                        return
+                    raise ConnectionError("pushreduce run has ended")
+                self._while_waiting()
+
+    def _ask(self, request: int) -> socket.socket:
+        """Sends a request on a connection of its own, so that an interrupted wait leaves no answer behind."""
+        connection = socket.socket(socket.AF_UNIX)
+        connection.settimeout(None)  # The script may have set a default.
+        connection.connect(self._socket_path)
+        connection.sendall(REQUEST.pack(request, self._local_rank))
+        return connection

@@ -1,0 +1,122 @@
+"""Makes each collective call of a script under `--ddp` wait until its host's new files are on all other hosts.
+
+The writer waits before it enters the call, and no other rank can get its part of the call earlier. So the ranks find
+each other's files wherever they would on one disk, whichever library carries the call.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache, partial
+from pathlib import PosixPath
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from pushreduce import patches
+from pushreduce.communication.runtime import waiting
+from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.file_gate import PASS, PASS_AND_COUNT, FileGate
+from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.engine.stopwatch import Stopwatch
+
+_SENDS = ("send", "isend")
+_stopwatch: Stopwatch | None = None
+
+
+@cache
+def _gate() -> FileGate | None:
+    """Returns this rank's gate, or None if no file has to travel, as on a single host or on a shared disk."""
+    if not has_agent() or not client().assignment.file_gate:
+        return None
+    assignment = client().assignment
+    return FileGate(assignment.file_gate, assignment.local_rank, client().stop_if_interrupted)
+
+
+def watch_calls(stopwatch: Stopwatch) -> None:
+    """Puts the gate before the functions of torch.distributed and before the exit. The ranks must be connected."""
+    global _stopwatch
+    if (gate := _gate()) is None:
+        return
+    _stopwatch = stopwatch
+    stopwatch.copying_seconds = lambda: gate.board.copying_seconds
+    waiting.is_excused = lambda: gate.board.is_copying
+    shutdown.before_shut_down(before_call, first=True)  # The last line then counts the last copy.
+    for name in (*patches.COLLECTIVES, *_SENDS):
+        if function := getattr(dist, name, None):
+            position = list(inspect.signature(function).parameters).index("group")
+            patches.install(f"torch.distributed:{name}", partial(_call, name, position), layer="files")
+    patches.install("torch.distributed:broadcast_object_list", _broadcast_objects, layer="files")
+
+
+def before_call_over_all_ranks() -> None:
+    """Passes the gate, and counts a call that all ranks make in the same order."""
+    if (gate := _gate()) is None:
+        return
+    if gate.is_open():
+        gate.count_call()
+        return
+    with _timing():
+        gate.wait(PASS_AND_COUNT)
+
+
+def before_call() -> None:
+    """Passes the gate before any other call, such as one that only some ranks may make."""
+    if (gate := _gate()) is not None and not gate.is_open():
+        with _timing():
+            gate.wait(PASS)
+
+
+def _call(name: str, position: int, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    if not torch.compiler.is_compiling():
+        group = arguments[position] if len(arguments) > position else keywords.get("group")
+        is_over_all_ranks = name not in _SENDS and (group is None or group is dist.group.WORLD)
+        if is_over_all_ranks and _is_in_main_thread():
+            before_call_over_all_ranks()
+        else:
+            before_call()
+    return original(*arguments, **keywords)
+
+
+def _broadcast_objects(
+    original: Callable[..., Any], object_list: list[Any], *arguments: Any, **keywords: Any
+) -> Any:
+    """Broadcasts objects, among which an absolute path in the sender's directory becomes the one in the receiver's.
+
+    Trainers tell their ranks in this way where the checkpoints are, and each host may have the directory elsewhere.
+    """
+    own_root = client().assignment.directory
+    items = [*object_list, own_root]
+    result = original(items, *arguments, **keywords)
+    root = items.pop()
+    for index, item in enumerate(items):
+        object_list[index] = item if root == own_root else _moved(item, root, own_root)
+    return result
+
+
+def _moved(value: Any, root: str, own_root: str) -> Any:
+    """Returns a path, or a plain container of paths, as this host names it. Any other value stays as it is."""
+    if type(value) in (list, tuple):
+        return type(value)(_moved(item, root, own_root) for item in value)
+    if type(value) is dict:
+        return {key: _moved(item, root, own_root) for key, item in value.items()}
+    if type(value) in (str, PosixPath) and f"{value}/".startswith(f"{root}/"):
+        moved = own_root + str(value).removeprefix(root)
+        # Both hosts may have their data at the same place, which is inside the directory on only one of them.
+        if os.path.exists(moved) or not os.path.exists(value):
+            return type(value)(moved)
+    return value
+
+
+def _timing() -> AbstractContextManager[None]:
+    return _stopwatch.during("calls") if _stopwatch and _is_in_main_thread() else nullcontext()
+
+
+def _is_in_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
