@@ -4,5 +4,8 @@
 | --- | --- |
 | `entries` | pushreduce's own entries, environments and caches |
 | `ignore_file` | Which entries stay on their host |
+| `mistaken_lines` | The lines of ignore files that miss what they plainly mean |
+| `credentials` | The files that surely hold credentials |
+| `likely_credentials` | The files that may hold some, which `--ssh` asks about |
 | `places` | Where another host's file may be written |
 """

@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, escaped
 from pushreduce.cluster.ssh.copying import Upload, folders_of, largest_entries
 from pushreduce.cluster.ssh.display import Display, size_text
 from pushreduce.cluster.ssh.ledger import Ledger
@@ -35,23 +35,32 @@ def announce(uploads: Sequence[Upload], listing: Listing, ledger: Ledger, displa
 
 
 def settle_credentials(uploads: Sequence[Upload], ledger: Ledger, display: Display) -> None:
-    """Names the credentials that would leave, and notes the user's answer. Without a terminal, they do leave."""
+    """Names the credentials that would leave, and notes the user's answer.
+
+    Without a terminal they stay here. That is not noted as an answer, so a later start on a terminal still asks.
+    """
     names = sorted({name for upload in uploads for name in upload.credentials})
-    if unsettled := [name for name in names if name not in ledger.may_copy_credentials]:
-        subject = f"{listed(unsettled, 'and')} may hold credentials, which a host's owner can read"
-        if not _can_ask():
-            display.say(f"warning: {subject}. To keep such a file here, list it in {IGNORE_FILE}")
-        else:
-            is_allowed = _ask(f"{subject}. Copy anyway? [y/N]", display)
-            ledger.may_copy_credentials.update(dict.fromkeys(unsettled, is_allowed))
-            ledger.save()
-    if allowed := [name for name in names if name not in unsettled and ledger.may_copy(name)]:
+    answers = ledger.may_copy_credentials
+    if allowed := [name for name in names if answers.get(name)]:
         display.say(f"the hosts get {listed(allowed, 'and')}, as you have answered before")
-    if refused := [name for name in names if not ledger.may_copy(name)]:
+    if unsettled := [name for name in names if name not in answers]:
+        subject = listed(unsettled, "and")
+        if _can_ask():
+            question = f"{subject} may hold credentials, which a host's owner can read. Copy anyway? [y/N]"
+            answers.update(dict.fromkeys(unsettled, _ask(question, display)))
+            ledger.save()
+        else:
+            display.say(
+                f"warning: the hosts do not get {subject}, which may hold credentials. {_remedy(unsettled[0])}"
+            )
+    if refused := [name for name in names if answers.get(name) is False]:
         display.say(
-            f"the hosts do not get {listed(refused, 'and')}, as you have answered. A line such as !{refused[0]} in "
-            f"{IGNORE_FILE} changes that"
+            f"the hosts do not get {listed(refused, 'and')}, as you have answered. {_remedy(refused[0])}"
         )
+
+
+def _remedy(name: str) -> str:
+    return f"A line such as !{escaped(name)} in {IGNORE_FILE} changes that"
 
 
 def _ask(question: str, display: Display) -> bool:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import re
 from dataclasses import dataclass, field, replace
-from pathlib import Path, PurePosixPath
+from functools import cache
+from pathlib import Path
+from typing import NoReturn
 
-from pathspec import GitIgnoreSpec
-
+from pushreduce.cluster.directory.credentials import holds_private_key, is_surely_credential
 from pushreduce.cluster.directory.entries import is_environment_or_cache
 from pushreduce.cluster.directory.ignore_file import (
     IGNORE_FILE,
@@ -16,21 +16,12 @@ from pushreduce.cluster.directory.ignore_file import (
     is_left_out_by_default,
     is_missed,
 )
+from pushreduce.cluster.directory.likely_credentials import LikelyCredentials
+from pushreduce.cluster.directory.mistaken_lines import check_ignore_files
 from pushreduce.cluster.ssh.helper.files import Stamp, stamp_of
 from pushreduce.communication.interface.errors import UsageError
 
 MAX_FILES = 200_000
-_PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+[A-Za-z0-9+/]")
-_OF_CREDENTIALS = GitIgnoreSpec.from_lines(
-    "*.env *.key service?account*.json kaggle.json auth.json rclone.conf stored_tokens .s3cfg .boto .npmrc .pgpass "
-    ".dockercfg .databrickscfg .modal.toml .comet.config .passwd-s3fs **/.docker/config.json".split()
-)
-_WORD_OF_CREDENTIALS = re.compile(
-    r"(?<![a-z])(token|secrets?|credentials?|passwords?|(api|access|wandb).?keys?)(?![a-z])"
-)
-_TOKEN = re.compile(rb"\b(hf_[A-Za-z]{34}|gh[pousr]_\w{36}|AKIA[0-9A-Z]{16}|sk-[\w-]{40,})\b")
-"""The forms of the tokens of Hugging Face, GitHub, AWS and several model providers."""
-_MAX_SECRET_BYTES = 1 << 14
 
 
 @dataclass
@@ -53,60 +44,56 @@ class Listing:
 
 
 class Selection:
-    """The default rules, overridden by the working directory's ignore file. The constructor raises UsageError."""
+    """The default rules, overridden by the ignore files. The constructor checks those, and raises UsageError."""
 
     def __init__(self) -> None:
         self._ignore_file = IgnoreFile()
+        check_ignore_files(self._ignore_file)
+        likely = LikelyCredentials()
+        # Each host asks about the same files. The stamp is in the key so that a changed file is read again.
+        self._is_sure = cache(lambda name, _stamp: is_surely_credential(name))
+        self._is_likely = cache(lambda name, _stamp: likely.includes(name))
 
     def listing(self, max_files: float = MAX_FILES) -> Listing:
-        """Returns what is to be copied, apart from `is_private_key`. It follows links, which often lead to data."""
+        """Returns what is to be copied, apart from credentials."""
         found = Listing()
-        self._add_entries(Path(), found, [Path.cwd()], max_files)
-        # A message names only the first few, and the user knows what the ignore file lists.
-        found.omitted.sort(key=self._ignore_file.lists)
-        return found
-
-    def _add_entries(self, folder: Path, found: Listing, ancestors: list[Path], max_files: float) -> None:
-        for path in sorted(folder.iterdir()):
-            if os.path.isdir(path):
-                real = path.resolve()
-                is_loop = any(ancestor.is_relative_to(real) for ancestor in ancestors)
-                if is_loop or self._ignore_file.leaves_out_folder(path):
-                    self._omit_folder(path, found)
-                else:
-                    found.folders.append(str(path))
-                    if path.is_symlink():
-                        found.followed_links[str(path)] = str(real)
-                    self._add_entries(path, found, [*ancestors, real], max_files)
-            elif self._ignore_file.leaves_out(str(path)):
+        for name, is_left_out in self._ignore_file.walk(on_error=_raise):
+            path = Path(name)
+            if is_left_out:
                 if is_missed(path.name):
-                    found.omitted.append(str(path))
+                    found.omitted.append(name)
+                if name.endswith("/") and self._ignore_file.lists(name) and not _is_of_tool(path):
+                    found.ignored_folders.append(str(path))
+            elif name.endswith("/"):
+                found.folders.append(str(path))
+                if path.is_symlink():
+                    found.followed_links[str(path)] = os.path.realpath(path)
             elif stamp := stamp_of(path):
-                found.files[str(path)] = stamp
+                found.files[name] = stamp
             if len(found.files) > max_files:
                 raise UsageError(
                     f"the working directory has over {max_files:,} files, a number that is reached in "
                     f"{path.parts[0]!r}: pack them into archives, or list them in {IGNORE_FILE}"
                 )
-
-    def _omit_folder(self, path: Path, found: Listing) -> None:
-        if is_missed(path.name):
-            found.omitted.append(f"{path}/")
-        is_of_tool = is_left_out_by_default(path.name) or is_environment_or_cache(path)
-        if self._ignore_file.lists(f"{path}/") and not is_of_tool:
-            found.ignored_folders.append(str(path))
+        # A message names only the first few, and the user knows what the ignore file lists.
+        found.omitted.sort(key=self._ignore_file.lists)
+        return found
 
     def is_private_key(self, name: str, stamp: Stamp) -> bool:
-        """Returns whether a file must stay here because of its content. It reads the file if that is small."""
-        if stamp.size > _MAX_SECRET_BYTES or self._ignore_file.is_wanted(name):
-            return False
-        return _PRIVATE_KEY.search(Path(name).read_bytes()) is not None
+        """Returns whether a file stays here without a question, because it holds a private key."""
+        return (
+            self._is_sure(name, stamp) and holds_private_key(name) and not self._ignore_file.is_wanted(name)
+        )
 
     def may_hold_credentials(self, name: str, stamp: Stamp) -> bool:
-        """Returns whether a file's name or content suggests credentials. For code, only the content counts."""
-        if stamp.size > _MAX_SECRET_BYTES or self._ignore_file.is_wanted(name):
-            return False
-        has_word = _WORD_OF_CREDENTIALS.search(PurePosixPath(name).name.lower())
-        if (has_word or _OF_CREDENTIALS.match_file(name)) and not name.endswith((".py", ".sh")):
-            return True
-        return _TOKEN.search(Path(name).read_bytes()) is not None
+        """Returns whether a file stays here unless the user agrees, because of its name or its content."""
+        is_suspect = self._is_sure(name, stamp) or self._is_likely(name, stamp)
+        return is_suspect and not self._ignore_file.is_wanted(name)
+
+
+def _is_of_tool(folder: Path) -> bool:
+    return is_left_out_by_default(folder.name) or is_environment_or_cache(folder)
+
+
+def _raise(error: OSError) -> NoReturn:
+    raise error

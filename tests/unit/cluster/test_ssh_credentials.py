@@ -1,0 +1,123 @@
+"""Which files count as credentials. All secrets here are made up."""
+
+import json
+import os
+import shutil
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from pushreduce.cluster.directory.credentials import is_surely_credential
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
+from pushreduce.cluster.ssh.selection import Selection
+
+KEY = "3f9a1c7e" * 5
+PRIVATE_KEY = "-----BEGIN OPENSSH " + "PRIVATE KEY-----\nbm90IGEga2V5\n"
+ASSIGNMENT = f"api_key: {KEY}"
+SECRETS = {
+    "conf/secrets.py": f'WANDB_API_KEY = "{KEY}"\n',
+    "typed.py": f'class Settings:\n    api_key: str = "{KEY}"\n',
+    "login.py": f'wandb.login(key="{KEY}")\n',
+    "set_env.sh": f"export WANDB_KEY={KEY}\n",
+    "start.sh": f"COMET_API_KEY={KEY} python train.py\n",
+    "config.local.yaml": "rate: 1\r\ndatabase_password: swordfish  # for example\r\n",
+    "creds.json": json.dumps({"url": "example.com", "eos_token": "end", "client_secret": KEY}),
+    "settings.toml": f'[hub]\ntoken = "{KEY}"\n',
+    "database.ini": "url = postgresql://me:swordfish@db/rows\n",
+    "outputs/.hydra/config.yaml": f"logger:\n  api_key: {KEY}\n",
+    "notebook.ipynb": json.dumps({"source": [f'os.environ["WANDB_API_KEY"] = "{KEY}"\n']}),
+    "wandb_key_old.txt": f"{KEY}\n",
+    "notes.md": f"Log in with {'ghp_' + KEY[:36]}.",
+    "bucket.csv": f"Access key ID\n{'AKIA' + 'Q7' * 8}\n",
+}
+ORDINARY = {
+    "out/tokenizer_config.json": json.dumps(
+        {"eos_token": "<|endoftext|>", "unk_token": "UNK", "tokenizer_class": "GPT2TokenizerFast"}, indent=2
+    ),
+    "out/special_tokens_map.json": '{"pad_token": "[PAD]", "bos_token": "reserved_special_token_250"}',
+    "out/generation_config.json": '{"eos_token_id": 50256, "max_new_tokens": 20}',
+    "out/cls_token.npy": "",
+    "configs/token_classification.yaml": "tokenizer: Qwen/Qwen2.5-0.5B\nuse_auth_token: true\nfirst_pass: greedy\n",
+    "configs/hydra.yaml": "api_key: ${oc.env:COMET_API_KEY}\npassword: ???\ndb_password: null\n",
+    "configs/template.yaml": "api_key: YOUR_API_KEY_HERE\npassword: <password>\nurl: https://user:token@host\n",
+    "configs/paths.yaml": f"token_file: runs/{KEY}.txt\ncache_key: {KEY}\n",
+    "train.py": 'token = os.environ["HF_TOKEN"]\npassword = arguments.word\nSORT_KEY = "length"\n',
+    "env.sh": 'export HF_TOKEN="$(cat ~/token)"\nexport DB_PASSWORD=$1\n',
+    "wandb/run/files/wandb-metadata.json": json.dumps({"git": {"commit": KEY}, "email": "me@example.com"}),
+    "wandb/run/logs/debug.log": "settings: {'api_key': '***REDACTED***', 'token': None}\n",
+    "data/0001.json": json.dumps({"key": KEY, "tokens": ["a", "b"], "token": "internationalization"}),
+    "data/the_secret_garden.txt": "She knew the password: nobody else did. The secret: patience\n",
+    "data/rows.csv": "token,label\npassword,1\n",
+    "data/rows.md5": KEY,
+    "data/large.txt": f"{ASSIGNMENT}\n" * 1000,
+}
+needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
+
+
+@pytest.fixture(autouse=True)
+def work(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
+
+
+def write(texts):
+    for name, text in texts.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+def git(command):
+    subprocess.run(["git", *command.split()], check=True, capture_output=True)
+
+
+def suspects():
+    selection = Selection()
+    files = selection.listing().files
+    return {name for name, stamp in files.items() if selection.may_hold_credentials(name, stamp)}
+
+
+def test_secrets_are_told_from_the_ordinary_files_of_a_project_without_the_network(monkeypatch):
+    write(SECRETS | ORDINARY)
+    Path("of_powershell.txt").write_text(ASSIGNMENT, encoding="utf-16")
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: pytest.fail("a secret is being verified"))
+    assert suspects() == {*SECRETS, "of_powershell.txt"}
+
+
+@needs_git
+def test_an_assignment_counts_where_git_ignores_it():
+    ignored = {"a/local.yaml", "out/config.yaml", "excluded.yaml", "clone/own.yaml"}
+    shared = {"local.yaml", "new.yaml", "out/tracked.yaml", "clone/tests/fixture.yaml"}
+    write(dict.fromkeys(ignored | shared, ASSIGNMENT))
+    git("init")
+    git("init clone")
+    write({".gitignore": "out/", "a/.gitignore": "local.yaml", "clone/.gitignore": "own.yaml"})
+    write({".git/info/exclude": "excluded.yaml", "token.py": f"TOKEN = 'hf_{'x' * 34}'"})
+    git("add --force out/tracked.yaml token.py")
+    assert suspects() == {*ignored, "token.py"}
+    os.chdir("out")
+    assert suspects() == {"config.yaml"}
+
+
+@needs_git
+def test_without_git_every_assignment_counts(monkeypatch):
+    write({"config.yaml": ASSIGNMENT})
+    git("init")
+    assert suspects() == set()
+    monkeypatch.setenv("PATH", "")
+    assert suspects() == {"config.yaml"}
+
+
+def test_only_its_exact_name_lets_a_file_go():
+    write(dict.fromkeys(["a/named.yaml", "a/other.yaml"], ASSIGNMENT))
+    write({IGNORE_FILE: "!*.yaml\n!a/", f"a/{IGNORE_FILE}": "!named.yaml"})
+    assert suspects() == {"a/other.yaml"}
+
+
+def test_only_well_known_names_and_private_keys_are_sure():
+    write({"deploy": PRIVATE_KEY, "large": PRIVATE_KEY * 1000, "secrets.yaml": ASSIGNMENT, "gold.key": "1"})
+    os.mkfifo("pipe")
+    names = [*os.listdir(), "absent", "a/kaggle.json", ".docker/config.json", "config.json"]
+    assert set(filter(is_surely_credential, names)) == {"deploy", "a/kaggle.json", ".docker/config.json"}
