@@ -141,7 +141,8 @@ def _read_lines(path: str) -> list[Line]:
     for number, text in enumerate(map(str.strip, content.splitlines()), start=1):
         if text and not text.startswith("#"):
             try:
-                lines.append(Line(text, number))
+                # As in git, a line matches the bytes of a name, whatever the locale makes of them.
+                lines.append(Line(os.fsdecode(text.encode()), number))
             except (ValueError, re.PatternError) as error:
                 raise UsageError(
                     f"{path}:{number}: {text} is no valid pattern: write it as in a .gitignore, with / after a folder"
