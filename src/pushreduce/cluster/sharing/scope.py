@@ -7,7 +7,9 @@ from functools import lru_cache
 from pathlib import Path
 
 from pushreduce.cluster.directory import places
+from pushreduce.cluster.directory.credentials import is_surely_credential
 from pushreduce.cluster.directory.ignore_file import IgnoreFile
+from pushreduce.cluster.directory.mistaken_lines import check_ignore_files
 
 _NUM_REMEMBERED_FOLDERS = 1024
 
@@ -17,6 +19,7 @@ class Scope:
 
     def __init__(self) -> None:
         self._ignore_file = IgnoreFile()
+        check_ignore_files(self._ignore_file)
         self._includes_parent = lru_cache(_NUM_REMEMBERED_FOLDERS)(self.includes_folder)
 
     def includes_folder(self, name: str) -> bool:
@@ -32,6 +35,7 @@ class Scope:
             places.may_be_result(name)
             and self._includes_parent(os.path.dirname(name))
             and not self._ignore_file.leaves_out(name)
+            and not (is_surely_credential(name) and not self._ignore_file.is_wanted(name))
         )
 
     def look_again(self) -> None:

@@ -92,6 +92,8 @@ class Upload:
                 record.mirrored_files[name] = self._stamps[name]
         replaced = folders_of(self._stamps) & self._listing.files.keys()  # These folders have become files.
         deleted |= replaced
+        # The script must not read an outdated copy of a file that now stays here.
+        deleted |= ((self.private_keys | self.credentials) - self.sizes.keys()) & self._stamps.keys()
         if not deleted:
             return
         affected = {name for name in self._stamps if not deleted.isdisjoint([name, *folders_of([name])])}

@@ -128,8 +128,8 @@ class Ledger(msgspec.Struct):
         return f"{target.directory.rstrip('/')}/{self.name}/{_as_file_name(login)}"
 
     def may_copy(self, name: str) -> bool:
-        """Returns whether the user has not refused to copy a file of credentials."""
-        return self.may_copy_credentials.get(name, True)
+        """Returns whether the user has agreed to copy a file of credentials."""
+        return self.may_copy_credentials.get(name, False)
 
     def has_come_from_host(self, name: str) -> bool:
         """Returns whether a file here has been fetched, and has not changed since."""
