@@ -1,4 +1,4 @@
-"""Under `--ddp`, a file that only some hosts have is named, and a signal reaches the script as under torchrun."""
+"""Under `--ddp`, an excluded file that only some hosts have is named, and a signal reaches the script as under torchrun."""
 
 import os
 import re
@@ -24,12 +24,15 @@ GROUPS = pytest.mark.parametrize("options", [FORECAST, slow(["--trusted-network"
         ("loads_best", 1, NAMED_IN_ERROR.format("best.pt")),
         slow("catches_error", 1, NAMED_IN_ERROR.format("best.pt")),
         slow("reads_first", 1, NAMED_IN_ERROR.format("my weights.safetensors")),
+        slow("writes_into_folder", 1, NAMED_IN_ERROR.format("best.parts")),
         slow("loads_best_if_there", 0, r"warning: .+ has loaded best.pt, which .+ lacks"),
         slow("waits_if_there", 2, r".+ has saved best.pt, which .+ lacks"),
     ],
 )
 def test_a_file_that_only_the_first_host_has_is_named(hosts, habit, exit_code, line):  # noqa: F811
     save_file({}, hosts.disk(0) / "my weights.safetensors")
+    for host in range(2):
+        (hosts.disk(host) / ".pushreduceignore").write_text("best.*")
     for output in finish(hosts.start_both("--ddp", SCRIPT, habit), exit_code):
         assert re.search(f"pushreduce: {line}", output), output
         assert "if rank == 0" not in output
@@ -76,7 +79,7 @@ def test_ctrl_c_raises_keyboard_interrupt_in_the_script(hosts, options):  # noqa
     os.kill(first.pid, signal.SIGINT)
     assert "KeyboardInterrupt" in finish([first], 130)[0]
     assert "Traceback" not in finish([second], 2)[0]
-    assert (hosts.disk(0) / "last.pt").exists()
+    assert (hosts.disk(0) / "last.pt").read_bytes() == (hosts.disk(1) / "last.pt").read_bytes()
 
 
 @pytest.mark.slow

@@ -76,7 +76,10 @@ if habit == "trains_until_alone":
 train(range(3))
 if is_first:
     torch.save(net.state_dict(), "best.pt")
+    os.makedirs("best.parts", exist_ok=True)
 dist.barrier()
+if habit == "writes_into_folder":
+    torch.save(net.state_dict(), f"best.parts/{dist.get_rank()}.pt")
 if habit == "saves_late" and is_first:
     while not os.path.exists("go"):
         time.sleep(0.05)

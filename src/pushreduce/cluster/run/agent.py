@@ -44,6 +44,7 @@ from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.accounting import age_of_process
 from pushreduce.communication.runtime.health import outage
 from pushreduce.communication.runtime.job import job_facts
+from pushreduce.communication.runtime.local_files import WHAT_DDP_SHARES
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import BAD_INPUT
 
@@ -881,7 +882,8 @@ class Agent:
             for other in self._last_statuses()
             if other.group == own.group or other.phase == own.phase == "failed"
         }
-        return files.explanation(own, self._label_of(own), others)
+        line = files.explanation(own, self._label_of(own), others)
+        return f"{line}. {WHAT_DDP_SHARES}" if line and self._options.is_ddp else line
 
     def _say_line_about_files(self) -> None:
         """Shows what the hosts have found out about files that only some of them have."""

@@ -32,19 +32,21 @@ class Conflicts:
         if change.kind == "cleared":
             return True
         name = change.name
+        entry = self._record.get(name)
+        if change.kind == "deleted":
+            is_others = entry is not None and entry.author != peer.disk and entry.kind != "awaited"
+            is_in_use = entry and is_others and (entry.is_kept_now or self.is_concurrent(entry, change, peer))
+            return not (is_in_use or name in self._watcher.open)
         if name in self._watcher.open:
             self.keep_own(name, peer)
             return False
-        entry = self._record.get(name)
         if entry is None or entry.author == peer.disk:
             return True
         if entry.is_kept_now:
             self.refuse(name, peer)
             return False
-        if entry.kind == "awaited" or not self.is_concurrent(entry, change, peer):
+        if entry.kind == "awaited" or not (change.is_kept or self.is_concurrent(entry, change, peer)):
             return True
-        if change.kind == "deleted":
-            return False
         if entry.kind in ("deleted", "folder") or entry.digest == change.digest != b"":
             return True
         if entry.author == HERE:
@@ -85,9 +87,8 @@ class Conflicts:
 
     def refuse(self, name: str, peer: Peer) -> None:
         """Tells a peer to send no further version of a name."""
-        if name not in peer.refused:
-            peer.refused.add(name)
-            peer.send(Keeps(os.fsencode(name), is_kept=True))
+        peer.refused.add(name)
+        peer.send(Keeps(os.fsencode(name), is_kept=True))
 
     def note(self, keeps: Keeps, peer: Peer) -> None:
         """Notes that a peer keeps another version of a file, which must then not replace this host's either."""

@@ -40,6 +40,8 @@ class Change(Struct, frozen=True, omit_defaults=True):
     """The digest of the last version, if the file has only grown since."""
     tail: bytes = b""
     """What follows that version, or without one the whole content, if it is short."""
+    is_kept: bool = False
+    """Whether another host has written the name too, and keeps its own version."""
 
     @property
     def name(self) -> str:

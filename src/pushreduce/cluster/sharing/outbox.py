@@ -124,9 +124,10 @@ class Outbox:
                 self.first_change_at = self.first_change_at or self.last_change_at
 
     def _release(self, name: str) -> None:
-        """Lets the other hosts send a file again, after this host has deleted its own version."""
+        """Lets a name travel in both directions again, after this host has deleted its own version."""
         self._announced.pop(name, None)
         for peer in self._peers:
+            peer.kept.discard(name)
             if name in peer.refused:
                 peer.refused.remove(name)
                 peer.send(Keeps(os.fsencode(name), is_kept=False))
@@ -187,7 +188,9 @@ class Outbox:
         name = entry.name
         with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
             facts = os.lstat(name)
-            change = replace(change, mode=facts.st_mode, former_path=os.fsencode(former))
+            change = replace(
+                change, mode=facts.st_mode, former_path=os.fsencode(former), is_kept=entry.is_kept
+            )
             if digest := entry.digest or (former and self._record.known_digest(facts)):
                 change = replace(change, digest=digest)
             else:

@@ -20,6 +20,7 @@ from pushreduce.cluster.sharing.scope import Scope
 from pushreduce.cluster.sharing.watcher import Watcher
 
 _PERMISSIONS = 0o777
+_OF_CODE = "no host may change another's code"
 
 
 class Placing:
@@ -46,16 +47,16 @@ class Placing:
         name = change.name
         if link := next(filter(self._is_own_link, (name, *folders_of(name))), None):
             return f"{link} is a link there"
-        if change.kind in ("folder", "cleared"):
-            return ""
-        if places.would_change_code(name) and not self._is_received(name):
-            return "no host may change another's code"
+        files_in_the_way = filter(os.path.isfile, (name, *folders_of(name)))
+        is_new_code = change.kind in ("file", "link") and self._is_protected_code(name)
+        if is_new_code or any(map(self._is_protected_code, files_in_the_way)):
+            return _OF_CODE
         if change.kind == "link":
             target = os.fsdecode(change.digest)
             if not (self._scope.includes(target) and is_inside(Path(target), Path())):
                 return "it is a link to a place that the hosts do not share"
             if places.would_change_code(f"{name}/__init__.py") and os.path.isfile(f"{target}/__init__.py"):
-                return "no host may change another's code"
+                return _OF_CODE
         return ""
 
     def _is_own_link(self, name: str) -> bool:
@@ -63,9 +64,11 @@ class Placing:
         entry = self._record.get(name)
         return os.path.islink(name) and os.path.isdir(name) and (entry is None or entry.kind != "link")
 
-    def _is_received(self, name: str) -> bool:
+    def _is_protected_code(self, name: str) -> bool:
+        """Returns whether a name is that of code, apart from code that has come with the job, as in a saved model."""
         entry = self._record.get(name)
-        return entry is not None and entry.is_received and entry.is_on_disk()
+        is_received = entry is not None and entry.is_received and entry.is_on_disk()
+        return not is_received and places.would_change_code(name)
 
     def is_outdated(self, name: str, change: Change) -> bool:
         """Returns whether the agent of another job in this directory has brought a later version of a file."""
@@ -112,8 +115,6 @@ class Placing:
             if facts is not None and kind_of(facts) == "folder":
                 continue
             if facts is not None:
-                if places.would_change_code(name) and not self._is_received(name):
-                    raise FileExistsError(f"{name} is code here")
                 self._discard(name, facts)
             source = self._disk.new_path()
             source.mkdir()
@@ -165,7 +166,7 @@ class Placing:
                 and entry.is_on_disk()
                 and self._conflicts.is_concurrent(entry, change, peer)
             )
-            is_code = places.would_change_code(name) and not self._is_received(name)
+            is_code = self._is_protected_code(name)
             is_in_use = name in spared or name in self._watcher.open or self.is_outdated(name, change)
             if self._scope.includes(name) and not (is_newer or is_code or is_in_use):
                 self._remove(name, change, peer)

@@ -9,7 +9,6 @@ from pathlib import Path
 from pushreduce.cluster.directory import places
 from pushreduce.cluster.directory.credentials import is_surely_credential
 from pushreduce.cluster.directory.ignore_file import IgnoreFile
-from pushreduce.cluster.directory.mistaken_lines import check_ignore_files
 
 _NUM_REMEMBERED_FOLDERS = 1024
 
@@ -19,7 +18,6 @@ class Scope:
 
     def __init__(self) -> None:
         self._ignore_file = IgnoreFile()
-        check_ignore_files(self._ignore_file)
         self._includes_parent = lru_cache(_NUM_REMEMBERED_FOLDERS)(self.includes_folder)
 
     def includes_folder(self, name: str) -> bool:

@@ -10,6 +10,7 @@ from itertools import chain
 
 NO_SHARED_DISK = "because the hosts share no disk"
 SHARING_REMEDY = "put it in a folder that the hosts share, or copy it to all whenever it changes"
+WHAT_DDP_SHARES = "With --ddp, the hosts share what the job writes below the working directory, unless .pushreduceignore lists it"
 MAY_BE_A_FILE = "If the script works on one machine, it may act on a file that only some hosts have"
 """The end of an error about ranks that behave differently. The agents then look for such a file."""
 
@@ -45,7 +46,9 @@ def still_there(digests: Mapping[str, str]) -> dict[str, str]:
 
 
 def missing_in(error: str, directory: str) -> list[str]:
-    """Returns the possible paths in an error's text that this host lacks. Those of its last line come first.
+    """Returns the possible paths in an error's text that this host lacks, and then their missing folders.
+
+    Those of its last line come first. A rank may have tried to write into a folder that another host has made.
 
     Args:
         directory: The working directory of the process that had the error.
@@ -56,7 +59,8 @@ def missing_in(error: str, directory: str) -> list[str]:
             may_be_path = "." in word or "/" in word or _ABOUT_FILES.search(line)
             if may_be_path and len(word) < _MAX_NAME_LENGTH and word.isprintable():
                 names.append(portable_name(os.path.join(directory, word)))
-    return [name for name in dict.fromkeys(names) if not os.path.exists(name)]
+    folders = filter(None, map(os.path.dirname, names))
+    return [name for name in dict.fromkeys([*names, *folders]) if not os.path.exists(name)]
 
 
 def differing_checkpoint(

@@ -1,4 +1,4 @@
-"""Compares the states from which the ranks start, which differ if only the first host has the checkpoint."""
+"""Compares the states from which the ranks start, which differ if a checkpoint from before the job is on only one host."""
 
 from __future__ import annotations
 
@@ -89,5 +89,5 @@ def _line_after_restart(resume_point: ResumePoint, files: Sequence[str]) -> str:
         return f"the script goes on from the weights in {files[-1]} with a new optimizer, and repeats any later steps"
     return (
         "warning: after its restart, the script has loaded no checkpoint with torch.load, so it probably starts from "
-        f"the beginning. If another host has one, stop the job and {local_files.SHARING_REMEDY}"
+        "the beginning"
     )

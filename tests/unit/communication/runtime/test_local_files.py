@@ -12,6 +12,7 @@ from pushreduce.communication.runtime.local_files import missing_in
         ("OSError: out is not a local folder and is not a valid model identifier", "sub/out"),
         ("OSError: Error no file named model.bin found in directory out.", "sub/out"),
         ("AssertionError: ../runs/best.pt is missing", "runs/best.pt"),
+        ("FileNotFoundError: [Errno 2] No such file or directory: 'parts/tmp1/1.pkl'", "sub/parts/tmp1"),
     ],
 )
 def test_a_path_is_found_from_the_scripts_directory(tmp_path, monkeypatch, error, name):

@@ -1,0 +1,416 @@
+"""The directory that the hosts of `--ddp` share. The reference is one disk. `sharing_hosts` stands for the ranks."""
+
+import os
+import random
+import shutil
+import tempfile
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from sharing_hosts import Group, tree_of, wait_until
+from slow_cases import slow
+
+from pushreduce.cluster.sharing.messages import Applied, Change, Changes, Chunk, Commit, Pull
+
+LARGE = random.Random(0).randbytes(1_000_000)
+OTHER = LARGE[::-1]
+IMPATIENT = """
+from pushreduce.cluster.sharing import exchange, inbox
+exchange._QUIET_SECONDS = inbox._SECONDS_FOR_RANKS = 0.2
+"""
+WITH_DISK = """
+import shutil
+usage = shutil.disk_usage(".")
+shutil.disk_usage = lambda _: usage._replace({})
+"""
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Yields a function that starts a job on the hosts whose folders it names, after ending the last one."""
+    groups = []
+
+    def start(names="ab", set_up=""):
+        if groups:
+            groups[-1].kill()
+        groups.append(Group(sockets, [tmp_path / name for name in names], set_up))
+        groups[-1].await_start()
+        return groups[-1]
+
+    with tempfile.TemporaryDirectory() as sockets:  # The path of a socket must be short.
+        yield start
+        groups[-1].kill()
+
+
+def put(folder, files):
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
+
+
+def random_change(generator, tree):
+    """Returns a function that makes the same change in any folder with these entries."""
+    folders = [name for name, content in tree.items() if content is None]
+    files = [name for name, content in tree.items() if isinstance(content, bytes)]
+    new = os.path.join(generator.choice(["", *folders]), generator.choice(["a", "b", "c", "ä ß", "\udcff"]))
+    content = generator.randbytes(generator.choice([0, 10, 20_000, 300_000]))
+    file = generator.choice(files or ["none"])
+    folder = generator.choice(folders or ["none"])
+
+    def append(root):
+        with open(root / file, "ab") as opened:
+            opened.write(content)
+
+    def save_atomically(root):
+        (root / "partial").write_bytes(content)
+        os.replace(root / "partial", root / new)
+
+    return generator.choice(
+        [
+            lambda root: (root / new).write_bytes(content),
+            lambda root: (root / new).write_bytes(content),
+            lambda root: put(root, {f"{new}/deep/x": content, f"{new}/y": b"y"}),
+            lambda root: (root / new).mkdir(),
+            lambda root: (root / file).unlink(),
+            lambda root: os.replace(root / file, root / new),
+            lambda root: os.rename(root / folder, root / new),
+            lambda root: shutil.rmtree(root / folder),
+            lambda root: shutil.copyfile(root / file, root / new),
+            lambda root: os.truncate(root / file, 5),
+            append,
+            save_atomically,
+        ]
+    )
+
+
+@pytest.mark.parametrize(
+    ("seed", "names"), [(0, "ab"), (1, "abc"), *(slow(seed, "abc"[: 2 + seed % 2]) for seed in range(2, 12))]
+)
+def test_after_each_call_all_hosts_have_what_one_disk_would(start, tmp_path, seed, names):
+    generator = random.Random(seed)
+    one_disk = tmp_path / "one disk"
+    for folder in (one_disk, *(tmp_path / name for name in names)):
+        put(folder, {"a/earlier": b"1", "a/b/earlier": LARGE, "c": b"3"})
+    group = start(names)
+    for _ in range(40):
+        writer = generator.choice(group.hosts)
+        for _ in range(generator.randrange(1, 6)):
+            change = random_change(generator, dict(sorted(tree_of(one_disk).items())))
+            for root in (one_disk, writer.folder):
+                with suppress(OSError):
+                    change(root)
+        group.barrier()
+        for host in group:
+            assert host.tree() == tree_of(one_disk)
+    assert not any("warning" in line for host in group for line in host.lines)
+
+
+def test_a_call_after_which_nothing_has_changed_sends_nothing_and_asks_no_agent(start, tmp_path):
+    put(tmp_path / "a", {"data/sample": b"1"})
+    group = start()
+    a, b = group
+    a.write("out/model")
+    group.barrier()
+    wait_until(lambda: a.gate.is_open() and b.gate.is_open())
+    group.sent.clear()
+    (a / "data/sample").read_bytes()
+    assert a.gate.is_open()
+    open(a / "data/sample", "r+").close()
+    group.barrier()
+    assert not group.sent
+    assert b.tree() == {"out": None, "out/model": b"text"}
+
+
+def test_content_that_a_host_has_does_not_travel_again(start, tmp_path):
+    for name in "ab":
+        put(tmp_path / name, {"old/model": OTHER})
+    group = start()
+    a, b = group
+    a.write("tmp/last.pt", LARGE)
+    a.write("tmp/best.pt", LARGE)
+    group.barrier()
+    os.rename(a / "tmp", a / "checkpoint")
+    os.rename(a / "old", a / "older")
+    os.link(a / "checkpoint/last.pt", a / "linked.pt")
+    group.barrier()
+    for step in range(20):
+        with open(a / "checkpoint/best.pt", "a") as log:
+            print(step, file=log)
+        group.barrier()
+    assert b.tree() == a.tree()
+    assert len(LARGE) < group.bytes_sent() < 1.02 * len(LARGE)
+    assert os.stat(b / "older/model").st_mtime_ns == os.stat(a / "older/model").st_mtime_ns
+
+
+def test_a_checkpoint_arrives_without_any_call(start):
+    group = start(set_up=IMPATIENT)
+    a, b = group
+    group.barrier()
+    a.write("last.pt", LARGE)
+    wait_until(lambda: (b / "last.pt").exists())
+    assert b.tree() == a.tree()
+
+
+def test_an_open_file_travels_only_after_it_is_closed(start):
+    group = start()
+    a, b = group
+    (a / "new").mkdir()
+    with open(a / "new/events", "wb", buffering=0) as file:
+        file.write(b"half")
+        group.barrier()
+        os.rename(a / "new", a / "renamed")
+        group.barrier()
+        assert b.tree() == {"renamed": None}
+        file.write(b" and half")
+    group.send_from(a)
+    assert (b / "renamed/events").read_bytes() == b"half and half"
+
+
+def test_a_file_that_several_hosts_write_stays_each_ones_own(start):
+    group = start("abc")
+    a, b, c = group
+    group.barrier()
+    with open(b / "buffered", "a") as still_open:
+        for step in range(4):
+            for host in (a, b)[: 1 if step == 2 else 2]:
+                with open(host / "log", "a") as log:
+                    log.write(f"{host.folder.name}{step} ")
+            a.write("buffered", "a")
+            group.barrier()
+        still_open.write("b")
+    group.barrier()
+    assert a.tree() == c.tree() == {"log": b"a0 a1 a2 a3 ", "buffered": b"a"}
+    assert b.tree() == {"log": b"b0 b1 b3 ", "buffered": b"b"}
+    for host in (a, b):
+        (host / "log").unlink()
+    group.barrier()
+    b.write("log", "only b")
+    group.barrier()
+    assert {(host / "log").read_text() for host in group} == {"only b"}
+
+
+def test_a_slower_hosts_log_does_not_begin_with_the_faster_ones(start):
+    group = start()
+    a, b = group
+    a.write("log", "a")
+    faster = threading.Thread(target=a.pass_gate)
+    faster.start()
+    wait_until(lambda: any(isinstance(message, Commit) for _, message in group.sent))
+    with open(b / "log", "a") as log:
+        log.write("b")
+    b.pass_gate()
+    faster.join()
+    assert [(host / "log").read_text() for host in group] == ["a", "b"]
+
+
+def test_earlier_files_are_set_aside_and_the_jobs_own_are_not(start, tmp_path):
+    put(tmp_path / "a", {"cache/x": b"a", "equal": b"same"})
+    put(tmp_path / "b", {"classes.json": b"old", "cache/only here": b"b", "equal": b"same"})
+    group = start()
+    a, b = group
+    shutil.rmtree(a / "cache")
+    a.write("equal", "same")
+    for version in "12":
+        a.write("classes.json", version)
+        group.barrier()
+    assert b.tree() == a.tree()
+    assert b.aside() == {"classes.json": b"old", "cache/only here": b"b"}
+    (line,) = b.lines
+    assert ".pushreduce/set-aside/" in line
+
+
+def test_files_are_set_aside_within_a_fifth_of_the_disk_and_this_jobs_are_never_lost(start, tmp_path):
+    put(tmp_path / "b", {"one": LARGE, "two": LARGE, ".pushreduce/set-aside/2020/old": LARGE})
+    group = start(set_up=WITH_DISK.format("total=7_500_000"))
+    a, b = group
+    a.write("one")
+    group.barrier()
+    assert b.aside() == {"one": LARGE}
+    a.write("two")
+    with pytest.raises(ConnectionError, match=r"replaces or deletes two, but .* more than the 1\.5 MB"):
+        group.barrier()
+    assert (b.aside(), b.tree()) == ({"one": LARGE}, {"one": b"text", "two": LARGE})
+
+
+def test_what_stays_on_its_host(start, tmp_path):
+    put(tmp_path / "a", {".pushreduceignore": b"samples/\n", ".venv/pyvenv.cfg": b""})
+    group = start()
+    a, b = group
+    for name in (
+        "samples/1.png",
+        ".env",
+        "kaggle.json",
+        ".venv/lib/x",
+        "out/__pycache__/x",
+        ".git/HEAD",
+        "out/x",
+    ):
+        a.write(name)
+    (a / "out/latest").symlink_to(a / "out/x")
+    (a / "out/away").symlink_to(tmp_path)
+    os.mkfifo(a / "pipe")
+    group.barrier()
+    assert b.tree() == {"out": None, "out/x": b"text", "out/latest": Path("x")}
+
+
+def test_a_host_writes_nothing_outside_through_a_link_into_an_environment_or_over_code(start, tmp_path):
+    own = {"train.py": b"mine", "env/pyvenv.cfg": b"", "src/model.py": b"mine", ".ssh/id": b"key"}
+    put(tmp_path / "b", own)
+    (tmp_path / "outside").mkdir()
+    (tmp_path / "b/out").symlink_to(tmp_path / "outside")
+    group = start()
+    a, b = group
+    before = b.tree()
+    for name in ("train.py", "out/model", "csv.py", "src/model.py"):
+        a.write(name)
+    group.barrier()
+    shutil.rmtree(a / "src")
+    (a / "train.py").unlink()
+    a.write("train.py/x")
+    group.barrier()
+    names = [
+        "../outside/x",
+        f"{tmp_path}/outside/x",
+        "env/lib/x",
+        "out/x",
+        ".pushreduce/x",
+        ".pushreduceignore",
+        "",
+    ]
+    changes = [Change(name.encode(), kind, 9) for name in names for kind in ("file", "folder", "cleared")]
+    changes += [
+        Change(b"link", "link", 9, digest=target) for target in (b"..", b".ssh/id", b"out/x", b"/etc")
+    ]
+    changes += [Change(b"env", "cleared", 9), Change(b"out", "deleted", 9), Change(b"..", "cleared", 9)]
+    group.forge(0, 1, Changes(changes))
+    group.forge(0, 1, Commit(99, 0))
+    wait_until(lambda: (1, Applied(99)) in group.sent or group.errors)
+    assert not group.errors
+    assert b.tree() == before
+    assert not tree_of(tmp_path / "outside")
+    assert "warning: a has changed train.py, which stays as it is on b, because no host may change" in str(
+        a.lines
+    )
+
+
+def test_a_saved_model_brings_its_own_code_and_can_be_rotated(start):
+    group = start()
+    a, b = group
+    for version in "12":
+        a.write("out/checkpoint/modeling_own.py", version)
+        a.write("out/checkpoint/configuration_own.py", version)
+        group.barrier()
+        assert b.tree() == a.tree()
+    shutil.rmtree(a / "out/checkpoint")
+    group.barrier()
+    assert b.tree() == {"out": None}
+
+
+def test_hosts_that_share_the_directory_copy_nothing_to_each_other(start):
+    group = start("aa")
+    assert [host.gate for host in group] == [None, None]
+    assert not group.hosts[0].tree()
+    group = start("aab")
+    a, _, b = group
+    b.write("from b", LARGE)
+    group.barrier()
+    assert group.bytes_sent() < 1.02 * len(LARGE)
+    for version in "123":
+        a.write("from a", version)
+        group.barrier()
+        assert a.tree() == b.tree() == {"from a": version.encode(), "from b": LARGE}
+
+
+def lose_the_first_host_during_a_copy(start):
+    group = start()
+    a, b = group
+    for step in ("1", "2"):
+        b.write(f"out/checkpoint-{step}/rng_1", step)
+        group.barrier()
+        if step == "2":
+            group.is_lost = lambda _, message: isinstance(message, Pull) and message.offset > 0
+            group.sent.clear()
+        a.write(f"out/checkpoint-{step}/config", step)
+        a.write(f"out/checkpoint-{step}/model", LARGE + step.encode())
+        if step == "1":
+            group.barrier()
+    wait_until(lambda: any(isinstance(message, Chunk) for _, message in group.sent))
+    wait_until(lambda: (b / ".pushreduce/sharing/record.jsonl").read_text().count("awaited") == 4)
+    group.kill()
+    assert b.tree("out/checkpoint-2") == {"rng_1": b"2"}
+
+
+def test_the_next_start_completes_a_copy_that_was_interrupted(start):
+    lose_the_first_host_during_a_copy(start)
+    group = start()
+    a, b = group
+    assert b.tree() == a.tree()
+    assert (b / "out/checkpoint-2/model").read_bytes() == LARGE + b"2"
+    assert group.bytes_sent() < 1.02 * len(LARGE)
+    assert len(list((b / ".pushreduce/sharing").glob("incoming-*/*"))) == 0
+    assert a.lines == b.lines == ["b has got 2 files that an unfinished job had left on a"]
+
+
+def test_a_new_host_gets_the_last_complete_checkpoint_of_a_lost_one(start):
+    lose_the_first_host_during_a_copy(start)
+    c, b = start("cb")
+    expected = {"rng_1": b"1", "config": b"1", "model": LARGE + b"1"}
+    for host in (c, b):
+        assert os.listdir(host / "out") == ["checkpoint-1"]
+        assert host.tree("out/checkpoint-1") == expected
+    assert b.aside() == {"out/checkpoint-2/rng_1": b"2"}
+
+
+def test_a_host_that_returns_gets_what_the_other_has_done_alone(start):
+    group = start()
+    a, b = group
+    for name in ("last.pt", "checkpoint-1/model"):
+        a.write(name, "1")
+    group.barrier()
+    group = start("b")
+    (b,) = group
+    shutil.rmtree(b / "checkpoint-1")
+    for name in ("last.pt", "checkpoint-2/model"):
+        b.write(name, "2")
+    group.barrier()
+    a, b = start()
+    assert a.tree() == b.tree() == {"last.pt": b"2", "checkpoint-2": None, "checkpoint-2/model": b"2"}
+
+
+def test_a_file_that_changes_during_its_copy_arrives_in_its_last_version(start):
+    group = start()
+    a, b = group
+    held = []
+    group.is_lost = lambda _, message: isinstance(message, Pull) and not held.append(message)
+    for name, content in (("rewritten", LARGE), ("renamed", LARGE[1:]), ("deleted", LARGE[2:])):
+        a.write(name, content)
+    wait_until(lambda: len(held) == 12)
+    a.write("rewritten", OTHER)
+    os.rename(a / "renamed", a / "new name")
+    (a / "deleted").unlink()
+    group.is_lost = lambda *_: False
+    for pull in held:
+        group.forge(1, 0, pull)
+    group.end()
+    assert b.tree() == {"rewritten": OTHER, "new name": LARGE[1:]}
+
+
+@pytest.mark.parametrize(
+    "set_up",
+    [
+        WITH_DISK.format("free=500_000"),
+        "import resource; index and resource.setrlimit(resource.RLIMIT_FSIZE, (500_000, 500_000))",
+    ],
+    ids=["known", "while writing"],
+)
+def test_a_full_disk_is_named_and_keeps_the_last_version(start, set_up):
+    group = start(set_up=set_up)
+    a, b = group
+    a.write("last.pt", "1")
+    group.barrier()
+    a.write("last.pt", LARGE)
+    with pytest.raises(ConnectionError, match=r"\bb .*last\.pt.*\.pushreduceignore"):
+        group.barrier()
+    assert b.tree() == {"last.pt": b"1"}
