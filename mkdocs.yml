@@ -35,6 +35,7 @@ nav:
       - Commands: docs/commands.md
       - Python API: docs/api.md
       - What run does: docs/run_reference.md
+      - The shared directory: docs/shared_directory.md
       - What a script may do: docs/script_reference.md
       - Divided batches and own pace: docs/unequal_hosts.md
       - Runs and checkpoints: docs/training.md

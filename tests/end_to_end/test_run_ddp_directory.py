@@ -147,7 +147,7 @@ def test_a_trainer_resumes_after_its_first_host_is_killed_during_a_copy(
     for output in outputs:
         assert expected in output
         assert "step 4 done" not in output
-        assert ("step 6 done" in output) == is_disk_lost
+        assert "step 6 done" in output
     assert tree_of(hosts.disk(0) / "out") == tree_of(hosts.disk(1) / "out")
 
 

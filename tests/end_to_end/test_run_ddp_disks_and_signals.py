@@ -1,4 +1,4 @@
-"""Under `--ddp`, an excluded file that only some hosts have is named, and a signal reaches the script as under torchrun."""
+"""Under `--ddp`, a file that the hosts do not share is named, and a signal reaches the script as under torchrun."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""A program for torchrun with the habits by which public programs rely on one disk. Each rank saves what it has seen."""
+"""A program for torchrun with the habits by which public programs rely on one disk. Each rank saves what it sees."""
 
 import json
 import os

@@ -5,6 +5,7 @@ import random
 import shutil
 import tempfile
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -55,7 +56,7 @@ def random_change(generator, tree):
     folders = [name for name, content in tree.items() if content is None]
     files = [name for name, content in tree.items() if isinstance(content, bytes)]
     new = os.path.join(generator.choice(["", *folders]), generator.choice(["a", "b", "c", "ä ß", "\udcff"]))
-    content = generator.randbytes(generator.choice([0, 10, 20_000, 300_000]))
+    content = generator.randbytes(generator.choice([0, 10, 10, 20_000, 20_000, 1_100_000]))
     file = generator.choice(files or ["none"])
     folder = generator.choice(folders or ["none"])
 
@@ -142,6 +143,19 @@ def test_content_that_a_host_has_does_not_travel_again(start, tmp_path):
     assert b.tree() == a.tree()
     assert len(LARGE) < group.bytes_sent() < 1.02 * len(LARGE)
     assert os.stat(b / "older/model").st_mtime_ns == os.stat(a / "older/model").st_mtime_ns
+
+
+def test_each_host_sends_a_large_file_at_most_once(start, tmp_path):
+    put(tmp_path / "c", {".pushreduceignore": b"not for c"})
+    group = start("abc")
+    a, b, _ = group
+    b.write("model", 5 * LARGE)
+    group.barrier()
+    chunks = [(sender, len(message.data)) for sender, message in group.sent if isinstance(message, Chunk)]
+    assert [sum(size for sender, size in chunks if sender == host) for host in range(3)] == [0, 5e6, 5e6]
+    b.write("not for c", 5 * OTHER)
+    group.barrier()
+    assert a.tree() == b.tree()
 
 
 def test_a_checkpoint_arrives_without_any_call(start):
@@ -323,23 +337,30 @@ def test_hosts_that_share_the_directory_copy_nothing_to_each_other(start):
         assert a.tree() == b.tree() == {"from a": version.encode(), "from b": LARGE}
 
 
-def lose_the_first_host_during_a_copy(start):
+def lose_the_first_host_during_a_copy(start, *, is_waiting=False):
+    """The hosts save two checkpoints in three parts each, and the last part of the second does not arrive."""
     group = start()
     a, b = group
     for step in ("1", "2"):
+        for host in group:
+            host.gate.board.count_pass()
         b.write(f"out/checkpoint-{step}/rng_1", step)
+        group.barrier()
+        a.write(f"out/checkpoint-{step}/config", step)
         group.barrier()
         if step == "2":
             group.is_lost = lambda _, message: isinstance(message, Pull) and message.offset > 0
             group.sent.clear()
-        a.write(f"out/checkpoint-{step}/config", step)
-        a.write(f"out/checkpoint-{step}/model", LARGE + step.encode())
+        a.write(f"out/checkpoint-{step}/unet/model", LARGE + step.encode())
         if step == "1":
             group.barrier()
-    wait_until(lambda: any(isinstance(message, Chunk) for _, message in group.sent))
-    wait_until(lambda: (b / ".pushreduce/sharing/record.jsonl").read_text().count("awaited") == 4)
-    group.kill()
-    assert b.tree("out/checkpoint-2") == {"rng_1": b"2"}
+    with ThreadPoolExecutor() as pool:
+        if is_waiting:
+            pool.submit(a.pass_gate)
+            wait_until(lambda: any(isinstance(message, Commit) for _, message in group.sent))
+        wait_until(lambda: any(isinstance(message, Chunk) for _, message in group.sent))
+        group.kill()
+    assert b.tree("out/checkpoint-2") == {"rng_1": b"2", "config": b"2"}
 
 
 def test_the_next_start_completes_a_copy_that_was_interrupted(start):
@@ -347,20 +368,25 @@ def test_the_next_start_completes_a_copy_that_was_interrupted(start):
     group = start()
     a, b = group
     assert b.tree() == a.tree()
-    assert (b / "out/checkpoint-2/model").read_bytes() == LARGE + b"2"
+    assert (b / "out/checkpoint-2/unet/model").read_bytes() == LARGE + b"2"
     assert group.bytes_sent() < 1.02 * len(LARGE)
-    assert len(list((b / ".pushreduce/sharing").glob("incoming-*/*"))) == 0
-    assert a.lines == b.lines == ["b has got 2 files that an unfinished job had left on a"]
+    assert not list((b / ".pushreduce/sharing").glob("incoming-*/*"))
+    assert a.lines == b.lines == ["b has got 1 file that an unfinished job had left on a"]
 
 
-def test_a_new_host_gets_the_last_complete_checkpoint_of_a_lost_one(start):
-    lose_the_first_host_during_a_copy(start)
-    c, b = start("cb")
-    expected = {"rng_1": b"1", "config": b"1", "model": LARGE + b"1"}
-    for host in (c, b):
+@pytest.mark.parametrize(("names", "is_waiting"), [("cb", False), ("ab", True)], ids=["lost", "in mid-save"])
+def test_all_hosts_resume_from_the_last_checkpoint_that_is_surely_complete(start, names, is_waiting):
+    lose_the_first_host_during_a_copy(start, is_waiting=is_waiting)
+    group = start(names)
+    for host in group:
         assert os.listdir(host / "out") == ["checkpoint-1"]
-        assert host.tree("out/checkpoint-1") == expected
-    assert b.aside() == {"out/checkpoint-2/rng_1": b"2"}
+        assert host.tree("out/checkpoint-1") == {
+            "rng_1": b"1",
+            "config": b"1",
+            "unet": None,
+            "unet/model": LARGE + b"1",
+        }
+    assert group.hosts[1].aside()["out/checkpoint-2/rng_1"] == b"2"
 
 
 def test_a_host_that_returns_gets_what_the_other_has_done_alone(start):

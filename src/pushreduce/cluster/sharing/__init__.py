@@ -20,8 +20,10 @@ own. A host puts nothing in place before its ranks have reached the call too, un
 | `outbox` | This host's changes, until all others have them |
 | `inbox` | Another host's changes, until they are in place |
 | `downloads` | The content of those changes |
+| `chain` | Passes that content on to the next host |
 | `conflicts` | Whether such a change counts here |
 | `placing` | Applies such a change |
 | `disk` | The renamings by which it does, and the host's own files that are set aside |
+| `unfinished` | The checkpoints whose copy was interrupted in an earlier start |
 | `progress` | The lines about a long copy |
 """

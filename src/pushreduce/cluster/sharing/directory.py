@@ -7,7 +7,6 @@ import os
 import queue
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -130,7 +129,7 @@ class SharedDirectory:
 
     def missing_from(self, position: int) -> str:
         """Names the files that a member has announced, and that are not in place here. It is "" without any."""
-        inbox = self._exchange and self._exchange.inboxes[self._peers[position]]
+        inbox = self._exchange and self._exchange.inboxes[position]
         names = (
             [name for name, change in dict(inbox.pending).items() if change.kind == "file"] if inbox else []
         )
@@ -184,7 +183,7 @@ class SharedDirectory:
             disk = stack.enter_context(closing(Disk(digest(self._own.label.encode()))))
             peers = list(self._peers.values())
             exchange = Exchange(
-                self._own.label, peers, watcher, scope, board, disk, gate.process_ids, self._say
+                self._own.label, self._index, peers, watcher, scope, board, disk, gate.process_ids, self._say
             )
             self._exchange = stack.enter_context(closing(exchange))
             self._catch_up(exchange)
@@ -269,7 +268,6 @@ class SharedDirectory:
     def _work(self) -> None:
         """Waits for events, and handles all that have come."""
         exchange = self._exchange
-        began_at = time.monotonic()
         events = []
         with suppress(queue.Empty):
             is_urgent = exchange is not None and exchange.awaits_ranks
@@ -286,8 +284,6 @@ class SharedDirectory:
                 self._take(self._peers[sender], decode(letter, Message))  # type: ignore[arg-type]
         if exchange is not None and self._board is not None:
             exchange.advance()
-            if self._board.is_copying or exchange.is_copying:
-                self._board.copying_seconds += time.monotonic() - began_at
             self._board.is_copying = exchange.is_copying
 
     def _take(self, peer: Peer, message: Message) -> None:

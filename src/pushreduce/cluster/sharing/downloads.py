@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import itertools
 import os
 import shutil
 from collections import deque
@@ -11,7 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from pushreduce.cluster.sharing.disk import Disk
-from pushreduce.cluster.sharing.messages import CHUNK_BYTES, Change, Pull
+from pushreduce.cluster.sharing.messages import CHUNK_BYTES, Change, Chunk, Pull
 from pushreduce.cluster.sharing.peer import Peer
 from pushreduce.cluster.sharing.record import Record, chunks_of
 from pushreduce.cluster.sharing.scope import Scope
@@ -19,13 +20,16 @@ from pushreduce.cluster.sharing.scope import Scope
 _MAX_PULLED_BYTES = 4 << 20
 """The content that may be on its way. It must exceed what a link carries in a round trip."""
 _MAX_PULLS = 1024
+_MAX_DIRECT_BYTES = 1 << 20
+"""The size up to which a file comes from its writer, because a further hop would cost more than it saves."""
 
 
 class Download:
     """The content of one file, as far as it has arrived."""
 
-    def __init__(self, change: Change, path: Path) -> None:
+    def __init__(self, change: Change, path: Path, source: Peer) -> None:
         self.change = change
+        self.source = source
         self.path = path
         self.num_bytes = 0
         self.num_pulled = 0
@@ -55,17 +59,25 @@ class Download:
 
 
 class Downloads:
-    """The content that comes from one host, by its digest."""
+    """The content that one host has announced, by its digest.
 
-    def __init__(self, peer: Peer, disk: Disk, record: Record, scope: Scope) -> None:
-        self._peer = peer
+    Args:
+        upstream: The host that passes large files on to this one, so that their writer sends them only once.
+    """
+
+    def __init__(self, writer: Peer, upstream: Peer, disk: Disk, record: Record, scope: Scope) -> None:
+        self._writer = writer
+        self._upstream = upstream
+        self._source = upstream
+        """The host from which the next large file comes."""
         self._disk = disk
         self._record = record
         self._scope = scope
         self.by_digest: dict[bytes, Download] = {}
         self._to_pull: deque[Download] = deque()
-        self._pulls: deque[tuple[Download, int]] = deque()
-        """The unanswered requests, with their lengths."""
+        self._pulls: dict[int, tuple[Download, Peer, int]] = {}
+        """The unanswered requests by their numbers, each with the host that it has gone to and its length."""
+        self._numbers = itertools.count()
         self._pulled_bytes = 0
         self._spoilt: set[bytes] = set()
         """The digests whose content has been wrong once, and is now taken only from the other host."""
@@ -75,7 +87,7 @@ class Downloads:
     @property
     def current(self) -> Change | None:
         """The file whose content is arriving, if any."""
-        return self._pulls[0][0].change if self._pulls else None
+        return next((download.change for download, _, _ in self._pulls.values()), None)
 
     def begin(self, change: Change) -> None:
         """Begins to get a file's content. It raises OSError if the disk has no room for it."""
@@ -84,7 +96,10 @@ class Downloads:
         path = self._disk.new_path()
         if change.size + self.missing_bytes > shutil.disk_usage(path.parent).free:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), change.name)
-        download = Download(change, path)
+        if not self.missing_bytes:
+            self._source = self._upstream
+        source = self._source if change.size > _MAX_DIRECT_BYTES else self._writer
+        download = Download(change, path, source)
         try:
             if change.digest not in self._spoilt:
                 self._fill_from_here(download)
@@ -94,7 +109,7 @@ class Downloads:
             path.unlink()
             raise
         if download.is_complete and not download.is_right:  # The source has changed while it was read.
-            download = Download(change, path)
+            download = Download(change, path, source)
         download.num_pulled = download.num_bytes
         self.by_digest[change.digest] = download
         if not download.is_complete:
@@ -128,28 +143,38 @@ class Downloads:
             if length <= 0 or not self._is_wanted(download):
                 self._to_pull.popleft()
                 continue
-            self._peer.send(Pull(download.change.digest, download.num_pulled))
+            if self._source is self._writer and download.num_pulled == download.num_bytes:
+                download.source = self._writer
+            number = next(self._numbers)
+            download.source.send(
+                Pull(self._writer.index, number, download.change.digest, download.num_pulled)
+            )
             download.num_pulled += length
-            self._pulls.append((download, length))
+            self._pulls[number] = download, download.source, length
             self._pulled_bytes += length
 
     def _is_wanted(self, download: Download) -> bool:
         return self.by_digest.get(download.change.digest) is download
 
-    def take(self, data: bytes) -> bytes | None:
-        """Stores the answer to the oldest request. Returns its digest if the other host no longer has that content."""
-        download, length = self._pulls.popleft()
+    def take(self, chunk: Chunk) -> bytes | None:
+        """Stores the answer to a request. Returns its digest if the writer no longer has that content."""
+        download, source, length = self._pulls.pop(chunk.number)
         self._pulled_bytes -= length
-        digest = download.change.digest
         try:
-            if self._is_wanted(download):
-                if len(data) != length:
-                    self.drop(digest)
-                    return digest
-                self._store(download, data)
+            if not self._is_wanted(download) or source is not download.source:
+                return None
+            if len(chunk.data) == length:
+                self._store(download, chunk.data)
+            elif source is self._writer:
+                self.drop(download.change.digest)
+                return download.change.digest
+            else:  # The upstream host does not take this file, and probably not the next ones either.
+                download.source = self._source = self._writer
+                download.num_pulled = download.num_bytes
+                self._to_pull.appendleft(download)
+            return None
         finally:
             self._pull()
-        return None
 
     def _store(self, download: Download, data: bytes) -> None:
         change = download.change

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from pushreduce.cluster.sharing import unfinished
+from pushreduce.cluster.sharing.chain import Chain, upstream_of
 from pushreduce.cluster.sharing.conflicts import Conflicts
 from pushreduce.cluster.sharing.disk import Disk
 from pushreduce.cluster.sharing.downloads import Downloads
@@ -39,6 +40,7 @@ class Exchange:
     """One host's side, once it knows with which hosts it shares what. A single thread must use it.
 
     Args:
+        index: This host's position in the worker group.
         process_ids: The ranks of this host, as far as they have started.
         say: Shows a line on this host.
     """
@@ -46,6 +48,7 @@ class Exchange:
     def __init__(
         self,
         label: str,
+        index: int,
         peers: Sequence[Peer],
         watcher: Watcher,
         scope: Scope,
@@ -65,23 +68,26 @@ class Exchange:
         self._outbox = Outbox(peers, watcher, record, scope, board)
         self._conflicts = conflicts = Conflicts(record, watcher, self._outbox)
         placing = Placing(disk, record, scope, watcher, conflicts)
+        self._index = index
+        downloads = {
+            peer.index: Downloads(peer, upstream_of(index, peer, peers), disk, record, scope)
+            for peer in peers
+        }
+        self._chain = Chain(downloads, record)
         self.inboxes = {
-            peer: Inbox(
-                peer,
-                Downloads(peer, disk, record, scope),
-                record,
-                conflicts,
-                placing,
-                partial(self._warn, peer),
+            peer.index: Inbox(
+                peer, downloads[peer.index], record, conflicts, placing, partial(self._warn, peer)
             )
             for peer in peers
         }
+        """The other hosts' changes, by their positions."""
         self._progress = {
-            peer: Progress(inbox.downloads, f"from {peer.label} to {label}")
-            for peer, inbox in self.inboxes.items()
+            peer: Progress(downloads[peer.index], f"from {peer.label} to {label}") for peer in peers
         }
         self._waiting: list[tuple[WaitingRank, dict[Peer, int]]] = []
         """The ranks before the gate, each with the commits that it waits for."""
+        self._saving: set[bytes] = set()
+        """The folders of the checkpoints that they wait for."""
         self.has_running_script = False
         self._warnings: set[str] = set()
         self._has_named_folder = False
@@ -106,7 +112,7 @@ class Exchange:
 
     def take(self, peer: Peer, message: Message) -> None:
         """Handles a message about changes."""
-        inbox = self.inboxes[peer]
+        inbox = self.inboxes[peer.index]
         match message:
             case Changes():
                 self._note_changes()
@@ -114,9 +120,11 @@ class Exchange:
             case Commit():
                 inbox.take_commit(message)
             case Chunk():
-                inbox.take_chunk(message.data)
-            case Pull():
+                self.inboxes[message.writer].take_chunk(message)
+            case Pull() if message.writer == self._index:
                 self._outbox.serve(peer, message)
+            case Pull():
+                self._chain.hold(peer, message)
             case Applied():
                 self._outbox.note_applied(peer, message.number)
             case Keeps():
@@ -129,7 +137,14 @@ class Exchange:
         self._note_all_changes()
         # The changes belong to the epoch before the call, and other hosts may be waiting for this count.
         call = self._board.count_call(rank.local_rank) if rank.is_counted else 0
+        self._note_saving(self._saving | self._outbox.checkpoints_on_their_way())
         self._waiting.append((rank, self._outbox.commit(call)))
+
+    def _note_saving(self, checkpoints: set[bytes]) -> None:
+        for folder in self._saving ^ checkpoints:
+            self._record.put(Entry(folder, "saving" if folder in checkpoints else "saved"))
+        self._saving = checkpoints
+        self._record.save()
 
     def commit(self) -> None:
         """Asks the other hosts to put all changes in place at once."""
@@ -147,6 +162,7 @@ class Exchange:
     def advance(self) -> None:
         """Does what has become possible since the last call."""
         self._note_changes()
+        self._chain.pass_on()
         num_calls = self._board.num_calls if self.has_running_script else math.inf
         for inbox in self.inboxes.values():
             if inbox.is_due(num_calls):
@@ -159,6 +175,8 @@ class Exchange:
             rank, commits = entry
             if all(peer.num_applied >= number for peer, number in commits.items()):
                 self._waiting.remove(entry)
+                if not self._waiting:
+                    self._note_saving(set())
                 rank.release()
 
     def _apply(self, inbox: Inbox) -> None:
@@ -182,9 +200,9 @@ class Exchange:
             is_quiet = time.monotonic() > max(outbox.last_change_at, self._saved_at) + _QUIET_SECONDS
             if is_quiet or now > outbox.first_change_at + _LONGEST_SECONDS_UNCOMMITTED:
                 outbox.commit(self._board.num_calls + 1)
-        for peer, inbox in self.inboxes.items():
-            inbox.drop_needless_content()
-            if line := self._progress[peer].line():
+        for peer, progress in self._progress.items():
+            self.inboxes[peer.index].drop_needless_content()
+            if line := progress.line():
                 self._tell(line, [peer])
         self._record.save()
 
@@ -194,39 +212,15 @@ class Exchange:
         self._outbox.note_earlier_changes()
 
     def close_gaps(self) -> None:
-        """Deals with the files whose copy was interrupted in an earlier start, and that no host has supplied since.
-
-        A script would take this host's part of such a checkpoint for the latest one, so that part is set aside.
-        """
-        for peer, inbox in self.inboxes.items():
-            if number := inbox.num_placed_files:
+        """Says what this host has got from an earlier start, and deals with what is still incomplete."""
+        for peer in self._peers:
+            if number := self.inboxes[peer.index].num_placed_files:
                 files = "1 file" if number == 1 else f"{number} files"
                 self._tell(
                     f"{self._label} has got {files} that an unfinished job had left on {peer.label}", [peer]
                 )
-        missing = [
-            entry for entry in self._record if entry.kind == "awaited" and facts_of(entry.name) is None
-        ]
-        for folder in sorted({os.path.dirname(entry.name) for entry in missing} - {""}):
-            if os.path.isdir(folder) and self._record.holds_only_own_files(folder):
-                self._disk.set_aside(folder)
-                self._watcher.cleared.add(folder)
-                self._tell(
-                    f"{folder}/ is incomplete, because a host was lost before it had sent its part. {self._label} "
-                    f"has moved the rest to {self._disk.aside_folder}/",
-                    self._peers,
-                )
-        self._disk.newly_aside.clear()
-        if names := [
-            entry.name for entry in missing if os.path.isdir(os.path.dirname(entry.name) or os.curdir)
-        ]:
-            self._tell(
-                f"warning: {self._label} lacks {listed_up_to(_NUM_NAMED, names)}, because a host was lost during the "
-                "copy",
-                self._peers,
-            )
-        for entry in missing:
-            self._record.put(Entry(entry.path, "deleted"))
+        for line in unfinished.close_gaps(self._label, self._record, self._disk, self._watcher):
+            self._tell(line, self._peers)
 
     # -- lines -----------------------------------------------------------------------------------------------------
 

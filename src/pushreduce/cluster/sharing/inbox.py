@@ -9,10 +9,11 @@ from contextlib import suppress
 
 from pushreduce.cluster.sharing.conflicts import Conflicts
 from pushreduce.cluster.sharing.downloads import Downloads
-from pushreduce.cluster.sharing.messages import Applied, Change, Commit
+from pushreduce.cluster.sharing.messages import Applied, Change, Chunk, Commit
 from pushreduce.cluster.sharing.peer import Peer
 from pushreduce.cluster.sharing.placing import Placing
-from pushreduce.cluster.sharing.record import Entry, Record, facts_of, folders_of
+from pushreduce.cluster.sharing.record import Entry, Record, facts_of
+from pushreduce.cluster.sharing.scope import folders_of
 
 _SECONDS_FOR_RANKS = 5.0
 """The longest time for which complete changes wait for this host's ranks, which may in turn be waiting for a file."""
@@ -60,15 +61,16 @@ class Inbox:
         for change in changes:
             if self.pending.get(change.key) is change and self._needs_content(change):
                 if facts_of(change.name) is None:
-                    self._record.put(Entry(change.path, "awaited"))
+                    self._record.put(Entry(change.path, "awaited", checkpoint=change.checkpoint))
                 with suppress(
                     OSError
                 ):  # The commit tries again. Until then, the other script can finish its saving.
                     self.downloads.begin(change)
+        self._record.save()
 
-    def take_chunk(self, data: bytes) -> None:
+    def take_chunk(self, chunk: Chunk) -> None:
         try:
-            gone = self.downloads.take(data)
+            gone = self.downloads.take(chunk)
         except OSError:
             if self.commit is not None:
                 raise

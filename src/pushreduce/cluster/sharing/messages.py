@@ -36,6 +36,8 @@ class Change(Struct, frozen=True, omit_defaults=True):
     """The SHA-256 of a file's content, or the path in the directory to which a link leads."""
     former_path: bytes = b""
     """The path that a renamed file had, at which the receiver may have its content."""
+    checkpoint: bytes = b""
+    """The folder that the script has made for a file and others in one saving, if any."""
     base: bytes = b""
     """The digest of the last version, if the file has only grown since."""
     tail: bytes = b""
@@ -53,9 +55,9 @@ class Change(Struct, frozen=True, omit_defaults=True):
         return key_of(self.name, self.kind)
 
 
-def key_of(name: str, kind: Kind) -> str:
-    """Returns a change's key. A cleared folder has its own, because a new folder of that name does not undo it."""
-    return f"{name}/" if kind == "cleared" else name
+def key_of(name: str, kind: str) -> str:
+    """Returns a change's key. What a folder holds has its own, because a new folder does not undo a clearing."""
+    return f"{name}/" if kind in ("cleared", "saving", "saved") else name
 
 
 class Probe(Struct, frozen=True, tag=True):
@@ -96,15 +98,19 @@ class Applied(Struct, frozen=True, tag=True):
 
 
 class Pull(Struct, frozen=True, tag=True):
-    """Asks for one chunk of the content with a digest."""
+    """Asks for one chunk of the content with a digest, which the host at the position `writer` has announced."""
 
+    writer: Count
+    number: Count
     digest: bytes
     offset: Count
 
 
 class Chunk(Struct, frozen=True, tag=True):
-    """Answers the oldest `Pull`. It is empty if the sender no longer has that content."""
+    """Answers a `Pull`. It is empty if the sender does not have that content."""
 
+    writer: Count
+    number: Count
     data: bytes
 
 

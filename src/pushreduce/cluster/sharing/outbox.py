@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -19,10 +20,11 @@ from pushreduce.cluster.sharing.messages import (
     Chunk,
     Commit,
     Keeps,
+    Kind,
     Pull,
 )
 from pushreduce.cluster.sharing.peer import Peer
-from pushreduce.cluster.sharing.record import HERE, Entry, Record, facts_of, kind_of
+from pushreduce.cluster.sharing.record import HERE, Entry, Record, chunk_at, facts_of, kind_of
 from pushreduce.cluster.sharing.scope import Scope
 from pushreduce.cluster.sharing.watcher import Watcher
 from pushreduce.communication.runtime.file_gate import Board
@@ -68,6 +70,11 @@ class Outbox:
         """Returns whether this host has a version of a file that another cannot have seen yet."""
         return name in self._unannounced or name in peer.undelivered
 
+    def checkpoints_on_their_way(self) -> set[bytes]:
+        """Returns the folders of the checkpoints of which another host lacks a file."""
+        keys = set(self._unannounced).union(*(peer.undelivered for peer in self._receivers))
+        return {entry.checkpoint for key in keys if (entry := self._record.get(key))} - {b""}
+
     # -- noting ----------------------------------------------------------------------------------------------------
 
     def note_changes(self) -> None:
@@ -110,7 +117,9 @@ class Outbox:
             return Entry(path, kind, facts.st_mtime_ns, digest=os.fsencode(target)) if target else None
         old = self._record.get(name)
         size = facts.st_size if kind == "file" else 0
-        return Entry(path, kind, facts.st_mtime_ns, size, is_kept=old is not None and old.is_kept_now)
+        checkpoint = os.fsencode(self._watcher.checkpoint_of(name))
+        is_kept = old is not None and old.is_kept_now
+        return Entry(path, kind, facts.st_mtime_ns, size, checkpoint=checkpoint, is_kept=is_kept)
 
     def _note(self, entry: Entry, key: str, former: str) -> None:
         entry = replace(entry, author=HERE, epoch=self._board.num_calls)
@@ -177,9 +186,13 @@ class Outbox:
     def _changes_of(self, keys: Iterable[str]) -> Iterator[Change]:
         for key in keys:
             entry, former = self._unannounced.pop(key)
-            assert entry.kind != "awaited"
             change = Change(
-                entry.path, entry.kind, entry.epoch, entry.modified_ns, entry.size, digest=entry.digest
+                entry.path,
+                cast(Kind, entry.kind),
+                entry.epoch,
+                entry.modified_ns,
+                entry.size,
+                digest=entry.digest,
             )
             yield self._with_content(change, entry, former) if entry.kind == "file" else change
 
@@ -189,7 +202,11 @@ class Outbox:
         with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
             facts = os.lstat(name)
             change = replace(
-                change, mode=facts.st_mode, former_path=os.fsencode(former), is_kept=entry.is_kept
+                change,
+                mode=facts.st_mode,
+                former_path=os.fsencode(former),
+                is_kept=entry.is_kept,
+                checkpoint=entry.checkpoint,
             )
             if digest := entry.digest or (former and self._record.known_digest(facts)):
                 change = replace(change, digest=digest)
@@ -206,6 +223,7 @@ class Outbox:
     def _after_reading(self, change: Change) -> Change:
         """Returns the change with its file's digest, and with what the other hosts need if the file has only grown."""
         last, _ = self._announced.get(change.name, (None, 0.0))
+        self._board.is_copying |= change.size > CHUNK_BYTES
         hasher = hashlib.sha256()
         with open(change.name, "rb") as file:
             if last is not None and 0 < last.size < change.size:
@@ -229,7 +247,7 @@ class Outbox:
 
     def serve(self, peer: Peer, pull: Pull) -> None:
         """Sends a chunk. If its file has changed, the other host first learns what has become of it."""
-        peer.is_pulling = True
+        peer.is_pulling = self._board.is_copying = True
         if not (data := self._read(pull)):
             for name in self._record.names_with(pull.digest):
                 self._watcher.look_at(name)
@@ -239,14 +257,11 @@ class Outbox:
             rewritten = self._watcher.open.intersection(self._record.names_with(pull.digest))
             self._send([Change(os.fsencode(name), "open", self._board.num_calls) for name in rewritten])
             data = self._read(pull)  # It may only have been renamed.
-        peer.send(Chunk(data))
+        peer.send(Chunk(pull.writer, pull.number, data))
 
     def _read(self, pull: Pull) -> bytes:
         name = self._record.file_with(pull.digest)
-        if name is not None and name not in self._watcher.open:
-            with suppress(FileNotFoundError), open(name, "rb") as file:
-                return os.pread(file.fileno(), CHUNK_BYTES, pull.offset)
-        return b""
+        return b"" if name is None or name in self._watcher.open else chunk_at(name, pull.offset)
 
     def note_applied(self, peer: Peer, number: int) -> None:
         peer.num_applied = number

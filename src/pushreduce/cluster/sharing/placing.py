@@ -15,8 +15,8 @@ from pushreduce.cluster.sharing.conflicts import Conflicts
 from pushreduce.cluster.sharing.disk import Disk
 from pushreduce.cluster.sharing.messages import EARLIER, Change
 from pushreduce.cluster.sharing.peer import Peer
-from pushreduce.cluster.sharing.record import Entry, Record, facts_of, folders_of, kind_of
-from pushreduce.cluster.sharing.scope import Scope
+from pushreduce.cluster.sharing.record import Entry, Record, facts_of, kind_of
+from pushreduce.cluster.sharing.scope import Scope, folders_of
 from pushreduce.cluster.sharing.watcher import Watcher
 
 _PERMISSIONS = 0o777

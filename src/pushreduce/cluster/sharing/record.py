@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from pushreduce.cluster.directory.entries import OWN_FOLDER
 from pushreduce.cluster.sharing.messages import CHUNK_BYTES, EARLIER, Kind, key_of
-from pushreduce.cluster.sharing.scope import is_within
+from pushreduce.cluster.sharing.scope import folders_of
 
 FOLDER = Path(OWN_FOLDER, "sharing")
 PATH = FOLDER / "record.jsonl"
@@ -26,14 +26,20 @@ UNKNOWN = -2
 
 
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One version of a name. It is "awaited" if another host has announced it, and this one has none yet."""
+    """One version of a name.
+
+    A file is "awaited" if another host has announced it, and this one has none yet. A checkpoint's folder is "saving"
+    while a rank waits for its files to be copied, and so may not have written the rest. Afterwards it is "saved".
+    """
 
     path: bytes
-    kind: Kind | Literal["awaited"]
+    kind: Kind | Literal["awaited", "saving", "saved"]
     modified_ns: int = 0
     size: int = 0
     digest: bytes = b""
     """As in `Change`. A file's is empty until it has been read."""
+    checkpoint: bytes = b""
+    """As in `Change`."""
     is_received: bool = False
     is_kept: bool = False
     """Whether another host has written the name too, so that each keeps its version."""
@@ -85,7 +91,7 @@ class Record:
         self._unsaved.append(entry)
 
     def _put(self, entry: Entry) -> None:
-        key = entry.name if entry.kind == "awaited" else key_of(entry.name, entry.kind)
+        key = key_of(entry.name, entry.kind)
         if (old := self._entries.pop(key, None)) is not None and old.digest in self._names_by_digest:
             self._names_by_digest[old.digest].discard(key)
             if not self._names_by_digest[old.digest]:
@@ -141,13 +147,6 @@ class Record:
     def remember_digest(self, facts: os.stat_result, digest: bytes) -> None:
         self._digests[facts.st_ino, facts.st_size, facts.st_mtime_ns] = digest
 
-    def holds_only_own_files(self, folder: str) -> bool:
-        """Returns whether a folder is new, and this host's script has written all files in it."""
-        entries = [entry for entry in self if is_within(entry.name, folder) and entry.is_on_disk()]
-        written = {entry.name for entry in entries if not entry.is_received}
-        files = {os.path.join(parent, name) for parent, _, names in os.walk(folder) for name in names}
-        return folder in {entry.name for entry in entries} and files <= written
-
 
 def remove() -> None:
     """Deletes the record of a job that has finished, and the folders that this leaves empty."""
@@ -170,13 +169,16 @@ def kind_of(facts: os.stat_result) -> Kind | None:
     return kinds.get(stat.S_IFMT(facts.st_mode))
 
 
-def folders_of(name: str) -> Iterator[str]:
-    """Yields the folders above a name, from the nearest."""
-    while name := name.rpartition("/")[0]:
-        yield name
-
-
 def chunks_of(path: str | Path) -> Iterator[bytes]:
     with open(path, "rb") as file:
         while chunk := file.read(CHUNK_BYTES):
             yield chunk
+
+
+def chunk_at(path: str | Path, offset: int) -> bytes:
+    """Returns one chunk of a file, or b"" if that has just been deleted."""
+    try:
+        with open(path, "rb") as file:
+            return os.pread(file.fileno(), CHUNK_BYTES, offset)
+    except FileNotFoundError:
+        return b""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
 
@@ -44,3 +45,9 @@ class Scope:
 def is_within(name: str, folder: str) -> bool:
     """Returns whether a name is that of a folder, or of an entry below it."""
     return not folder or name == folder or name.startswith(f"{folder}/")
+
+
+def folders_of(name: str) -> Iterator[str]:
+    """Yields the folders above a name, from the nearest."""
+    while name := name.rpartition("/")[0]:
+        yield name

@@ -17,7 +17,7 @@ from inotify_simple import INotify, flags
 
 from pushreduce.cluster.directory.entries import PARTIAL_PREFIX
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
-from pushreduce.cluster.sharing.scope import Scope, is_within
+from pushreduce.cluster.sharing.scope import Scope, folders_of, is_within
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.file_gate import Board
 
@@ -57,7 +57,11 @@ class Watcher:
         self._began_ns = time.time_ns()
         self._folders: dict[int, str] = {}
         """The name of each watched folder, by the kernel's number for the watch."""
-        self._events: deque[Any] = deque()
+        self._events: deque[tuple[Any, int]] = deque()
+        """The notifications that `update` has yet to take in, each with the board's `num_passes` at its time."""
+        self._born: dict[str, int] = {}
+        """That number for each entry that has appeared since the start."""
+        self._num_passes = 0
         self._lock = threading.Lock()
         self.changed: dict[str, str] = {}
         """The closed names that have changed, each with its former name if it has only been renamed."""
@@ -108,17 +112,17 @@ class Watcher:
             had_changes = self._board.has_changes
             self._board.has_changes = True  # A rank that finds the queue empty must find the flag.
             events = self._inotify.read(timeout=0)
-            self._events.extend(events)
+            self._events.extend((event, self._board.num_passes) for event in events)
             self._board.has_changes = had_changes or bool(events)
 
     def update(self) -> None:
         """Takes in all notifications up to this moment."""
         self._read()
         events = [self._events.popleft() for _ in range(len(self._events))]
-        of_agents = {event.cookie for event in events if event.name.startswith(PARTIAL_PREFIX)} - {0}
+        of_agents = {event.cookie for event, _ in events if event.name.startswith(PARTIAL_PREFIX)} - {0}
         if self._leaving[1].rpartition("/")[2].startswith(PARTIAL_PREFIX):
             of_agents.add(self._leaving[0])
-        for event in events:
+        for event, self._num_passes in events:
             if event.mask & flags.Q_OVERFLOW:
                 raise UsageError(
                     f"the script changes more files at once than Linux reports: list their folder in {IGNORE_FILE}, "
@@ -134,6 +138,10 @@ class Watcher:
                     self._leaving = event.cookie, name, former, name in self.open
                 if event.name.startswith(PARTIAL_PREFIX):
                     continue
+                if event.mask & _ARRIVES:
+                    self._born[name] = self._num_passes
+                elif event.mask & _LEAVES:
+                    self._born.pop(name, None)
                 if event.mask & flags.ISDIR:
                     self._note_folder(name, event, is_by_agent=event.cookie in of_agents)
                 elif event.cookie not in of_agents:
@@ -211,11 +219,19 @@ class Watcher:
             self.mounts.append(folder)
         for entry in entries:
             name = os.path.join(folder, entry.name)
+            if is_new:
+                self._born[name] = self._num_passes
             its_former = former and os.path.join(former, entry.name)
             if entry.is_dir(follow_symlinks=False):
                 self._watch(name, is_new=is_new, former=its_former)
             else:
                 self._note_unsure(name, its_former)
+
+    def checkpoint_of(self, name: str) -> str:
+        """Returns the highest folder that has appeared together with a file, between two passes of training, or ""."""
+        born = self._born.get(name)
+        folders = [folder for folder in folders_of(name) if born and self._born.get(folder) == born]
+        return folders[-1] if folders else ""
 
     def look_at(self, name: str) -> None:
         """Counts a file as changed, because it is not as it was noted, unless it is open."""

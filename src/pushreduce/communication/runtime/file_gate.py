@@ -12,6 +12,7 @@ import select
 import socket
 import struct
 import tempfile
+import time
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -19,7 +20,7 @@ REQUEST = struct.Struct("<BH")
 """What a rank wants from its agent, and the rank's index on its host."""
 ATTACH, PASS, PASS_AND_COUNT = range(3)
 _POLL_SECONDS = 0.1
-_HAS_CHANGES, _IS_COPYING, _COPYING_SECONDS, _FIRST_COUNT = range(4)
+_HAS_CHANGES, _COPYING, _NUM_PASSES, _FIRST_COUNT = range(4)
 
 
 class Board:
@@ -47,20 +48,27 @@ class Board:
     @property
     def is_copying(self) -> bool:
         """Whether a file is on its way to or from this host."""
-        return bool(self._numbers[_IS_COPYING])
+        return self._numbers[_COPYING] < 0
 
     @is_copying.setter
     def is_copying(self, value: bool) -> None:
-        self._numbers[_IS_COPYING] = value
+        # One number holds a running or a stopped clock, so that no rank can read half of a change.
+        if value != self.is_copying:
+            self._numbers[_COPYING] += -time.monotonic() if value else time.monotonic()
 
     @property
     def copying_seconds(self) -> float:
-        """The time for which the agent has worked on files, or has had some on their way."""
-        return self._numbers[_COPYING_SECONDS]
+        """The time for which that has been so."""
+        number = self._numbers[_COPYING]
+        return number + time.monotonic() if number < 0 else number
 
-    @copying_seconds.setter
-    def copying_seconds(self, value: float) -> None:
-        self._numbers[_COPYING_SECONDS] = value
+    @property
+    def num_passes(self) -> int:
+        """A number that grows with the script's backward passes, and so stands still while it saves."""
+        return int(self._numbers[_NUM_PASSES])
+
+    def count_pass(self) -> None:
+        self._numbers[_NUM_PASSES] += 1
 
     @property
     def num_calls(self) -> int:

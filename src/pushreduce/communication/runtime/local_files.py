@@ -10,7 +10,9 @@ from itertools import chain
 
 NO_SHARED_DISK = "because the hosts share no disk"
 SHARING_REMEDY = "put it in a folder that the hosts share, or copy it to all whenever it changes"
-WHAT_DDP_SHARES = "With --ddp, the hosts share what the job writes below the working directory, unless .pushreduceignore lists it"
+WHAT_DDP_SHARES = (
+    "With --ddp, they share what the job writes in its directory, unless .pushreduceignore lists it"
+)
 MAY_BE_A_FILE = "If the script works on one machine, it may act on a file that only some hosts have"
 """The end of an error about ranks that behave differently. The agents then look for such a file."""
 

@@ -1,4 +1,4 @@
-"""Compares the states from which the ranks start, which differ if a checkpoint from before the job is on only one host."""
+"""Compares the states from which the ranks start, which differ if only one host had a checkpoint before the job."""
 
 from __future__ import annotations
 

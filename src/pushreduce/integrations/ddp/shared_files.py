@@ -73,6 +73,12 @@ def before_call() -> None:
             gate.wait(PASS)
 
 
+def count_pass() -> None:
+    """Notes a backward pass, by which the agent tells one checkpoint's files from the next one's."""
+    if (gate := _gate()) is not None:
+        gate.board.count_pass()
+
+
 def _call(name: str, position: int, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
     if not torch.compiler.is_compiling():
         group = arguments[position] if len(arguments) > position else keywords.get("group")

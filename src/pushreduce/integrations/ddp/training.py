@@ -278,6 +278,7 @@ class Training:
     def _count_pass(self) -> None:
         """Counts a backward pass, and checks a script that has made many of them without an optimizer step."""
         self._num_passes += 1
+        shared_files.count_pass()
         if self._num_steps or self._request.size == 1 or self.default_hooks.have_seen_wrapper:
             return
         if not self.wrappers:
