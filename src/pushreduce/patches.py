@@ -30,6 +30,12 @@ TARGETS = (
     "sys:exit",
     "peft.import_utils:is_torchao_available",
     "safetensors.torch:load_file",
+    "safetensors:serialize_file",
+    "pyarrow.parquet.core:ParquetWriter.__init__",
+    "torch.serialization:_open_zipfile_writer_file.__init__",
+    "torch.jit:RecursiveScriptModule.save",
+    "torch.jit:ScriptModule.save",
+    "torch.export:save",
     "torch:load",
     "torch:save",
     "torch.autograd:backward",
@@ -204,6 +210,22 @@ def install(
     _installed[key] = patched
     _rebind(target, original, patched, in_all_modules)
     at_undo(lambda: _rebind(target, patched, original, in_all_modules))
+
+
+def install_until_exit(target: str, replacement: Callable[..., Any]) -> None:
+    """Patches `target` when its module is imported, which must not have happened yet. `undo_all` leaves it in place."""
+    assert target in TARGETS, f"add {target} to TARGETS and to docs/patches.md"
+
+    def patch() -> None:
+        original = resolve_name(target)
+
+        @functools.wraps(original)
+        def patched(*arguments: Any, **keywords: Any) -> Any:
+            return replacement(original, *arguments, **keywords)
+
+        _rebind(target, original, patched, in_all_modules=False)
+
+    sys.meta_path.insert(0, _AfterImport(target.partition(":")[0], patch))
 
 
 def after_import(name: str, action: Callable[[], object]) -> None:

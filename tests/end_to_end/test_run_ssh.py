@@ -98,7 +98,9 @@ def terminal(tmp_path):
 
 def test_a_laptop_starts_two_hosts_and_gets_the_results(terminal):
     words = ["a b", "it's", '"; touch oops; $(touch oops)', ""]
+    words += ["--on-rank-1", "Path.home().joinpath('model').write_text('outside')"]
     output = terminal.run("a,b", "--env", "NAMED", "script.py", *words, NAMED="a 'b'", UNNAMED="c")
+    assert (terminal.work / f"from-b{terminal.folder}/b/model").read_text() == "outside"
     assert output.count("working with 2") == 1
     seen = json.loads((terminal.work / "out/seen.json").read_text())
     assert (seen["arguments"], seen["rank"]) == (words, 0)

@@ -132,34 +132,25 @@ def test_a_scripts_own_checkpoints_reach_new_hosts_even_if_they_are_ignored(lapt
 
 
 @pytest.mark.slow
-def test_results_outside_the_directory_are_named_before_training_and_in_the_last_line(terminal):
-    outside = terminal.folder / "a/volume"
-    (terminal.work / "config.yaml").write_text(
-        f"output_dir: {outside}/by config\r\ndata: '{outside}/input'\r\nlogs: ${{HOME}}/scratch"
-    )
-    (terminal.work / "paths.py").write_text("RUNS = '~/runs/step_{}'\nLAST = Path.home() / 'last'")
-    (outside / "input").mkdir(parents=True)
-    (outside / "input/rows").touch()
-    (terminal.work / "script.py").write_text(
-        "import os, pathlib\n"
-        "home = pathlib.Path.home()\n"
-        "for name in ['volume/by config', 'volume/linked', 'runs/step_7', 'last', 'scratch']:\n"
-        "    (home / name).mkdir(parents=True)\n"
-        "    (home / name / 'model').touch()\n"
-        "    (home / name / 'log').touch()\n"
-        "os.symlink(home / 'volume/linked', 'link')\n" + (terminal.work / "script.py").read_text()
-    )
-    output = terminal.run("a", "script.py", "--config", "config.yaml")
-    assert f"{outside}/input" in output.partition("working with")[0]
-    in_home = ", ".join(f"a:{terminal.folder}/a/{name}" for name in ("last", "runs/step_7", "scratch"))
-    places = f"{in_home}, a:{outside}/by config and a:{outside}/linked"
-    assert output.splitlines()[-1].endswith(f"copy what is only there: {places}")
+def test_a_file_outside_the_directory_is_fetched_after_its_host_was_killed(terminal):
+    terminal.hold.touch()
+    save = "num_saves or Path.home().joinpath('model').write_text('early')"
+    job = terminal.start(*terminal.held(), "--on-rank-1", f"{save}; print('has saved', file=sys.stderr)")
+    await_text(job, "has saved")
+    for process in terminal.processes_on("b"):
+        process.kill()
+    await_text(job, "working with 2 after 2 saves")
+    terminal.hold.unlink()
+    finish([job])
+    assert (terminal.work / f"from-b{terminal.folder}/b/model").read_text() == "early"
 
 
 @pytest.mark.slow
-def test_the_last_line_names_what_only_another_rank_has_written(terminal):
-    output = terminal.run("localhost,b", "script.py", "--on-rank-1", "Path('predictions1').touch()")
-    assert output.splitlines()[-1].endswith(f"further ones in b:{terminal.copy_on('b')}/predictions1")
+def test_a_result_that_stays_on_a_host_is_in_the_last_line_and_in_the_exit_code(terminal):
+    statement = "Path('predictions1').touch(); Path('.env').touch()"
+    output = terminal.run("localhost,b", "script.py", "--on-rank-1", statement, exit_code=3)
+    assert (terminal.work / "predictions1").exists()
+    assert output.splitlines()[-1].endswith(f"copy what is only there: b:{terminal.copy_on('b')}/.env")
 
 
 @pytest.mark.slow

@@ -8,10 +8,9 @@ import pytest
 
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.directory.places import may_be_result
-from pushreduce.cluster.ssh import copying, ledger, outside_paths, selection
+from pushreduce.cluster.ssh import copying, ledger, named_paths, selection
 from pushreduce.cluster.ssh.copying import Download, Upload
 from pushreduce.cluster.ssh.display import Display
-from pushreduce.cluster.ssh.helper import outside
 from pushreduce.cluster.ssh.helper.files import stamp_of, stamps_below
 from pushreduce.cluster.ssh.host import Host
 from pushreduce.cluster.ssh.selection import Selection
@@ -233,17 +232,12 @@ def test_a_host_cannot_name_a_result_elsewhere(name):
 
 
 def test_the_users_places_within_the_systems_folders_are_outside_paths():
-    own = ["/dev/shm/out", "/usr/src/app/out", "/run/media/me/disk"]
-    assert outside_paths.in_command([*own, "/dev/null", "/usr/bin/python"]) == own
+    own = ("/dev/shm/out", "/usr/src/app/out", "/run/media/me/disk", "/tmp/out", "/library")
+    assert named_paths.in_command([*own, "/dev/null", "/usr/bin/python", "/tmp", "/"]) == own
 
 
-def test_no_cache_and_no_secret_is_taken_for_a_place_of_results():
-    variables = {"HF_HOME": "/volume/hf", "AWS_SECRET_ACCESS_KEY": "/a1/b2", "OUT": "/volume/out"}
-    assert outside_paths.values_to_search(variables) == ["/volume/out"]
-
-
-def test_an_outside_entry_that_cannot_be_read_does_not_end_the_fetch(tmp_path):
-    write({"volume/model": "", "job/work/script.py": ""}, tmp_path)
-    (tmp_path / "volume/broken").symlink_to("x" * 300)
-    found = outside.written_outside(tmp_path / "job/work", [f"{tmp_path}/volume"], since_ns=0)
-    assert found == [f"{tmp_path}/volume/model"]
+def test_only_an_outside_path_that_exists_here_gets_a_warning(host, tmp_path):
+    write({"model/weights": "", "old/weights": ""}, tmp_path)
+    write({"config.yaml": f"model: '{tmp_path}/model'\r\nout: {tmp_path}/new\n# model: {tmp_path}/old"})
+    assert f"the job names {tmp_path}/model. " in named_paths.warning(["--config=config.yaml"])
+    assert named_paths.warning([f"--out={tmp_path}/new"]) == ""

@@ -1,4 +1,4 @@
-"""Which host's files `run --ssh --ddp` fetches, with real helpers on this machine."""
+"""Which hosts' files `run --ssh` fetches, with real helpers on this machine."""
 
 import errno
 import shutil
@@ -31,7 +31,7 @@ HOME="$(dirname "$0")" SSH_CONNECTION="127.0.0.1 1 127.0.0.1 22" exec sh -c "exe
 class FinishedJob:
     """A job whose first host has had rank 0. A test writes its files."""
 
-    def __init__(self, hosts, opened):
+    def __init__(self, hosts, opened, is_ddp):
         self.hosts = hosts
         self.ledger = opened
         display = Display([each.label for each in hosts])
@@ -41,10 +41,12 @@ class FinishedJob:
         for host in hosts:
             if not host.target.is_local:
                 Upload(host, Selection(), Selection().listing()).send(display)
-        self.start = ledger.Start("first", "command", has_files_by_rank=True)
+        self.start = ledger.Start("first", "command", has_files_by_rank=is_ddp)
         opened.begin(self.start, [host.record for host in hosts])
         for host in hosts:
-            host.report = Report(self.start.start_id, "finished", is_first=host is hosts[0], num_rounds=2)
+            host.report = Report(
+                self.start.start_id, "finished", is_first=host is hosts[0], num_rounds=2, exit_code=0
+            )
             Path(host.facts.folder, "agent/report.json").write_bytes(msgspec.json.encode(host.report))
         self.results = Results(hosts, opened, Selection(), display)
 
@@ -65,13 +67,13 @@ def job_on(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path / "here")
     hosts = []
 
-    def job_on(entries):
+    def job_on(entries, *, is_ddp=True):
         new = [
             Host(target, opened, Path(tempfile.mkdtemp(dir=tmp_path), "ssh"))
             for target in parse_targets(entries)
         ]
         hosts.extend(new)
-        return FinishedJob(new, opened)
+        return FinishedJob(new, opened, is_ddp)
 
     with ledger.opened() as opened:
         yield job_on
@@ -90,8 +92,72 @@ def test_a_file_comes_from_rank_0_or_else_from_the_host_that_was_in_the_job_last
     job.write(1, {"all.pt": "lost", "rank1.pt": "lost"})
     job.write(2, {"all.pt": "c", "rank1.pt": "c"})
     assert job.results.fetch(job.start)
-    assert texts_here() == {"all.pt": "a", "rank1.pt": "c"}
-    assert "c has other versions of all.pt (1 byte) in" in capfd.readouterr().err
+    versions = {"all.pt.from-c": "c", "all.pt.from-lost": "lost", "rank1.pt.from-lost": "lost"}
+    assert texts_here() == {"all.pt": "a", "rank1.pt": "c", **versions}
+    assert "c's own versions are in all.pt.from-c" in capfd.readouterr().err
+    assert job.results.left_on_hosts == []
+
+
+@pytest.mark.parametrize("is_ddp", [True, False])
+@pytest.mark.parametrize("first", ["a", "localhost"])
+def test_each_content_of_a_file_comes_once_even_if_the_fetch_is_repeated(job_on, first, is_ddp):
+    job = job_on(f"{first},b,c", is_ddp=is_ddp)
+    job.write(0, {"equal.pt": "1", "other.pt": "0"})
+    job.write(1, {"equal.pt": "1", "other.pt": "1", "rank1.pt": "1"})
+    job.write(2, {"equal.pt": "1", "other.pt": "1"})
+    for _ in range(2):
+        job.results.fetch(job.start)
+        assert texts_here() == {"equal.pt": "1", "other.pt": "0", "other.pt.from-b": "1", "rank1.pt": "1"}
+
+
+def test_a_checkpoint_that_only_a_lost_host_has_begun_is_kept_from_the_trainer(job_on):
+    job = job_on("a,lost", is_ddp=False)
+    job.hosts[1].report = Report(job.start.start_id, num_rounds=1)
+    job.write(0, {"out/checkpoint-2/model": "2"})
+    job.write(1, {"out/checkpoint-2/model": "2", "out/checkpoint-4/model": "half"})
+    job.results.fetch(job.start)
+    assert list(Path("out").rglob("*")) == [Path("out/checkpoint-2"), Path("out/checkpoint-2/model")]
+    assert Path("from-lost/working-directory/out/checkpoint-4/model").read_text() == "half"
+
+
+def test_a_checkpoint_that_the_script_deletes_takes_its_other_versions_along(job_on):
+    Path(IGNORE_FILE).write_text("*.from-b")
+    first = job_on("a,b", is_ddp=False)
+    for index in range(2):
+        first.write(index, {"out/checkpoint-2/state": str(index)})
+    first.results.fetch(first.start)
+    second = job_on("a", is_ddp=False)
+    shutil.rmtree(f"{second.hosts[0].facts.folder}/work/out")
+    second.write(0, {"out/checkpoint-4/state": "0"})
+    second.results.fetch(second.start)
+    assert list(Path("out").iterdir()) == [Path("out/checkpoint-4")]
+
+
+@pytest.mark.parametrize(("num_rounds", "is_missed"), [(1, False), (2, True)])
+def test_without_ddp_an_absent_host_is_missed_only_if_it_has_worked_to_the_end(job_on, num_rounds, is_missed):
+    job = job_on("a,b", is_ddp=False)
+    job.hosts[1].report = Report(job.start.start_id, num_rounds=num_rounds)
+    job.hosts[1].is_connected = False
+    job.results.fetch(job.start)
+    assert job.results.left_on_hosts == [job.hosts[1].place_of()] * is_missed
+
+
+def test_new_code_is_set_aside_but_a_saved_model_keeps_its_own(job_on, capfd):
+    Path("utils.py").write_text("mine")
+    job = job_on("a")
+    placed = ["out/model.py", "out/settings.py", "out/config.json", "work_dirs/x/cfg.py", "model.pth"]
+    job.write(0, dict.fromkeys([*placed, "csv.py", "utils/__init__.py"], "result"))
+    job.results.fetch(job.start)
+    here = {str(path) for path in Path().rglob("*") if path.is_file() and path.parts[0] != ".pushreduce"}
+    assert here == {*placed, "utils.py", "csv.py.from-a", "utils/__init__.py.from-a"}
+    assert "csv.py could change what your scripts do" in capfd.readouterr().err
+
+
+def test_a_cache_in_the_working_directory_is_not_missed(job_on):
+    job = job_on("a")
+    job.write(0, {"model/.cache/download": "", "repository/.git/HEAD": ""})
+    job.results.fetch(job.start)
+    assert job.results.left_on_hosts == [job.hosts[0].place_of("repository/.git/HEAD")]
 
 
 def test_another_ranks_file_is_put_beside_one_that_its_host_has_never_had(job_on, capfd):
@@ -101,16 +167,7 @@ def test_another_ranks_file_is_put_beside_one_that_its_host_has_never_had(job_on
     job.write(1, {"rank1.pt": "new"})
     job.results.fetch(job.start)
     assert texts_here() == {"rank1.pt": "old", "rank1.pt.from-b": "new"}
-    assert "the job's result is rank1.pt.from-b" in capfd.readouterr().err
-
-
-def test_a_file_that_differs_from_that_of_localhost_is_named(job_on, capfd):
-    job = job_on("localhost,b")
-    job.write(0, {"equal.pt": "1", "other.pt": "0"})
-    job.write(1, {"equal.pt": "1", "other.pt": "1", "rank1.pt": "1"})
-    job.results.fetch(job.start)
-    assert texts_here() == {"equal.pt": "1", "other.pt": "0", "rank1.pt": "1"}
-    assert "b has other versions of other.pt (1 byte) in" in capfd.readouterr().err
+    assert "b's own versions are in rank1.pt.from-b" in capfd.readouterr().err
 
 
 def test_the_files_of_a_host_that_did_not_answer_come_with_the_next_start(job_on, capfd):

@@ -13,11 +13,15 @@ OWN_FOLDER = ".pushreduce"
 PARTIAL_PREFIX = ".pushreduce-partial-"
 """The start of the name of a file that is still being written."""
 MARKS_OF_ENVIRONMENTS = ("pyvenv.cfg", "conda-meta")
-_MARKS_OF_CACHES = (*MARKS_OF_ENVIRONMENTS, "CACHEDIR.TAG")
+MARK_OF_CACHES = "CACHEDIR.TAG"
+MARK_OF_OUTSIDE_RESULTS = ".pushreduce-fetched"
+"""The file in a folder with what `--ssh` has fetched from outside a host's working directory."""
+_MARKS = (*MARKS_OF_ENVIRONMENTS, MARK_OF_CACHES, MARK_OF_OUTSIDE_RESULTS)
 
 
 def is_environment_or_cache(folder: Path) -> bool:
-    return any(os.path.exists(folder / mark) for mark in _MARKS_OF_CACHES)
+    """Returns whether a mark keeps a folder from travelling. A host's fetched outside files count as a cache."""
+    return any(os.path.exists(folder / mark) for mark in _MARKS)
 
 
 def is_inside(path: Path, root: Path) -> bool:

@@ -7,15 +7,20 @@ import os
 from collections.abc import Callable
 from pathlib import Path, PurePosixPath
 
-from pushreduce.cluster.directory.entries import MARKS_OF_ENVIRONMENTS
+from pushreduce.cluster.directory.entries import MARK_OF_OUTSIDE_RESULTS, MARKS_OF_ENVIRONMENTS
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, is_left_out_by_default
+from pushreduce.cluster.directory.user_code import FOLDERS_OF_PACKAGES, IMPORTABLE, would_be_imported
 
 _PARTS_OF_ENVIRONMENTS = (*MARKS_OF_ENVIRONMENTS, "bin", "lib", "lib64", "etc")
-_FOLDERS_OF_PACKAGES = {"site-packages", "dist-packages"}
-_OF_CODE = (".py", ".sh", ".ipynb", "Makefile")
+_OF_CODE = (*IMPORTABLE, ".sh", ".ipynb", "makefile")
 _MAX_NAME_BYTES = 255
 _MAX_STEM_BYTES = 180
 """A longer name is shortened before it gets a host's ending."""
+_TEXT_OF_MARK = (
+    "pushreduce has fetched these files from a host. While this file is here, no host gets them.\n"
+)
+_admitted: set[str] = set()
+"""The absolute paths of the new modules that `would_change_code` has let pass in this process."""
 
 
 def may_be_result(name: str) -> bool:
@@ -35,9 +40,26 @@ def may_be_result(name: str) -> bool:
     return path.name.lower() != IGNORE_FILE and not _is_protected(Path(name))
 
 
-def would_change_code(name: str) -> bool:
-    """Returns whether a file of this name would change what the user runs. Call it before the file's folders exist."""
-    return name.endswith(_OF_CODE) and os.path.lexists(name)
+def would_change_code(name: str, has_come_from_host: Callable[[str], bool] = lambda _: False) -> bool:
+    """Returns whether a host's file of this name would replace the user's code, or be imported by it.
+
+    Call it before the file is written. Its folders may exist. A module that it has let pass does not count as the
+    user's code afterwards, so a saved model's files may arrive one by one, and more than once.
+
+    Args:
+        has_come_from_host: Recognises the results of earlier jobs, which are not the user's code either.
+    """
+
+    def is_result(path: Path) -> bool:
+        return os.path.abspath(path) in _admitted or has_come_from_host(str(path))
+
+    if name.lower().endswith(_OF_CODE) and os.path.lexists(name):
+        return not is_result(Path(name))
+    if would_be_imported(Path(name), is_result):
+        return True
+    if name.lower().endswith(IMPORTABLE):
+        _admitted.add(os.path.abspath(name))
+    return False
 
 
 def blocking_folder(name: str, may_follow: Callable[[Path], bool] = lambda _: False) -> Path | None:
@@ -61,11 +83,22 @@ def free_name_beside(path: Path, label: str) -> Path:
     return next(name for name in names if not os.path.lexists(name))
 
 
+def folder_of_host(label: str) -> Path:
+    """Returns the folder for those of a host's files that have no place in the working directory. It creates it."""
+    folder = Path(f"from-{label}")
+    while folder.is_symlink() or (folder.exists() and not (folder / MARK_OF_OUTSIDE_RESULTS).exists()):
+        folder = Path(f"{folder}_")  # The user has an entry with that name.
+    if not folder.exists():
+        folder.mkdir()
+        (folder / MARK_OF_OUTSIDE_RESULTS).write_text(_TEXT_OF_MARK)
+    return folder
+
+
 def _is_protected(path: Path) -> bool:
     """Returns whether a path or the place that it leads to belongs to a tool, to credentials or to an environment."""
     resolved = Path(os.path.realpath(path.parent), path.name)
     names = (str(path).lower(), os.path.relpath(resolved).lower())
-    if any(is_left_out_by_default(name) or _FOLDERS_OF_PACKAGES & set(name.split("/")) for name in names):
+    if any(is_left_out_by_default(name) or FOLDERS_OF_PACKAGES & set(name.split("/")) for name in names):
         return True
     for folder in resolved.parents:
         if any(os.path.exists(folder / mark) for mark in MARKS_OF_ENVIRONMENTS):

@@ -103,10 +103,10 @@ class Options:
         return [(_escaped(str(path)), path.read_bytes()) for path in files_in(self.words)]
 
 
-def files_in(words: Iterable[str], suffixes: tuple[str, ...] = CONFIG_SUFFIXES) -> list[Path]:
-    """Returns the small files with these suffixes that a command names."""
+def files_in(words: Iterable[str]) -> list[Path]:
+    """Returns the small configuration files that a command names."""
     names = (word.split("=")[-1] for word in words)  # A word may be `--config=a.yaml`.
-    paths = [Path(name) for name in names if name.endswith(suffixes) and os.path.isfile(name)]
+    paths = [Path(name) for name in names if name.endswith(CONFIG_SUFFIXES) and os.path.isfile(name)]
     return [path for path in paths if path.stat().st_size <= _MAX_CONFIG_BYTES]
 
 

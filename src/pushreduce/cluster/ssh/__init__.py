@@ -13,9 +13,10 @@ terminal polls. Each poll renews a `Lease`, without which the agent saves and st
 | `installation` | pushreduce and its dependencies on a host |
 | `selection` | Which files of the working directory are copied |
 | `disclosure` | What the user is told and asked before they leave |
-| `outside_paths` | The paths in a job that lead out of the working directory |
+| `named_paths` | The paths in a command that lead out of the working directory |
 | `copying` | The way of files to a host, and of the results back |
 | `results` | Which files are fetched at the end, or by the next start |
+| `outside_results` | The way of the files that the script has written outside the working directory |
 | `states` | The way of a stopped job's states to this machine, and to any hosts |
 | `ledger` | What the terminal remembers between two starts |
 | `routes` | Which hosts call each other directly, and which through a tunnel |

@@ -7,7 +7,7 @@ for others of equal size, such as the checkpoints that each host has written its
 from __future__ import annotations
 
 import os
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -30,6 +30,7 @@ from pushreduce.settings.error_text import listed_up_to
 _SPARE_BYTES = 50_000_000
 """A disk with less room after the copy counts as full."""
 _NUM_NAMED = 3
+_COPY_OF_WORK = "working-directory"
 
 
 class Upload:
@@ -144,6 +145,8 @@ class Download:
     def __init__(self, host: Host, ledger: Ledger) -> None:
         self._host = host
         self._ledger = ledger
+        self._closed_folders: set[Path] = set()
+        """The new folders whose files go into the host's folder here."""
         before = host.record.before_start
         present = host.stamps(WORK)
         changed = {
@@ -152,8 +155,9 @@ class Download:
         # The newest come first, because the final model matters most if the disk or the link gives out.
         newest_first = sorted(changed, key=lambda name: -changed[name].changed_ns)
         self.stamps = {name: changed[name] for name in newest_first if places.may_be_result(name)}
-        self.refused = sorted(filter(is_missed, changed.keys() - self.stamps.keys()))
-        """The changed files that must not be written here."""
+        refused = filter(is_missed, changed.keys() - self.stamps.keys())
+        self.refused = sorted(name for name in refused if ".cache" not in name.split("/"))
+        """The changed files that must not be written here, apart from caches."""
         self.deleted = sorted(filter(self._is_plain_path, before.keys() - present.keys()))
         """The files that the host has had at the start, and has no more."""
         self._stand_ins: dict[Path, Path] = {}
@@ -161,7 +165,17 @@ class Download:
 
     def _is_plain_path(self, name: str) -> bool:
         """Returns whether a result of this name would be written under that name, unless a file is in its way."""
-        return places.may_be_result(name) and places.blocking_folder(name, self._was_followed) is None
+        return places.may_be_result(name) and self._blocking_folder(name) is None
+
+    def _blocking_folder(self, name: str) -> Path | None:
+        closed = (folder for folder in reversed(Path(name).parents) if folder in self._closed_folders)
+        return places.blocking_folder(name, self._was_followed) or next(closed, None)
+
+    def set_new_folders_aside(self) -> None:
+        """Sends the folders that are not here yet to the host's folder, since they may be half a checkpoint."""
+        self._closed_folders = {
+            Path(folder) for folder in folders_of(self.stamps) if not os.path.lexists(folder)
+        }
 
     def _was_followed(self, link: Path) -> bool:
         """Returns whether the last copy to this host has followed a link to the same place."""
@@ -174,7 +188,7 @@ class Download:
         """Returns whether a result's place here is free, or has a file that the host has had in its present form."""
         if not self._is_plain_path(name):
             return False
-        if places.would_change_code(name) and not self._ledger.has_come_from_host(name):
+        if places.would_change_code(name, self._ledger.has_come_from_host):
             return False
         if not os.path.lexists(name):
             return True
@@ -189,21 +203,30 @@ class Download:
         }
         return _differing(self._host, names, here, self.stamps)
 
+    def missing(self) -> list[str]:
+        """Returns the files whose content is here neither under their names, nor as a version that was set aside."""
+        differing = self.differing(list(self.stamps))
+        versions = {name: list(map(Path, self._ledger.versions_of(name))) for name in differing}
+        present = equal_copies(self._host, versions, self.stamps)
+        # A folder that is set aside comes whole or not at all, because a model is of no use without a part.
+        blocked = {name: self._blocking_folder(name) for name in differing}
+        needed = {folder for name, folder in blocked.items() if folder and name not in present}
+        return [name for name in differing if name not in present or blocked[name] in needed]
+
     def fetch(self, names: Sequence[str], display: Display, *, taken: Container[str] = ()) -> dict[str, Path]:
         """Copies some of the files into the working directory.
 
         Returns:
             A mapping from the name of each result that was set aside to the path that it got instead. A result is set
-            aside if its name is in `taken`, or if its place has a file or a link of the user's.
+            aside if its name is in `taken`, if the user has a file or a link in its place, or if it is new code.
         """
         host = self._host
-        wanted = self.differing(names)
-        count_bytes = display.progress(host.label, "fetching", sum(self.stamps[name].size for name in wanted))
+        count_bytes = display.progress(host.label, "fetching", sum(self.stamps[name].size for name in names))
         set_aside = {}
         cleaned_folders = set()
 
         def receive_files(wire: Wire) -> None:
-            for name in wanted:
+            for name in names:
                 path = self._path_for(name)
                 if path.parent not in cleaned_folders:
                     files.remove_partial_files(path.parent)
@@ -211,30 +234,41 @@ class Download:
                 # The user may save the file while it travels, so it gets its place only afterwards.
                 arrived = path.with_name(f"{PARTIAL_PREFIX}arrived")
                 files.receive(wire, arrived, count_bytes)
-                if path != Path(name) and not os.path.lexists(path):
-                    set_aside[name] = arrived.rename(path)
-                elif name in taken or not self.may_replace(name):
-                    set_aside[name] = arrived.rename(places.free_name_beside(path, host.label))
-                elif stamp := stamp_of(arrived.replace(path)):
+                if path == Path(name) and name not in taken and self.may_replace(name):
+                    stamp = self._ledger.note_fetched(arrived.replace(path))
                     host.record.equal_files[name] = Pair(stamp, self.stamps[name])
-                    self._ledger.fetched[name] = stamp
+                    continue
+                if path == Path(name) or os.path.lexists(path):
+                    path = places.free_name_beside(path, host.label)
+                set_aside[name] = arrived.rename(path)
+                self._ledger.note_fetched(path)
+                self._ledger.other_versions.setdefault(name, set()).add(str(path))
 
-        host.connection.ask("load", WORK, wanted, transfer=receive_files)
+        host.connection.ask("load", WORK, list(names), transfer=receive_files)
         return set_aside
 
     def _path_for(self, name: str) -> Path:
         """Returns the path with a stand-in for any folder that must not be entered."""
-        blocked = places.blocking_folder(name, self._was_followed)
+        blocked = self._blocking_folder(name)
         if blocked is None:
             return Path(name)
+        if blocked in self._closed_folders:
+            return self._path_for(str(places.folder_of_host(self._host.label) / _COPY_OF_WORK / name))
         if blocked not in self._stand_ins:
             self._stand_ins[blocked] = places.free_name_beside(blocked, self._host.label)
             self._stand_ins[blocked].mkdir()
         return self._path_for(str(self._stand_ins[blocked] / Path(name).relative_to(blocked)))
 
     def delete_here(self, names: Sequence[str]) -> None:
-        """Deletes some of `deleted`, and the folders that this leaves empty."""
-        for name in names:
+        """Deletes some of `deleted`, with their other hosts' versions and the folders that this leaves empty."""
+        # Otherwise a checkpoint that the script has rotated away would stay here as a folder without a model.
+        beside = [
+            version
+            for name in names
+            for version in self._ledger.versions_of(name)
+            if version.startswith(name)
+        ]
+        for name in dict.fromkeys([*names, *beside]):
             os.remove(name)
             del self._ledger.fetched[name]
         for folder in sorted(folders_of(names), reverse=True):
@@ -268,6 +302,21 @@ def _differing(
         if own_digest == its_digest:
             equal[name] = pairs[name]
     return [name for name in names if name not in pairs or pairs[name] != equal.get(name)]
+
+
+def equal_copies(
+    host: Host, candidates: Mapping[str, Sequence[Path]], stamps: Mapping[str, Stamp]
+) -> dict[str, Path]:
+    """Returns for each of a host's files one of its candidates here that has the same content, if there is one."""
+    unsure: defaultdict[str, list[Path]] = defaultdict(list)
+    for name, paths in candidates.items():
+        for path in paths:
+            if (stamp := stamp_of(path)) and stamp.size == stamps[name].size:
+                unsure[name].append(path)
+    its = dict(zip(unsure, host.connection.ask("digests", WORK, list(unsure)), strict=True))
+    return {
+        name: path for name, paths in unsure.items() for path in paths if files.digest_of(path) == its[name]
+    }
 
 
 def largest_entries(sizes: Mapping[str, int]) -> str:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.run.terminal import printable
-from pushreduce.cluster.ssh import disclosure, installation, outcome, outside_paths, states, supervisor
+from pushreduce.cluster.ssh import disclosure, installation, named_paths, outcome, states, supervisor
 from pushreduce.cluster.ssh.connection import HostError, LoginError
 from pushreduce.cluster.ssh.copying import Upload, folders_of
 from pushreduce.cluster.ssh.display import WAITING_FOR_OTHERS, Display
@@ -35,6 +35,8 @@ from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.settings.error_text import listed, listed_up_to
 from pushreduce.settings.section import BAD_INPUT
 
+RESULTS_LEFT = 3
+"""The exit code of a job that has finished, but whose results may not all be here."""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_SECONDS = 0.5
 _NUM_NAMED = 5
@@ -103,7 +105,7 @@ class _Job:
             upload.keep_refused_credentials(self._ledger)
         disclosure.announce(list(uploads.values()), listing, self._ledger, self._display)
         self._warn_of_ignored_checkpoints(uploads, listing)
-        if self._remote and (warning := outside_paths.warning(self._command.words)):
+        if self._remote and (warning := named_paths.warning(self._command.words)):
             self._display.say(warning)
         with self._display.showing_hosts():
             self._prepare(uploads)
@@ -178,12 +180,6 @@ class _Job:
                 f"the script's checkpoints are there, it starts afresh: stop it, and take them out of {IGNORE_FILE}"
             )
 
-    def _words_and_values(self) -> list[str]:
-        words = list(self._command.words)
-        for host in self._remote:
-            words += outside_paths.values_to_search(host.target.variables)
-        return words
-
     def _plan(self, hosts: Sequence[Host], listing: Listing) -> dict[Host, Upload]:
         uploads = on_all(hosts, lambda host: Upload(host, self._selection, listing))
         for upload in uploads:
@@ -211,7 +207,7 @@ class _Job:
             self._command_id,
             has_files_by_rank=self._command.is_ddp,
             job_key=self._job_key,
-            outside_paths=outside_paths.in_job(self._words_and_values(), listing),
+            outside_paths=named_paths.in_command(self._command.words),
         )
         self._ledger.begin(start, [host.record for host in self._hosts])
 
@@ -236,13 +232,13 @@ class _Job:
                 f"whatever still runs on {listed(unreached, 'and')} will stop within {supervisor.LEASE_SECONDS:.0f} s"
             )
         if len(agents.signals) > 1:
-            self._results.note_unfetched(self._hosts, start)
+            self._results.note_unfetched()
             return self._end_after_signal(agents.signals[0])
         is_complete = self._results.fetch(start)
         reports = [host.report for host in self._hosts]
         if is_complete and not outcome.has_failed(reports):
             self._say_finished()
-            return 0
+            return RESULTS_LEFT if self._results.left_on_hosts else 0
         if agents.signals:
             return self._end_after_signal(agents.signals[0])
         codes = [report.error.exit_code for report in reports if report.error]
@@ -263,11 +259,11 @@ class _Job:
         elif folders:
             line += f". Its files also stay in {listed(folders, 'and')}"
         prefix = "warning: " if left_out or rest else ""
-        self._display.say(f"{prefix}{line}{self._results.about_other_ranks()}")
+        self._display.say(f"{prefix}{line}")
 
     def _end_after_signal(self, number: int) -> int:
         """Says whether a job that a signal has stopped resumes, and returns the exit code."""
-        rest = self._results.about_rest() + self._results.about_other_ranks()
+        rest = self._results.about_rest()
         if outcome.can_resume([host.report for host in self._hosts]):
             self._ledger.stopped_command_id = self._command_id
             self._ledger.save()

@@ -41,11 +41,11 @@ class Start(msgspec.Struct, frozen=True):
     start_id: str
     command_id: str
     has_files_by_rank: bool = False
-    """Whether the script knows its rank, so that other hosts may have files that the first lacks."""
+    """Whether the script knows its rank, so that even a host that has left early may have results of its own."""
     job_key: str = ""
     """The job's key in `Ledger.jobs`."""
     outside_paths: tuple[str, ...] = ()
-    """The paths outside the working directory at which the script may write."""
+    """The paths outside the working directory that the command names, where a program may write unseen."""
 
 
 class UnfinishedJob(msgspec.Struct):
@@ -114,6 +114,8 @@ class Ledger(msgspec.Struct):
     """The jobs by the digests of their commands and configuration files."""
     fetched: dict[str, Stamp] = {}
     """The files here that have come from a host. Any other, or any that has changed, is the user's."""
+    other_versions: dict[str, set[str]] = {}
+    """Where the versions of a result are that have been set aside, by the name that they have on the hosts."""
     named_omissions: set[str] = set()
     """The entries that the user has been told are not copied."""
     may_copy_credentials: dict[str, bool] = {}
@@ -135,6 +137,17 @@ class Ledger(msgspec.Struct):
         """Returns whether a file here has been fetched, and has not changed since."""
         stamp = stamp_of(Path(name)) if name in self.fetched else None
         return stamp is not None and stamp.is_unchanged_since(self.fetched[name])
+
+    def note_fetched(self, path: Path) -> Stamp:
+        """Notes that a file has just come from a host, and returns its stamp."""
+        stamp = stamp_of(path)
+        assert stamp is not None
+        self.fetched[str(path)] = stamp
+        return stamp
+
+    def versions_of(self, name: str) -> list[str]:
+        """Returns the versions of a result that have been set aside, and that the user has left as they were."""
+        return sorted(filter(self.has_come_from_host, self.other_versions.get(name, ())))
 
     def begin(self, start: Start, records: Iterable[Record]) -> None:
         """Notes that the agents of some hosts are about to start."""

@@ -15,11 +15,13 @@ from pushreduce.cluster.ssh.copying import Download, largest_entries
 from pushreduce.cluster.ssh.display import Display
 from pushreduce.cluster.ssh.host import Host
 from pushreduce.cluster.ssh.ledger import Ledger, Start
+from pushreduce.cluster.ssh.outside_results import OutsideResults
 from pushreduce.cluster.ssh.selection import Selection
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.settings.error_text import listed_up_to
 
 _NUM_PLACES = 16
+_NUM_VERSIONS = 3
 
 
 class Results:
@@ -32,7 +34,6 @@ class Results:
         self._display = display
         self.left_on_hosts: list[str] = []
         """The places of the files that the last fetch has not brought here."""
-        self._of_other_ranks: list[str] = []
 
     def fetch_of_earlier_starts(self) -> None:
         """Fetches what has been left on the hosts, before a new copy could replace it.
@@ -84,18 +85,9 @@ class Results:
             return ""
         return f". Before you delete the hosts, copy what is only there: {listed_up_to(_NUM_PLACES, places)}"
 
-    def about_other_ranks(self) -> str:
-        """Returns the end of a last line, which names the further files of other ranks without --ddp, or ""."""
-        if not self._of_other_ranks:
-            return ""
-        places = listed_up_to(_NUM_PLACES, list(dict.fromkeys(self._of_other_ranks)))
-        return f". Only rank 0's files are fetched, and other ranks have further ones in {places}"
-
-    def note_unfetched(self, hosts: Sequence[Host], start: Start) -> None:
+    def note_unfetched(self) -> None:
         """Notes the working directories whose files a fetch that has not happened would have brought."""
-        source = outcome.host_with_results(hosts)
-        holders = hosts if start.has_files_by_rank else [source]
-        self.left_on_hosts += [host.place_of() for host in holders if not host.target.is_local]
+        self.left_on_hosts += [host.place_of() for host in self._hosts if not host.target.is_local]
 
     @contextmanager
     def _explaining_early_end(self, hosts: Sequence[Host]) -> Iterator[None]:
@@ -124,6 +116,7 @@ class Results:
         would replace them on the host.
         """
         fetched: set[str] = set()
+        has_any = False
         for host in outcome.latest_first(self._hosts):
             taken = host.record.fetched_without_it
             if taken is None or host.target.is_local or host.report.start_id != start.start_id:
@@ -131,14 +124,15 @@ class Results:
             # A host that may have had rank 0 is left to the fetch of the whole start.
             if host.record.unfetched != start:
                 download = Download(host, self._ledger)
-                names = download.differing(list(download.stamps))
-                self._copy(host, download, names, taken=taken | fetched)
-                self._note_rest(host, download, start)
+                if not start.has_files_by_rank:
+                    download.set_new_folders_aside()
+                has_any |= self._copy(host, download, taken=taken | fetched)
+                has_any |= self._fetch_outside([host], start)
                 self._mirror_results([host], {host: download})
-                fetched.update(names)
+                fetched.update(download.stamps)
             host.record.fetched_without_it = None
             self._ledger.save()
-        return bool(fetched)
+        return has_any
 
     def fetch(self, start: Start) -> bool:
         """Fetches the results of the present start, and returns whether they are those of the finished job.
@@ -146,7 +140,6 @@ class Results:
         Raises:
             HostError: if the job has finished, but its results cannot be had.
         """
-        self._of_other_ranks = []
         source = outcome.host_with_results(self._hosts)
         is_finished = any(outcome.has_finished(host.report) for host in self._hosts)
         try:
@@ -159,7 +152,7 @@ class Results:
                     "is gone, leave it out to get the files of another"
                 ) from error
             self._display.say(f"the job's files are not fetched ({error}). The next start tries again")
-            self.note_unfetched(self._hosts, start)
+            self.note_unfetched()
         return outcome.has_finished(source.report) and source.report.is_first
 
     def _fetch_with_retry(self, start: Start) -> None:
@@ -187,18 +180,16 @@ class Results:
             raise HostError(f"{source.label} has lost the job's folder")
         is_finished = outcome.has_finished(source.report)
         if of_source := downloads.get(source):
-            self._copy(source, of_source, list(of_source.stamps))
+            self._copy(source, of_source)
             self._mirror_deletions(source, downloads, may_delete=may_delete)
-            self._note_rest(source, of_source, start)
-            if is_finished and not (of_source.stamps or self.left_on_hosts):
-                self.left_on_hosts.append(
-                    f"any file that the script has written on {source.label}, since none is in {source.place_of()}"
-                )
-        if start.has_files_by_rank:
-            self._copy_of_other_ranks(source, downloads, start)
-            self._note_absentees(start, downloads)
-        else:
-            self._note_files_of_other_ranks(source, downloads)
+        others = outcome.latest_first([host for host in downloads if host is not source])
+        self._copy_of_other_ranks(source, others, downloads, start)
+        has_outside_files = self._fetch_outside([source, *others] if of_source else others, start)
+        if is_finished and of_source and not (of_source.stamps or has_outside_files):
+            self._display.say(
+                f"warning: the script has saved no file on {source.label} that pushreduce has seen"
+            )
+        self._note_absentees(source, start, downloads)
         self._mirror_results(remote, downloads)
         if is_finished:
             self._ledger.job_ids.pop(start.command_id, None)
@@ -228,45 +219,29 @@ class Results:
                 "script has deleted them, do so too, or they mix with its results"
             )
 
-    def _note_rest(self, host: Host, download: Download, start: Start) -> None:
-        """Notes what the job has written on a host that cannot be fetched."""
-        outside = host.connection.ask("written_outside", start.outside_paths, host.record.prepared_ns)
-        self.left_on_hosts += [
-            host.place_of(str(path)) for path in (*outside, *_common_folders(download.refused))
-        ]
+    def _fetch_outside(self, hosts: Sequence[Host], start: Start) -> bool:
+        """Fetches what the script has written outside the working directory, and returns whether there is any."""
+        outside = OutsideResults(hosts, start, self._ledger, self._selection, self._display)
+        self.left_on_hosts += outside.fetch()
+        return outside.has_files
 
-    def _copy_of_other_ranks(self, source: Host, downloads: Mapping[Host, Download], start: Start) -> None:
-        """Fetches the files that rank 0's host has not written, and warns about further versions of a file.
-
-        Of several other hosts that have written a file, the one that was in the job last provides it.
-        """
+    def _copy_of_other_ranks(
+        self, source: Host, others: Sequence[Host], downloads: Mapping[Host, Download], start: Start
+    ) -> None:
+        """Fetches the files of the hosts without rank 0. Of several versions of a file, the first keeps its name."""
         taken = set(downloads[source].stamps) if source in downloads else set()
-        for host in outcome.latest_first([host for host in downloads if host is not source]):
+        for host in others:
             download = downloads[host]
-            differing = download.differing(list(download.stamps))
-            if source.target.is_local:
-                # Rank 0's writes cannot be told from the user's edits, so both stay without a second copy beside them.
-                taken.update(name for name in differing if not download.may_replace(name))
-            self._copy(host, download, [name for name in download.stamps if name not in taken])
-            if left := {name: download.stamps[name].size for name in differing if name in taken}:
-                self._display.say(
-                    f"warning: {host.label} has other versions of {largest_entries(left)} in {host.place_of()}. They "
-                    "are not fetched, and the next copy may replace them"
-                )
-                self.left_on_hosts += map(host.place_of, _common_folders(left))
-            self._note_rest(host, download, start)
+            has_left_early = (
+                host.report.num_rounds < source.report.num_rounds or host.report.exit_code is None
+            )
+            if has_left_early and not start.has_files_by_rank:
+                # A trainer would resume from the last checkpoint's folder, which this host may not have completed.
+                download.set_new_folders_aside()
+            self._copy(host, download, taken=taken, is_further_rank=True)
             taken.update(download.stamps)
 
-    def _note_files_of_other_ranks(self, source: Host, downloads: Mapping[Host, Download]) -> None:
-        """Notes the files that rank 0's host has not written. They are not fetched, as most repeat its own."""
-        of_source = downloads[source].stamps if source in downloads else {}
-        for host, download in downloads.items():
-            further = [
-                name for name in download.stamps if name not in of_source and not os.path.lexists(name)
-            ]
-            self._of_other_ranks += map(host.place_of, _common_folders(further))
-
-    def _note_absentees(self, start: Start, downloads: Mapping[Host, Download]) -> None:
+    def _note_absentees(self, source: Host, start: Start, downloads: Mapping[Host, Download]) -> None:
         """Notes the last start's hosts whose files could not be fetched, and names those that do not answer."""
         if start != self._ledger.last_start:
             return
@@ -282,32 +257,47 @@ class Results:
                     f"warning: {host.label} does not answer, so the files of its ranks are missing or old here. The "
                     "next start fetches them"
                 )
-                self.left_on_hosts.append(host.place_of())
+                # Without --ddp, the other hosts have done the work of one that the job has lost on its way.
+                if start.has_files_by_rank or host.report.num_rounds >= source.report.num_rounds:
+                    self.left_on_hosts.append(host.place_of())
 
     def _copy(
-        self, host: Host, download: Download, names: Sequence[str], *, taken: Container[str] = ()
-    ) -> None:
-        """Fetches some files of a host. Those in `taken` have come from another host, and get other names."""
+        self, host: Host, download: Download, *, taken: Container[str] = (), is_further_rank: bool = False
+    ) -> bool:
+        """Fetches a host's files that are missing here, and returns whether there were any.
+
+        Args:
+            taken: The files that have come from another host. This host's versions of them get other names.
+            is_further_rank: Whether rank 0's files are here, so that other versions of them are no surprise.
+        """
+        self.left_on_hosts += map(host.place_of, _common_folders(download.refused))
+        names = download.missing()
         if not names:
-            return
+            return False
         try:
             set_aside = download.fetch(names, self._display, taken=taken)
         finally:
             self._ledger.save()  # Otherwise the files that have arrived would pass for the user's own.
         sizes = {name: download.stamps[name].size for name in names}
         self._display.say(f"fetched {largest_entries(sizes)} from {host.label}")
-        lines = []
-        for name, place in set_aside.items():
-            if name in taken:
-                lines.append(f"{host.label}'s version of {name} may be older or newer, and is in {place}")
-                continue
-            kept = Path(name)
-            while kept.name == place.name:  # A whole folder has been set aside.
-                kept = kept.parent
-                place = place.parent
-            lines.append(f"{kept} is kept as it is here, and the job's result is {place}")
-        for line in dict.fromkeys(lines):
-            self._display.say(f"warning: {line}")
+        stand_ins = dict(_what_is_set_aside(Path(name), place) for name, place in set_aside.items())
+        versions = []
+        for kept, place in stand_ins.items():
+            if is_further_rank or kept == Path():
+                versions.append(str(place))
+            elif str(kept) in taken:
+                self._display.say(
+                    f"warning: {host.label}'s version of {kept} may be older or newer, and is in {place}"
+                )
+            elif os.path.lexists(kept):
+                self._display.say(f"warning: {kept} is kept as it is here, and the job's result is {place}")
+            else:
+                self._display.say(
+                    f"warning: {kept} could change what your scripts do, so the job's result is {place}"
+                )
+        if versions:
+            self._display.say(f"{host.label}'s own versions are in {listed_up_to(_NUM_VERSIONS, versions)}")
+        return True
 
     def _mirror_results(self, hosts: Sequence[Host], downloads: Mapping[Host, Download]) -> None:
         """Notes the results, so that the hosts do not resume from their own copies once the user has deleted them."""
@@ -327,6 +317,13 @@ class Results:
 def _source_first(hosts: Sequence[Host]) -> list[Host]:
     source = outcome.host_with_results(hosts)
     return sorted(hosts, key=lambda host: host is not source)
+
+
+def _what_is_set_aside(path: Path, place: Path) -> tuple[Path, Path]:
+    """Returns a file and its place, or their folders if a whole one has been set aside."""
+    while path.name == place.name:
+        path, place = path.parent, place.parent
+    return path, place
 
 
 def _common_folders(names: Iterable[str]) -> list[str]:

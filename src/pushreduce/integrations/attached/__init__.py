@@ -4,6 +4,8 @@
 | --- | --- |
 | `startup/sitecustomize` | Python imports it in the script's process and in all its children |
 | `hooks` | Seeds, uploads, and the refusal of a script that would train alone |
+| `outside_writes` | Notices what the script writes outside the working directory, under `--ssh` |
+| `write_log` | The file that lists those writes |
 | `trainer` | Connects a Transformers `Trainer` when it starts to train |
 | `unaware_trainer` | Divides that trainer's batches and evaluations, while it sees only one process |
 | `library_losses` | The losses whose micro-batches are known to be safe to split between ranks |

@@ -18,6 +18,7 @@ from pushreduce.cluster.ssh.helper.outside import written_outside
 from pushreduce.cluster.ssh.helper.packages import Packages, installed_versions
 from pushreduce.cluster.ssh.helper.ports import Reservation, probe
 from pushreduce.cluster.ssh.helper.wire import GREETING, Wire
+from pushreduce.integrations.attached.write_log import LOG_VARIABLE, WORK_VARIABLE, WriteLog
 
 WORK = "work"
 """The copy of the working directory."""
@@ -96,8 +97,12 @@ class Helper:
             if not os.path.lexists(path):
                 path.mkdir(parents=True)
 
-    def written_outside(self, paths: list[str], since_ns: int) -> list[str]:
-        return written_outside(self._folder / WORK, paths, since_ns)
+    def written_outside(self, start_id: str, named: list[str], since_ns: int) -> dict[str, Any]:
+        log = self._write_log(start_id)
+        return written_outside(self._folder / WORK, self._folder / AGENT, log, named, since_ns)
+
+    def _write_log(self, start_id: str) -> WriteLog:
+        return WriteLog(self._folder.resolve() / AGENT / "writes" / start_id)
 
     def store(self, part: str, folders: list[str], paths: list[str]) -> list[Stamp | None]:
         """Creates the folders and the files that follow the request, and returns the files' stamps."""
@@ -147,14 +152,17 @@ class Helper:
     def probe(self, candidates: list[tuple[str, int, str]], seconds: float) -> dict[str, str]:
         return probe(candidates, seconds)
 
-    def start(self, order: object, lease: object, named: dict[str, str], is_local: bool) -> None:
+    def start(self, order: dict[str, Any], lease: object, named: dict[str, str], is_local: bool) -> None:
         """Starts the agent with the variables that the user has named. The terminal's own host works in place."""
         if self._reservation is not None:
             self._reservation.release()
         variables = {**os.environ, "PYTHONUNBUFFERED": "1", **named}
-        if not is_local:
-            variables.update(self._packages.search_paths(variables))
         work = Path.cwd() if is_local else self._folder / WORK
+        if not is_local:
+            log = self._write_log(order["start_id"])
+            log.begin()
+            variables.update(self._packages.search_paths(variables))
+            variables.update({LOG_VARIABLE: str(log.path), WORK_VARIABLE: str(work.resolve())})
         self._agent.start(order, lease, work, variables, self._packages.only_for_agent)
 
     def poll(self, lease: object, offsets: dict[str, int]) -> dict[str, Any]:

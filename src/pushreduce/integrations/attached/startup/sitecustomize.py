@@ -36,7 +36,8 @@ if __name__ == "sitecustomize":  # An import under the full name in the package 
     if find_spec("pushreduce") is None:
         sys.meta_path.insert(0, _RefusalOfTorch())
     else:
-        from pushreduce.integrations.attached import hooks
+        from pushreduce.integrations.attached import hooks, outside_writes
 
+        outside_writes.install()
         hooks.install()
     _run_hidden_module()

@@ -1,0 +1,42 @@
+"""Finds the paths outside the working directory in a command and in the configuration files that it names."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from pushreduce.cluster.run.options import files_in
+from pushreduce.settings.error_text import listed_up_to
+from pushreduce.settings.text_file import encoding_of
+
+_NUM_NAMED = 5
+_START = r"(?:~|\$HOME|\.\.)?/"
+_IN_WORD = re.compile(rf"(?:^|=)({_START}.+)")
+_IN_TEXT = re.compile(rf"""(?:^|[\s=,\["'])({_START}[^\s"',;\])\0]+)""")
+_COMMENT = re.compile(r"(?:^|\s)#.*")
+_OF_SYSTEM = re.compile(
+    r"/(dev(?!/shm/)|proc|sys|etc|s?bin|usr(?!/src/)|lib|run(?!/media/|/user/))(/|$)|/tmp/?$|/+$"
+)
+
+
+def in_command(words: Sequence[str]) -> tuple[str, ...]:
+    """Returns each such path once, without those of the system."""
+    paths = [found[1] for word in words if (found := _IN_WORD.search(word))]
+    for content in map(Path.read_bytes, files_in(words)):
+        paths += _IN_TEXT.findall(_COMMENT.sub("", content.decode(encoding_of(content), errors="replace")))
+    return tuple(dict.fromkeys(path for path in paths if not _OF_SYSTEM.match(path)))
+
+
+def warning(words: Sequence[str]) -> str:
+    """Returns the warning about those of the paths that exist here, which the script may want to read, or ""."""
+    paths = [
+        path for path in in_command(words) if os.path.exists(os.path.expanduser(os.path.expandvars(path)))
+    ]
+    if not paths:
+        return ""
+    return (
+        f"warning: the job names {listed_up_to(_NUM_NAMED, paths)}. On the other hosts, such a path is outside the "
+        "working directory, and is not copied. If the script reads it and they lack it, use a relative path"
+    )
