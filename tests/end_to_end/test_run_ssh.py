@@ -154,9 +154,9 @@ def test_a_dropped_connection_restarts_nothing_and_a_wiped_host_joins_again(term
     refusal.unlink()
     await_text(job, "working with 2 after 2 saves")
     terminal.hold.unlink()
-    *_, about_results, last_line = finish([job])[0].splitlines()
-    assert "from b" in about_results
-    assert "the job has finished" in last_line
+    assert "the job has finished" in finish([job])[0].splitlines()[-1]
+    assert json.loads((terminal.work / "out/seen.json").read_text())["rank"] == 0
+    assert json.loads((terminal.work / "out/seen.json.from-a").read_text())["rank"] == 1
 
 
 @pytest.mark.slow

@@ -135,11 +135,12 @@ def test_a_scripts_own_checkpoints_reach_new_hosts_even_if_they_are_ignored(lapt
 def test_a_file_outside_the_directory_is_fetched_after_its_host_was_killed(terminal):
     terminal.hold.touch()
     save = "num_saves or Path.home().joinpath('model').write_text('early')"
-    job = terminal.start(*terminal.held(), "--on-rank-1", f"{save}; print('has saved', file=sys.stderr)")
-    await_text(job, "has saved")
+    job = terminal.start(*terminal.held(), "--on-rank-1", save)
+    model = terminal.folder / "b/model"
+    job.wait_until(lambda: model.exists() and model.read_text() == "early", SECONDS)
     for process in terminal.processes_on("b"):
         process.kill()
-    await_text(job, "working with 2 after 2 saves")
+    job.wait_until(lambda: job.output.count("working with 2") > 1, SECONDS)
     terminal.hold.unlink()
     finish([job])
     assert (terminal.work / f"from-b{terminal.folder}/b/model").read_text() == "early"

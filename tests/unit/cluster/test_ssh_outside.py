@@ -153,6 +153,17 @@ def test_equal_files_come_once_and_a_later_job_replaces_only_unedited_ones(job_o
     assert fetched(volume) == {"model": b"new", "rank0": b"mine", "rank0.from-a": b"new"}
 
 
+def test_a_file_that_localhost_has_in_its_own_home_does_not_come_again(job_on, volume, monkeypatch):
+    monkeypatch.setenv("HOME", str(volume))
+    job = job_on("localhost,b")
+    home_of_b = volume.parent
+    run_script(job, home_of_b, "(volume / 'equal').write_text('1'); (volume / 'other').write_text('1')", 1)
+    (volume / "equal").write_text("1")
+    (volume / "other").write_text("0")
+    job.results.fetch(job.start)
+    assert fetched(home_of_b, "b") == {"other": b"1"}
+
+
 def test_a_log_outlasts_a_cut_line_and_a_restart_and_leaves_the_users_folder_alone(job_on, volume):
     Path("from-a").mkdir()
     job = job_on("a")

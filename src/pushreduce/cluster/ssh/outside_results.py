@@ -50,12 +50,20 @@ class OutsideResults:
     """One fetch of the outside files of some hosts. The constructor lists them."""
 
     def __init__(
-        self, hosts: Sequence[Host], start: Start, ledger: Ledger, selection: Selection, display: Display
+        self,
+        hosts: Sequence[Host],
+        start: Start,
+        ledger: Ledger,
+        selection: Selection,
+        display: Display,
+        *,
+        has_localhost: bool,
     ) -> None:
         self._ledger = ledger
         self._selection = selection
         self._display = display
         self._found = {host: _ask(host, start) for host in hosts}
+        self._has_localhost = has_localhost
         self._copies: defaultdict[str, list[Path]] = defaultdict(list)
         """The files here that hold the versions of the hosts so far, by their common names."""
 
@@ -78,7 +86,7 @@ class OutsideResults:
         refused = [path for path, name in names.items() if not _may_be_written(path, name)]
         # A host's earlier version here is renewed even if another host's is equal, or it would pass for the new one.
         candidates = {
-            path: [Path(name)] if os.path.lexists(name) else self._copies[found[path].common_name]
+            path: [Path(name)] if os.path.lexists(name) else self._copies_of(found[path].common_name)
             for path, name in names.items()
             if path not in refused
         }
@@ -98,14 +106,21 @@ class OutsideResults:
                 f"in {listed_up_to(_NUM_NAMED, _folders_or_files(list(map(str, arrived.values()))))}"
             )
         if others := [str(copy) for copy in present.values() if not copy.is_relative_to(folder)]:
+            where = listed_up_to(_NUM_NAMED, _folders_or_files(others))
             self._display.say(
-                f"{host.label} has equal copies of {listed_up_to(_NUM_NAMED, _folders_or_files(others))}"
+                f"some files of {host.label} are not fetched, because equal ones are in {where}"
             )
         if credentials := [path for path in wanted if path not in arrived]:
             self._display.say(
                 f"warning: {host.label} keeps {listed_up_to(_NUM_NAMED, credentials)}, which may hold credentials"
             )
         return [host.place_of(path) for path in (*refused, *credentials)]
+
+    def _copies_of(self, common_name: str) -> list[Path]:
+        """Returns the other hosts' versions of a file. That of `localhost` is where its script has written it."""
+        own = os.path.expanduser(common_name) if common_name.startswith("~/") else common_name
+        has_own = self._has_localhost and os.path.isfile(own) and os.access(own, os.R_OK)
+        return [*self._copies[common_name], Path(own)] if has_own else self._copies[common_name]
 
     def _receive(self, host: Host, folder: Path, stamps: dict[str, Stamp]) -> dict[str, Path]:
         """Copies files into the host's folder, and returns where they are. It keeps none with credentials."""

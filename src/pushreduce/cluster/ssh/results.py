@@ -221,7 +221,10 @@ class Results:
 
     def _fetch_outside(self, hosts: Sequence[Host], start: Start) -> bool:
         """Fetches what the script has written outside the working directory, and returns whether there is any."""
-        outside = OutsideResults(hosts, start, self._ledger, self._selection, self._display)
+        has_localhost = any(host.target.is_local for host in self._hosts)
+        outside = OutsideResults(
+            hosts, start, self._ledger, self._selection, self._display, has_localhost=has_localhost
+        )
         self.left_on_hosts += outside.fetch()
         return outside.has_files
 
