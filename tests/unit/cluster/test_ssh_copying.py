@@ -236,8 +236,9 @@ def test_the_users_places_within_the_systems_folders_are_outside_paths():
     assert named_paths.in_command([*own, "/dev/null", "/usr/bin/python", "/tmp", "/"]) == own
 
 
-def test_only_an_outside_path_that_exists_here_gets_a_warning(host, tmp_path):
+def test_only_an_outside_path_of_this_machine_gets_a_warning(host, tmp_path):
     write({"model/weights": "", "old/weights": ""}, tmp_path)
     write({"config.yaml": f"model: '{tmp_path}/model'\r\nout: {tmp_path}/new\n# model: {tmp_path}/old"})
     assert f"the job names {tmp_path}/model. " in named_paths.warning(["--config=config.yaml"])
     assert named_paths.warning([f"--out={tmp_path}/new"]) == ""
+    assert f"the job names {tmp_path}/here/new. " in named_paths.warning([f"--out={tmp_path}/here/new"])

@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
+from pushreduce.cluster.directory.entries import is_inside
 from pushreduce.cluster.run.options import files_in
 from pushreduce.settings.error_text import listed_up_to
 from pushreduce.settings.text_file import encoding_of
@@ -30,13 +31,17 @@ def in_command(words: Sequence[str]) -> tuple[str, ...]:
 
 
 def warning(words: Sequence[str]) -> str:
-    """Returns the warning about those of the paths that exist here, which the script may want to read, or ""."""
-    paths = [
-        path for path in in_command(words) if os.path.exists(os.path.expanduser(os.path.expandvars(path)))
-    ]
+    """Returns the warning about those of the paths that seem to mean this machine's disk, or ""."""
+    paths = list(filter(_is_of_this_machine, in_command(words)))
     if not paths:
         return ""
     return (
         f"warning: the job names {listed_up_to(_NUM_NAMED, paths)}. On the other hosts, such a path is outside the "
-        "working directory, and is not copied. If the script reads it and they lack it, use a relative path"
+        "working directory, so it is not copied, and results in it come to from-HOST/. Unless you mean their own "
+        "disks, use relative paths"
     )
+
+
+def _is_of_this_machine(name: str) -> bool:
+    path = os.path.expanduser(os.path.expandvars(name))
+    return os.path.exists(path) or is_inside(Path(path), Path.cwd())
