@@ -98,7 +98,9 @@ def terminal(tmp_path):
 
 def test_a_laptop_starts_two_hosts_and_gets_the_results(terminal):
     words = ["a b", "it's", '"; touch oops; $(touch oops)', ""]
+    words += ["--on-rank-1", "Path.home().joinpath('model').write_text('outside')"]
     output = terminal.run("a,b", "--env", "NAMED", "script.py", *words, NAMED="a 'b'", UNNAMED="c")
+    assert (terminal.work / f"from-b{terminal.folder}/b/model").read_text() == "outside"
     assert output.count("working with 2") == 1
     seen = json.loads((terminal.work / "out/seen.json").read_text())
     assert (seen["arguments"], seen["rank"]) == (words, 0)
@@ -152,9 +154,9 @@ def test_a_dropped_connection_restarts_nothing_and_a_wiped_host_joins_again(term
     refusal.unlink()
     await_text(job, "working with 2 after 2 saves")
     terminal.hold.unlink()
-    *_, about_results, last_line = finish([job])[0].splitlines()
-    assert "from b" in about_results
-    assert "the job has finished" in last_line
+    assert "the job has finished" in finish([job])[0].splitlines()[-1]
+    assert json.loads((terminal.work / "out/seen.json").read_text())["rank"] == 0
+    assert json.loads((terminal.work / "out/seen.json.from-a").read_text())["rank"] == 1
 
 
 @pytest.mark.slow

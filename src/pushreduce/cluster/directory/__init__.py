@@ -8,4 +8,5 @@
 | `credentials` | The files that surely hold credentials |
 | `likely_credentials` | The files that may hold some, which `--ssh` asks about |
 | `places` | Where another host's file may be written |
+| `user_code` | Which new files the user's scripts would import |
 """
