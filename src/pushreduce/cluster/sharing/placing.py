@@ -55,7 +55,8 @@ class Placing:
             target = os.fsdecode(change.digest)
             if not (self._scope.includes(target) and is_inside(Path(target), Path())):
                 return "it is a link to a place that the hosts do not share"
-            if places.would_change_code(f"{name}/__init__.py") and os.path.isfile(f"{target}/__init__.py"):
+            # Its target may become a package later.
+            if os.path.basename(name).isidentifier() and self._is_protected_code(f"{name}/__init__.py"):
                 return _OF_CODE
         return ""
 
@@ -66,9 +67,11 @@ class Placing:
 
     def _is_protected_code(self, name: str) -> bool:
         """Returns whether a name is that of code, apart from code that has come with the job, as in a saved model."""
+        return places.would_change_code(name, self._is_received)
+
+    def _is_received(self, name: str) -> bool:
         entry = self._record.get(name)
-        is_received = entry is not None and entry.is_received and entry.is_on_disk()
-        return not is_received and places.would_change_code(name)
+        return entry is not None and entry.is_received and entry.is_on_disk()
 
     def is_outdated(self, name: str, change: Change) -> bool:
         """Returns whether the agent of another job in this directory has brought a later version of a file."""
