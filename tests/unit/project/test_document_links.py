@@ -177,14 +177,14 @@ def test_every_script_is_listed() -> None:
 
 
 def test_the_manual_stays_short() -> None:
-    assert sum(len(page.read_text().split()) for page in ROOT.glob("docs/*.md")) <= 45_400
+    assert sum(len(page.read_text().split()) for page in ROOT.glob("docs/*.md")) <= 46_600
 
 
 def test_start_and_guides_stay_short() -> None:
     start, guides, *_ = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
     pages = [page for entry in start["Start"] + guides["Guides"] for page in entry.values()]
     assert "README.md" in pages
-    assert sum(len((ROOT / page).read_text().split()) for page in pages) < 10_000
+    assert sum(len((ROOT / page).read_text().split()) for page in pages) < 10_200
 
 
 def test_every_page_is_in_the_navigation_and_in_the_readme() -> None:

@@ -26,6 +26,8 @@ PACKAGE_OF_MODULE = {
     "sklearn": "scikit-learn",
     "grpc": "grpcio",
     "yaml": "pyyaml",
+    "inotify_simple": "inotify-simple",
+    "detect_secrets": "bc-detect-secrets",
 }
 FROM_ELSEWHERE = {"horovod", "PIL", "jinja2", "safetensors", "torchmetrics", "lightning_utilities"}
 """`pushreduce install-horovod` compiles Horovod, Pillow comes with matplotlib, and the others with the trainers."""

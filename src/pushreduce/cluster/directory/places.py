@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 from collections.abc import Callable
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 from pushreduce.cluster.directory.entries import MARK_OF_OUTSIDE_RESULTS, MARKS_OF_ENVIRONMENTS
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, is_left_out_by_default
@@ -29,15 +29,20 @@ def may_be_result(name: str) -> bool:
     The ignore file has no say, because users list their output folders in it to spare the upload. It is no result
     itself, because it decides what the next start sends.
     """
-    path = PurePosixPath(name)
-    if str(path) != name or path.is_absolute() or not path.parts or ".." in path.parts or "\0" in name:
-        return False
+    return all(map(may_be_part, name.split("/"))) and not _is_protected(Path(name))
+
+
+def may_be_part(part: str) -> bool:
+    """Returns whether a result's path may have this part, whichever folder it is in."""
     try:
-        if any(len(os.fsencode(part)) > _MAX_NAME_BYTES for part in path.parts):
-            return False
+        is_plain = (
+            part not in ("", os.curdir, os.pardir)
+            and "\0" not in part
+            and len(os.fsencode(part)) <= _MAX_NAME_BYTES
+        )
     except UnicodeEncodeError:
         return False
-    return path.name.lower() != IGNORE_FILE and not _is_protected(Path(name))
+    return is_plain and part.lower() != IGNORE_FILE and not is_left_out_by_default(part.lower())
 
 
 def would_change_code(name: str, has_come_from_host: Callable[[str], bool] = lambda _: False) -> bool:

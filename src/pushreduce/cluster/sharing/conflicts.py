@@ -74,7 +74,7 @@ class Conflicts:
         if facts is None:
             return entry is None or entry.kind != "deleted" or entry.modified_ns < change.modified_ns
         if entry is None or not entry.is_on_disk():
-            return change.kind != "deleted" and facts.st_mtime_ns < change.modified_ns
+            return change.kind != "deleted" and facts.st_mtime_ns <= change.modified_ns
         return not (entry.is_kept and not entry.is_received) and entry.modified_ns < change.modified_ns
 
     def keep_own(self, name: str, peer: Peer) -> None:

@@ -51,9 +51,8 @@ class Download:
                 self.num_bytes += len(chunk)
                 self._hasher.update(chunk)
                 file.write(chunk)
-            if (
-                self.is_complete and self.num_pulled
-            ):  # A power failure must not leave a part under the real name.
+            # A power failure must not leave a part under the real name. The next start repairs a small file.
+            if self.is_complete and self.num_pulled > CHUNK_BYTES:
                 file.flush()
                 os.fsync(file.fileno())
 

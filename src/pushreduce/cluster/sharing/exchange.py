@@ -60,6 +60,7 @@ class Exchange:
         self._label = label
         self._peers = peers
         self._watcher = watcher
+        self._scope = scope
         self._board = board
         self._disk = disk
         self._process_ids = process_ids
@@ -181,6 +182,7 @@ class Exchange:
 
     def _apply(self, inbox: Inbox) -> None:
         self._note_all_changes()
+        self._scope.look_again()
         may_replace = any(map(facts_of, inbox.pending))
         inbox.apply(open_for_writing(self._process_ids) if may_replace else ())
         self._name_files_aside()

@@ -131,9 +131,11 @@ class Inbox:
     def _apply_all_but_files(self) -> None:
         changes = sorted(self.pending.values(), key=lambda change: change.name)
         arriving = {change.name for change in changes if change.kind in ("file", "folder", "link")}
-        for change in reversed(changes):
-            if change.kind == "cleared":
-                self._placing.clear(change, self.peer, spared=arriving)
+        cleared = [change for change in changes if change.kind == "cleared"]
+        for change in cleared:
+            self._placing.clear(change, self.peer, spared=arriving)
+        if cleared:
+            self._record.note_vanished({change.name for change in cleared}, cleared[0].modified_ns)
         for change in reversed(changes):
             if change.kind == "deleted":
                 self._placing.delete(change, self.peer)

@@ -25,7 +25,7 @@ from pushreduce.cluster.sharing.messages import (
 )
 from pushreduce.cluster.sharing.peer import Peer
 from pushreduce.cluster.sharing.record import HERE, Entry, Record, chunk_at, facts_of, kind_of
-from pushreduce.cluster.sharing.scope import Scope
+from pushreduce.cluster.sharing.scope import Scope, folders_of
 from pushreduce.cluster.sharing.watcher import Watcher
 from pushreduce.communication.runtime.file_gate import Board
 
@@ -84,7 +84,8 @@ class Outbox:
             return
         self._scope.look_again()
         now_ns = time.time_ns()
-        cleared = sorted(filter(self._scope.includes_folder, watcher.cleared))
+        highest = (name for name in watcher.cleared if watcher.cleared.isdisjoint(folders_of(name)))
+        cleared = sorted(filter(self._scope.includes_folder, highest))
         changed = watcher.changed
         watcher.cleared = set()
         watcher.changed = {}

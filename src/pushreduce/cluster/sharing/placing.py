@@ -39,7 +39,7 @@ class Placing:
     def includes(self, change: Change) -> bool:
         """Returns whether a change concerns a name that this host shares."""
         if change.kind in ("folder", "cleared"):
-            return places.may_be_result(change.name) and self._scope.includes_folder(change.name)
+            return bool(change.name) and self._scope.includes_folder(change.name)
         return self._scope.includes(change.name)
 
     def obstacle_to(self, change: Change) -> str:
@@ -173,7 +173,6 @@ class Placing:
             is_in_use = name in spared or name in self._watcher.open or self.is_outdated(name, change)
             if self._scope.includes(name) and not (is_newer or is_code or is_in_use):
                 self._remove(name, change, peer)
-        self._record.note_vanished([change.name], change.modified_ns)
 
     def _remove(self, name: str, change: Change, peer: Peer) -> None:
         if (facts := facts_of(name)) is not None:

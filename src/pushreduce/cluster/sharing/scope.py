@@ -26,13 +26,23 @@ class Scope:
         if not name:
             return True
         parent = os.path.dirname(name)
-        return self._includes_parent(parent) and not self._ignore_file.leaves_out_folder(Path(name))
+        return (
+            places.may_be_result(f"{name}/file")
+            and self._includes_parent(parent)
+            and not self._ignore_file.leaves_out_folder(Path(name))
+        )
 
     def includes(self, name: str) -> bool:
         """Returns whether a file or a link may leave this host, or arrive on it."""
+        folder, _, last_part = name.rpartition("/")
+        # The whole rule looks at every folder above a file, so it is asked once for all files in a folder.
+        is_result = (
+            places.may_be_part(last_part) and self._includes_parent(folder)
+            if folder
+            else places.may_be_result(name)
+        )
         return (
-            places.may_be_result(name)
-            and self._includes_parent(os.path.dirname(name))
+            is_result
             and not self._ignore_file.leaves_out(name)
             and not (is_surely_credential(name) and not self._ignore_file.is_wanted(name))
         )
