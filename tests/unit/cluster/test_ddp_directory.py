@@ -224,6 +224,7 @@ def test_earlier_files_are_set_aside_and_the_jobs_own_are_not(start, tmp_path):
     put(tmp_path / "b", {"classes.json": b"old", "cache/only here": b"b", "equal": b"same"})
     group = start()
     a, b = group
+    (b / "classes.json").chmod(0o600)
     shutil.rmtree(a / "cache")
     a.write("equal", "same")
     for version in "12":
@@ -256,6 +257,7 @@ def test_what_stays_on_its_host(start, tmp_path):
         "samples/1.png",
         ".env",
         "kaggle.json",
+        "out/hf_token.txt",
         ".venv/lib/x",
         "out/__pycache__/x",
         ".git/HEAD",
@@ -267,12 +269,14 @@ def test_what_stays_on_its_host(start, tmp_path):
     os.mkfifo(a / "pipe")
     group.barrier()
     assert b.tree() == {"out": None, "out/x": b"text", "out/latest": Path("x")}
+    wait_until(lambda: "out/hf_token.txt stays on a, because it may hold credentials" in str(a.lines))
 
 
 def test_a_host_writes_nothing_outside_through_a_link_into_an_environment_or_over_code(start, tmp_path):
     own = {"train.py": b"mine", "env/pyvenv.cfg": b"", "src/model.py": b"mine", ".ssh/id": b"key"}
     put(tmp_path / "b", own)
-    (tmp_path / "outside").mkdir()
+    put(tmp_path, {"outside/kept": b"mine", "b/data/x": b""})
+    (tmp_path / "b/data/raw").symlink_to(tmp_path / "outside")
     (tmp_path / "b/out").symlink_to(tmp_path / "outside")
     group = start()
     a, b = group
@@ -298,12 +302,18 @@ def test_a_host_writes_nothing_outside_through_a_link_into_an_environment_or_ove
         Change(b"link", "link", 9, digest=target) for target in (b"..", b".ssh/id", b"out/x", b"/etc")
     ]
     changes += [Change(b"env", "cleared", 9), Change(b"out", "deleted", 9), Change(b"..", "cleared", 9)]
+    # The first link leads nowhere until the second one is there.
+    changes += [Change(b"p-1", "link", 9, digest=b"q-1/raw"), Change(b"q-1", "link", 9, digest=b"data")]
+    group.forge(0, 1, Changes(changes))
+    group.forge(0, 1, Commit(98, 0))
+    wait_until(lambda: (1, Applied(98)) in group.sent or group.errors)
+    changes = [Change(b"p-1/kept", "deleted", 9), Change(b"p-1", "deleted", 9), Change(b"q-1", "deleted", 9)]
     group.forge(0, 1, Changes(changes))
     group.forge(0, 1, Commit(99, 0))
     wait_until(lambda: (1, Applied(99)) in group.sent or group.errors)
     assert not group.errors
     assert b.tree() == before
-    assert not tree_of(tmp_path / "outside")
+    assert tree_of(tmp_path / "outside") == {"kept": b"mine"}
     assert "warning: a has changed train.py, which stays as it is on b, because no host may change" in str(
         a.lines
     )
@@ -387,6 +397,55 @@ def test_all_hosts_resume_from_the_last_checkpoint_that_is_surely_complete(start
             "unet/model": LARGE + b"1",
         }
     assert group.hosts[1].aside()["out/checkpoint-2/rng_1"] == b"2"
+
+
+def test_an_interrupted_copy_never_removes_a_folder_with_earlier_checkpoints(start, tmp_path):
+    put(tmp_path / "a", {"runs/exp1/last.pt": b""})
+    group = start()
+    a, _ = group
+    for step in "12":
+        for host in group:
+            host.gate.board.count_pass()
+        a.write(f"runs/exp2/step{step}.pt", step)
+        a.write("runs/exp2/latest", step)
+        if step == "1":
+            group.barrier()
+    group.is_lost = lambda _, message: isinstance(message, Applied)
+    with ThreadPoolExecutor() as pool:
+        group.sent.clear()
+        pool.submit(a.pass_gate)
+        wait_until(lambda: any(isinstance(message, Commit) for _, message in group.sent))
+        group.kill()
+    for host in start():
+        assert host.tree("runs/exp2") == {"step1.pt": b"1", "step2.pt": b"2", "latest": b"2"}
+
+
+def test_opening_a_file_for_writing_without_a_write_changes_nothing(start):
+    group = start()
+    a, b = group
+    for version in "12":
+        a.write("data.npy", version)
+        group.barrier()
+        with open(a / "data.npy", "r+"), open(b / "data.npy", "r+"):
+            assert b.tree() == a.tree()
+        group.barrier()
+
+
+def test_a_call_does_not_wait_for_the_files_that_follow_it(start):
+    group = start()
+    a, b = group
+    group.barrier()
+    a.write("before")
+    group.is_lost = lambda _, message: isinstance(message, Pull)
+    group.sent.clear()
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(a.pass_gate)
+        wait_until(lambda: any(isinstance(message, Commit) for _, message in group.sent))
+        a.write("after", LARGE)
+        wait_until(lambda: sum(isinstance(message, Changes) for _, message in group.sent) == 2)
+        b.pass_gate()
+        waiting.result(60)
+    assert b.tree() == {"before": b"text"}
 
 
 def test_a_host_that_returns_gets_what_the_other_has_done_alone(start):

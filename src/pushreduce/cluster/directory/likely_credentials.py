@@ -107,7 +107,7 @@ def _has_token(text: str) -> bool:
 
 @cache
 def _token_detectors() -> list[BasePlugin]:
-    # The import is slow, and the hosts do not have the package.
+    # The import is slow.
     from detect_secrets.plugins import aws, github_token, sendgrid, slack, stripe
 
     # The other detectors also match the hashes and IDs in ordinary data.

@@ -22,13 +22,12 @@ from pushreduce.cluster.sharing.disk import Disk
 from pushreduce.cluster.sharing.exchange import TICK_SECONDS, Exchange
 from pushreduce.cluster.sharing.gate_server import GateServer, WaitingRank
 from pushreduce.cluster.sharing.messages import Last, Message, Probe, Reached, Seen
-from pushreduce.cluster.sharing.peer import Peer
+from pushreduce.cluster.sharing.peer import Peer, are_applied
 from pushreduce.cluster.sharing.scope import Scope
 from pushreduce.cluster.sharing.watcher import Watcher
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.peer_messages import decode, encode
 from pushreduce.communication.runtime.file_gate import Board
-from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.settings.error_text import listed_up_to
 
 _SECONDS_BETWEEN_COUNTS = 0.001
@@ -175,15 +174,27 @@ class SharedDirectory:
         self._board = board = Board.create(self._own.num_ranks)
         stack.callback(os.close, board.descriptor)
         if not self._peers or not self._shares_all_with_everyone():
-            watcher = stack.enter_context(closing(Watcher(scope, board, partial(self._events.put, None))))
+            versions = record.Record()
+            watcher = stack.enter_context(
+                closing(Watcher(scope, versions, board, partial(self._events.put, None)))
+            )
             self._find_common_folders(watcher.mounts)
             self._meet()
             gate = GateServer(self._gate_path, [watcher.fileno(), board.descriptor], self._events.put)
             stack.callback(gate.close)
-            disk = stack.enter_context(closing(Disk(digest(self._own.label.encode()))))
+            disk = stack.enter_context(closing(Disk()))
             peers = list(self._peers.values())
             exchange = Exchange(
-                self._own.label, self._index, peers, watcher, scope, board, disk, gate.process_ids, self._say
+                self._own.label,
+                self._index,
+                peers,
+                watcher,
+                scope,
+                versions,
+                board,
+                disk,
+                gate.process_ids,
+                self._say,
             )
             self._exchange = stack.enter_context(closing(exchange))
             self._catch_up(exchange)
@@ -242,20 +253,20 @@ class SharedDirectory:
     def _meet(self) -> None:
         """Waits until all hosts have reached the same stage of the start, and have each other's changes."""
         if (exchange := self._exchange) is not None:
-            exchange.commit()
-            self._work_until(lambda: exchange.is_delivered)
+            self._work_until(partial(are_applied, exchange.commit()))
         self._num_stages += 1
         for peer in self._peers.values():
             peer.send(Reached(self._disk_index))
         self._work_until(lambda: all(peer.num_stages >= self._num_stages for peer in self._peers.values()))
 
     def _send_last_changes(self) -> None:
+        commits = {}
         if self._exchange is not None:
             self._exchange.has_running_script = False
-            self._exchange.commit()
+            commits = self._exchange.commit()
         while True:
             for peer in self._peers.values():
-                if not (peer.has_all or peer.undelivered):
+                if not peer.has_all and peer.num_applied >= commits.get(peer, 0):
                     peer.send(Last())
                     peer.has_all = True
                     self._on_news()

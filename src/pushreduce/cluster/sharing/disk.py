@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import itertools
 import os
+import secrets
 import shutil
 import tempfile
 import time
@@ -23,6 +24,7 @@ SET_ASIDE = Path(OWN_FOLDER, "set-aside")
 _SHARE_OF_DISK = 0.2
 """The share of the disk that the files in `SET_ASIDE` may take."""
 _INCOMING_PREFIX = "incoming-"
+_OF_LINK = ".partial"
 
 
 class Disk:
@@ -30,19 +32,18 @@ class Disk:
 
     An entry gets or loses its real name in one renaming, so no reader finds a part of it. The other name begins with
     `PARTIAL_PREFIX`, by which the watchers of all jobs on this machine tell it from a script's work.
-
-    Args:
-        agent: A name for the agent that stays the same in its next start, which then replaces what it has left.
     """
 
-    def __init__(self, agent: str) -> None:
-        self._partial_name = f"{PARTIAL_PREFIX}{agent}"
+    def __init__(self) -> None:
+        self._partial_name = PARTIAL_PREFIX + secrets.token_hex(6)
         self._numbers = itertools.count()
         self._lock: int | None = None
         self.aside_folder = SET_ASIDE / time.strftime("%Y-%m-%d_%H-%M-%S")
         self.newly_aside: list[str] = []
         """The names that have been set aside since the caller has last emptied this list."""
         _remove_abandoned_copies()
+        with suppress(OSError):  # A directory that cannot be written fails only if a file arrives.
+            self.new_path()
 
     @cached_property
     def _incoming(self) -> Path:
@@ -65,7 +66,10 @@ class Disk:
         """Moves a file, a link or an empty folder to its name, whose parent must exist."""
         partial = self._partial_beside(name)
         try:
-            shutil.move(source, partial)  # The name may be on another file system.
+            if source.lstat().st_dev != partial.parent.stat().st_dev:
+                # The move is then a copy, and the next start finds it by this link if this one is killed.
+                self.new_path().with_suffix(_OF_LINK).symlink_to(partial.absolute())
+            shutil.move(source, partial)
             partial.replace(name)
         finally:
             remove(partial)
@@ -90,8 +94,7 @@ class Disk:
         destination.parent.mkdir(parents=True, exist_ok=True)
         if os.path.lexists(destination):
             destination = free_name_beside(destination, "later")
-        # Under the usual name, the next start would delete it if this one were killed now.
-        partial = Path(name).with_name(f"{self._partial_name}-{self.aside_folder.name}")
+        partial = Path(name).with_name(f"{self._partial_name}-aside")  # No start deletes a file of this name.
         os.rename(name, partial)
         try:
             shutil.move(partial, destination)
@@ -121,9 +124,7 @@ class Disk:
                 del sizes[folder]
 
     def _partial_beside(self, name: str) -> Path:
-        partial = Path(name).with_name(self._partial_name)
-        remove(partial)
-        return partial
+        return Path(name).with_name(self._partial_name)
 
 
 def _size_of(path: Path) -> int:
@@ -139,6 +140,8 @@ def _remove_abandoned_copies() -> None:
             descriptor = os.open(folder, os.O_RDONLY)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                for link in folder.glob(f"*{_OF_LINK}"):
+                    link.readlink().unlink(missing_ok=True)
                 shutil.rmtree(folder)
             finally:
                 os.close(descriptor)

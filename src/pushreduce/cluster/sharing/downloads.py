@@ -152,6 +152,9 @@ class Downloads:
             self._pulls[number] = download, download.source, length
             self._pulled_bytes += length
 
+    def is_under_way(self, download: Download) -> bool:
+        return self._is_wanted(download) and not download.is_complete
+
     def _is_wanted(self, download: Download) -> bool:
         return self.by_digest.get(download.change.digest) is download
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.sharing import unfinished
 from pushreduce.cluster.sharing.chain import Chain, upstream_of
 from pushreduce.cluster.sharing.conflicts import Conflicts
@@ -16,12 +18,12 @@ from pushreduce.cluster.sharing.gate_server import WaitingRank
 from pushreduce.cluster.sharing.inbox import Inbox
 from pushreduce.cluster.sharing.messages import Applied, Changes, Chunk, Commit, Keeps, Line, Message, Pull
 from pushreduce.cluster.sharing.outbox import Outbox
-from pushreduce.cluster.sharing.peer import Peer
+from pushreduce.cluster.sharing.peer import Peer, are_applied
 from pushreduce.cluster.sharing.placing import Placing
 from pushreduce.cluster.sharing.progress import Progress
 from pushreduce.cluster.sharing.record import Entry, Record, facts_of
 from pushreduce.cluster.sharing.scope import Scope
-from pushreduce.cluster.sharing.watcher import Watcher, open_for_writing
+from pushreduce.cluster.sharing.watcher import Watcher, open_files
 from pushreduce.communication.runtime.file_gate import Board
 from pushreduce.settings.error_text import listed_up_to
 
@@ -52,6 +54,7 @@ class Exchange:
         peers: Sequence[Peer],
         watcher: Watcher,
         scope: Scope,
+        record: Record,
         board: Board,
         disk: Disk,
         process_ids: Sequence[int],
@@ -65,7 +68,7 @@ class Exchange:
         self._disk = disk
         self._process_ids = process_ids
         self._say = say
-        self._record = record = Record()
+        self._record = record
         self._outbox = Outbox(peers, watcher, record, scope, board)
         self._conflicts = conflicts = Conflicts(record, watcher, self._outbox)
         placing = Placing(disk, record, scope, watcher, conflicts)
@@ -77,7 +80,7 @@ class Exchange:
         self._chain = Chain(downloads, record)
         self.inboxes = {
             peer.index: Inbox(
-                peer, downloads[peer.index], record, conflicts, placing, partial(self._warn, peer)
+                peer, downloads[peer.index], record, conflicts, placing, partial(self._warn_of_obstacle, peer)
             )
             for peer in peers
         }
@@ -96,11 +99,6 @@ class Exchange:
         self._open_bytes = 0
 
     @property
-    def is_delivered(self) -> bool:
-        """Whether all hosts have the changes that have been committed."""
-        return not any(peer.undelivered for peer in self._peers)
-
-    @property
     def is_copying(self) -> bool:
         """Whether content is on its way to or from this host."""
         is_sending = any(peer.is_pulling and peer.undelivered for peer in self._peers)
@@ -109,7 +107,7 @@ class Exchange:
     @property
     def awaits_ranks(self) -> bool:
         """Whether another host waits for this one's ranks to reach a call, which they do without a message."""
-        return any(inbox.commit and not inbox.downloads.missing_bytes for inbox in self.inboxes.values())
+        return any(inbox.commit and not inbox.awaits_content for inbox in self.inboxes.values())
 
     def take(self, peer: Peer, message: Message) -> None:
         """Handles a message about changes."""
@@ -147,10 +145,10 @@ class Exchange:
         self._saving = checkpoints
         self._record.save()
 
-    def commit(self) -> None:
-        """Asks the other hosts to put all changes in place at once."""
+    def commit(self) -> dict[Peer, int]:
+        """Asks the other hosts to put all changes in place at once. See `Outbox.commit` for the result."""
         self._note_all_changes()
-        self._outbox.commit(call=0)
+        return self._outbox.commit(call=0)
 
     def _note_changes(self) -> None:
         self._watcher.update()
@@ -163,6 +161,7 @@ class Exchange:
     def advance(self) -> None:
         """Does what has become possible since the last call."""
         self._note_changes()
+        self._warn_of_credentials()
         self._chain.pass_on()
         num_calls = self._board.num_calls if self.has_running_script else math.inf
         for inbox in self.inboxes.values():
@@ -174,7 +173,7 @@ class Exchange:
         self._watcher.set_flag(has_other_changes=not self._outbox.is_empty)
         for entry in list(self._waiting):
             rank, commits = entry
-            if all(peer.num_applied >= number for peer, number in commits.items()):
+            if are_applied(commits):
                 self._waiting.remove(entry)
                 if not self._waiting:
                     self._note_saving(set())
@@ -184,7 +183,7 @@ class Exchange:
         self._note_all_changes()
         self._scope.look_again()
         may_replace = any(map(facts_of, inbox.pending))
-        inbox.apply(open_for_writing(self._process_ids) if may_replace else ())
+        inbox.apply(open_files(self._process_ids, modes=("a", "a+")) if may_replace else ())
         self._name_files_aside()
 
     def _tick(self) -> None:
@@ -233,14 +232,25 @@ class Exchange:
         for peer in peers:
             peer.send(Line(line))
 
-    def _warn(self, peer: Peer, name: str, obstacle: str) -> None:
-        subject = obstacle if obstacle.endswith("there") else name
+    def _warn(self, subject: str, line: str, peers: Sequence[Peer]) -> None:
+        """Shows the first warning about a subject, unless there have been many."""
         if subject not in self._warnings and len(self._warnings) < _MAX_WARNINGS:
             self._warnings.add(subject)
-            self._tell(
-                f"warning: {peer.label} has changed {name}, which stays as it is on {self._label}, because {obstacle}",
-                [peer],
+            self._tell(f"warning: {line}", peers)
+
+    def _warn_of_obstacle(self, peer: Peer, name: str, obstacle: str) -> None:
+        subject = obstacle if obstacle.endswith("there") else name
+        line = f"{peer.label} has changed {name}, which stays as it is on {self._label}, because {obstacle}"
+        self._warn(subject, line, [peer])
+
+    def _warn_of_credentials(self) -> None:
+        while self._outbox.withheld:
+            name = self._outbox.withheld.pop()
+            line = (
+                f"{name} stays on {self._label}, because it may hold credentials. If other ranks read it, add the line "
+                f"!{os.path.basename(name)} to {IGNORE_FILE}"
             )
+            self._warn(os.path.basename(name), line, ())
 
     def _name_files_aside(self) -> None:
         if self._disk.newly_aside and not self._has_named_folder:

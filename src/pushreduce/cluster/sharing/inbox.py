@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
 from pushreduce.cluster.sharing.conflicts import Conflicts
-from pushreduce.cluster.sharing.downloads import Downloads
+from pushreduce.cluster.sharing.downloads import Download, Downloads
 from pushreduce.cluster.sharing.messages import Applied, Change, Chunk, Commit
 from pushreduce.cluster.sharing.peer import Peer
 from pushreduce.cluster.sharing.placing import Placing
@@ -17,6 +17,8 @@ from pushreduce.cluster.sharing.scope import folders_of
 
 _SECONDS_FOR_RANKS = 5.0
 """The longest time for which complete changes wait for this host's ranks, which may in turn be waiting for a file."""
+_SECONDS_FOR_START = 30.0
+"""The same before their first call. A slower host may still be importing, and has yet to open its log."""
 
 
 class Inbox:
@@ -45,28 +47,30 @@ class Inbox:
         """The changes that are not in place, by their keys."""
         self.commit: Commit | None = None
         self._committed_at = 0.0
+        self._committed: set[str] = set()
+        """The keys that the commit covers. A program that keeps writing must not hold it up with later ones."""
+        self._awaited: list[Download] = []
+        """The incomplete content of those changes, once `apply` has looked for it."""
         self.num_placed_files = 0
 
-    def add(self, changes: Iterable[Change]) -> None:
-        """Takes announced changes, and begins to get their content."""
-        changes = list(changes)
-        cleared: set[str] = set()
-        latest: dict[str, Change] = {}
-        for change in reversed([*self.pending.values(), *changes]):
-            if cleared.isdisjoint(folders_of(change.name)):
-                latest.setdefault(change.key, change)
-            if change.kind == "cleared":
-                cleared.add(change.name)
-        self.pending = {key: change for key, change in reversed(latest.items()) if change.kind != "open"}
+    def add(self, changes: Sequence[Change]) -> None:
+        """Takes announced changes, and begins to get their content. A cleared folder precedes its new entries."""
+        if cleared := {change.name for change in changes if change.kind == "cleared"}:
+            self._drop_all(lambda change: not cleared.isdisjoint(folders_of(change.name)))
         for change in changes:
-            if self.pending.get(change.key) is change and self._needs_content(change):
+            self.pending[change.key] = change
+            if change.kind == "open":
+                del self.pending[change.key]
+            elif self._needs_content(change):
                 if facts_of(change.name) is None:
                     self._record.put(Entry(change.path, "awaited", checkpoint=change.checkpoint))
-                with suppress(
-                    OSError
-                ):  # The commit tries again. Until then, the other script can finish its saving.
+                # The commit tries again. Until then, the other script can finish its saving.
+                with suppress(OSError):
                     self.downloads.begin(change)
         self._record.save()
+
+    def _drop_all(self, is_void: Callable[[Change], bool]) -> None:
+        self.pending = {key: change for key, change in self.pending.items() if not is_void(change)}
 
     def take_chunk(self, chunk: Chunk) -> None:
         try:
@@ -76,12 +80,13 @@ class Inbox:
                 raise
         else:
             if gone is not None:
-                self.pending = {key: change for key, change in self.pending.items() if change.digest != gone}
+                self._drop_all(lambda change: change.digest == gone)
 
     def take_commit(self, commit: Commit) -> None:
         if self.commit is None:
             self._committed_at = time.monotonic()
         self.commit = Commit(commit.number, min(commit.call, (self.commit or commit).call))
+        self._committed.update(self.pending)
 
     def drop_needless_content(self) -> None:
         """Stops the copies of files that have been replaced, or that this host has written too."""
@@ -91,45 +96,55 @@ class Inbox:
         for digest in digests - {change.digest for change in self.pending.values()}:
             self.downloads.drop(digest)
 
-    def is_due(self, num_calls: float) -> bool:
-        """Returns whether a commit can be applied, given the number of calls that this host's ranks have reached."""
-        if self.commit is None or self.downloads.missing_bytes:
-            return False
-        # Before its first call, a script may still be importing, and has yet to open its log.
-        is_overdue = num_calls > 0 and time.monotonic() > self._committed_at + _SECONDS_FOR_RANKS
-        return num_calls >= self.commit.call or is_overdue
+    @property
+    def awaits_content(self) -> bool:
+        while self._awaited and not self.downloads.is_under_way(self._awaited[-1]):
+            self._awaited.pop()
+        return bool(self._awaited)
 
-    def apply(self, open_names: Collection[str]) -> None:
-        """Puts the changes in place and answers the commit, unless some content turns out to be missing.
+    def is_due(self, num_calls: float) -> bool:
+        """Returns whether to try `apply`, given the number of calls that this host's ranks have reached."""
+        if self.commit is None or self.awaits_content:
+            return False
+        seconds = _SECONDS_FOR_RANKS if num_calls else _SECONDS_FOR_START
+        return num_calls >= self.commit.call or time.monotonic() > self._committed_at + seconds
+
+    def apply(self, logs: Collection[str]) -> None:
+        """Puts the committed changes in place and answers the commit, unless some content is still missing.
 
         Args:
-            open_names: The files that this host's ranks have opened for writing, even if they have not written yet.
+            logs: The files that this host's ranks have opened for appending, even if they have not written yet.
         """
-        for name in self.pending.keys() & set(open_names):
+        for name in self.pending.keys() & set(logs):
             self._conflicts.keep_own(name, self.peer)
-        files = [change for change in list(self.pending.values()) if self._needs_content(change)]
+        files = list(filter(self._needs_content, self._committed_changes()))
         for change in files:
             self.downloads.begin(change)
-        self.drop_needless_content()
-        if self.downloads.missing_bytes:
+        downloads = [self.downloads.by_digest[change.digest] for change in files]
+        self._awaited = [download for download in downloads if not download.is_complete]
+        if self._awaited:
             return
-        self._apply_all_but_files()
+        self._apply_all_but_files(self._committed_changes())
         num_uses = Counter(change.digest for change in files)
+        num_uses.update(change.digest for key, change in self.pending.items() if key not in self._committed)
         # A file that points to the latest checkpoint comes last, as on the host that has written it.
         for change in sorted(files, key=lambda change: change.modified_ns):
             num_uses[change.digest] -= 1
             content = self.downloads.by_digest[change.digest].path
             self._placing.put_file(content, change, self.peer, is_needed_again=num_uses[change.digest] > 0)
         self.num_placed_files += len(files)
-        self.pending = {}
+        self._drop_all(lambda change: change.key in self._committed)
+        self._committed.clear()
         self.drop_needless_content()
         self._record.save()
         assert self.commit is not None
         self.peer.send(Applied(self.commit.number))
         self.commit = None
 
-    def _apply_all_but_files(self) -> None:
-        changes = sorted(self.pending.values(), key=lambda change: change.name)
+    def _committed_changes(self) -> list[Change]:
+        return [self.pending[key] for key in sorted(self._committed & self.pending.keys())]
+
+    def _apply_all_but_files(self, changes: Sequence[Change]) -> None:
         arriving = {change.name for change in changes if change.kind in ("file", "folder", "link")}
         cleared = [change for change in changes if change.kind == "cleared"]
         for change in cleared:

@@ -55,6 +55,8 @@ class Outbox:
         self._announced: dict[str, tuple[Change, float]] = {}
         """The last announcement of each file, with its time."""
         self._spare_tail_bytes = 0
+        self.withheld: list[str] = []
+        """The files that stay here as credentials, until the caller has told the user."""
         self.first_change_at: float | None = None
         """The time of the oldest change that no commit covers."""
         self.last_change_at = 0.0
@@ -116,6 +118,11 @@ class Outbox:
         if kind == "link":
             target = _target_of(name)
             return Entry(path, kind, facts.st_mtime_ns, digest=os.fsencode(target)) if target else None
+        if not os.access(name, os.R_OK):  # It is another user's, or has just been deleted.
+            return None
+        if kind == "file" and self._scope.holds_credentials(name):
+            self.withheld.append(name)
+            return None
         old = self._record.get(name)
         size = facts.st_size if kind == "file" else 0
         checkpoint = os.fsencode(self._watcher.checkpoint_of(name))
@@ -242,6 +249,7 @@ class Outbox:
         for peer in self._receivers:
             if wanted := [change for change in changes if peer.wants(change.name)]:
                 peer.undelivered.update((change.key, peer.num_committed + 1) for change in wanted)
+                peer.is_pulling |= any(change.size > CHUNK_BYTES for change in wanted)
                 peer.send(Changes(wanted))
 
     # -- the other hosts' answers ----------------------------------------------------------------------------------

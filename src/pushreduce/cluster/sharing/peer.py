@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from pushreduce.cluster.sharing.messages import Message, Probe, Seen
@@ -38,7 +38,7 @@ class Peer:
     num_committed: int = 0
     num_applied: int = 0
     is_pulling: bool = False
-    """Whether it has asked for content since it has last applied a commit."""
+    """Whether it has needed large content since it has last applied a commit."""
     has_all: bool = False
     """Whether this host's script has ended, and the peer has all its changes."""
     has_ended: bool = False
@@ -50,3 +50,8 @@ class Peer:
 
     def wants(self, name: str) -> bool:
         return name not in self.kept and not any(is_within(name, folder) for folder in self.common_folders)
+
+
+def are_applied(commits: Mapping[Peer, int]) -> bool:
+    """Returns whether each peer has applied the commit with its number."""
+    return all(peer.num_applied >= number for peer, number in commits.items())

@@ -51,6 +51,8 @@ class Placing:
         is_new_code = change.kind in ("file", "link") and self._is_protected_code(name)
         if is_new_code or any(map(self._is_protected_code, files_in_the_way)):
             return _OF_CODE
+        if change.kind in ("file", "link") and self._holds_protected_entries(name):
+            return f"{name} is a folder with other files there"
         if change.kind == "link":
             target = os.fsdecode(change.digest)
             if not (self._scope.includes(target) and is_inside(Path(target), Path())):
@@ -59,6 +61,22 @@ class Placing:
             if os.path.basename(name).isidentifier() and self._is_protected_code(f"{name}/__init__.py"):
                 return _OF_CODE
         return ""
+
+    def _holds_protected_entries(self, name: str) -> bool:
+        """Returns whether a name is a folder that `clear` would not leave empty."""
+        if os.path.islink(name):
+            return False
+        below = (
+            f"{folder}/{entry}"
+            for folder, subfolders, files in os.walk(name)
+            for entry in (*subfolders, *files)
+        )
+        return not all(map(self._may_remove, below))
+
+    def _may_remove(self, name: str) -> bool:
+        is_folder = os.path.isdir(name) and not os.path.islink(name)
+        is_shared = self._scope.includes_folder(name) if is_folder else self._scope.includes(name)
+        return is_shared and not (name in self._watcher.open or self._is_protected_code(name))
 
     def _is_own_link(self, name: str) -> bool:
         """Returns whether a name is a link to a folder that has not been made in the course of a shared job."""
@@ -79,7 +97,11 @@ class Placing:
         entry = self._record.get(name)
         if facts is None or kind_of(facts) != "file" or (entry is not None and entry.is_on_disk()):
             return False
-        return facts.st_ctime_ns > self._began_ns and facts.st_mtime_ns > change.modified_ns
+        return self._is_new(facts) and facts.st_mtime_ns > change.modified_ns
+
+    def _is_new(self, facts: os.stat_result) -> bool:
+        """Returns whether a file has been written since the start. Either of its times may mislead."""
+        return min(facts.st_mtime_ns, facts.st_ctime_ns) > self._began_ns
 
     # -- new entries -----------------------------------------------------------------------------------------------
 
@@ -106,6 +128,8 @@ class Placing:
         if (facts := facts_of(name)) is not None and kind_of(facts) == "folder":
             self.clear(change, peer, spared=())
             self._disk.delete(name)
+            if os.path.lexists(name):  # The script has written into it meanwhile.
+                self._disk.set_aside(name)
         elif facts is not None and (change.epoch == EARLIER or self._is_own(name, facts)):
             self._disk.set_aside(name)
         self._disk.put(source, name)
@@ -141,6 +165,7 @@ class Placing:
                 facts.st_mtime_ns if facts and kind == "file" else change.modified_ns,
                 facts.st_size if facts and kind == "file" else 0,
                 change.digest if kind == change.kind else b"",
+                checkpoint=change.checkpoint,
                 is_received=True,
                 is_kept=kind == "file" and old is not None and old.is_kept_now,
                 author=peer.disk,
@@ -152,11 +177,12 @@ class Placing:
 
     def delete(self, change: Change, peer: Peer) -> None:
         """Deletes a file, a link or an empty folder."""
-        self._remove(change.name, change, peer)
+        if places.blocking_folder(change.name) is None:
+            self._remove(change.name, change, peer)
 
     def clear(self, change: Change, peer: Peer, spared: Container[str]) -> None:
         """Removes what a folder holds, apart from the `spared` names and from what has been written meanwhile."""
-        if os.path.islink(change.name):
+        if places.blocking_folder(f"{change.name}/file") is not None:
             return
         below: list[str] = []
         for folder, subfolders, names in os.walk(change.name):
@@ -169,9 +195,7 @@ class Placing:
                 and entry.is_on_disk()
                 and self._conflicts.is_concurrent(entry, change, peer)
             )
-            is_code = self._is_protected_code(name)
-            is_in_use = name in spared or name in self._watcher.open or self.is_outdated(name, change)
-            if self._scope.includes(name) and not (is_newer or is_code or is_in_use):
+            if self._may_remove(name) and not (is_newer or name in spared or self.is_outdated(name, change)):
                 self._remove(name, change, peer)
 
     def _remove(self, name: str, change: Change, peer: Peer) -> None:
@@ -193,5 +217,5 @@ class Placing:
         """Returns whether this host has had a file before the job's start, or has kept it beside another host's."""
         entry = self._record.get(name)
         if entry is None or not entry.is_on_disk():
-            return facts.st_ctime_ns <= self._began_ns or (entry is not None and entry.is_kept)
+            return not self._is_new(facts) or (entry is not None and entry.is_kept)
         return not entry.is_received and (entry.epoch == EARLIER or entry.is_kept)

@@ -80,9 +80,6 @@ class Record:
     def __iter__(self) -> Iterator[Entry]:
         return iter(list(self._entries.values()))
 
-    def __len__(self) -> int:
-        return len(self._entries)
-
     def get(self, key: str) -> Entry | None:
         return self._entries.get(key)
 
@@ -149,10 +146,11 @@ class Record:
 
 
 def remove() -> None:
-    """Deletes the record of a job that has finished, and the folders that this leaves empty."""
-    with suppress(OSError):  # Other jobs may have their files there, and the disk may be read-only.
-        PATH.unlink(missing_ok=True)
-        os.removedirs(FOLDER)
+    """Deletes the record of a job that has finished, unless another one is running, and any empty folder above it."""
+    with suppress(OSError):  # Other commands may have their files there, and the disk may be read-only.
+        if set(FOLDER.iterdir()) <= {PATH}:
+            PATH.unlink(missing_ok=True)
+            os.removedirs(FOLDER)
 
 
 def facts_of(name: str) -> os.stat_result | None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from pushreduce.cluster.directory import places
 from pushreduce.cluster.directory.credentials import is_surely_credential
 from pushreduce.cluster.directory.ignore_file import IgnoreFile
+from pushreduce.cluster.directory.likely_credentials import LikelyCredentials
 
 _NUM_REMEMBERED_FOLDERS = 1024
 
@@ -19,6 +20,7 @@ class Scope:
 
     def __init__(self) -> None:
         self._ignore_file = IgnoreFile()
+        self._likely_credentials = LikelyCredentials()
         self._includes_parent = lru_cache(_NUM_REMEMBERED_FOLDERS)(self.includes_folder)
 
     def includes_folder(self, name: str) -> bool:
@@ -41,11 +43,12 @@ class Scope:
             if folder
             else places.may_be_result(name)
         )
-        return (
-            is_result
-            and not self._ignore_file.leaves_out(name)
-            and not (is_surely_credential(name) and not self._ignore_file.is_wanted(name))
-        )
+        return is_result and not self._ignore_file.leaves_out(name)
+
+    def holds_credentials(self, name: str) -> bool:
+        """Returns whether a file must not leave this host, as long as no line with ! names it."""
+        is_suspect = is_surely_credential(name) or self._likely_credentials.includes(name)
+        return is_suspect and not self._ignore_file.is_wanted(name)
 
     def look_again(self) -> None:
         """Forgets what it knows of folders, because a new one may have become an environment or a cache since."""

@@ -29,7 +29,7 @@ def close_gaps(label: str, record: Record, disk: Disk, watcher: Watcher) -> Iter
     doubtful = [entry.name for entry in record if entry.kind == "saving"]
     incomplete = {os.fsdecode(entry.checkpoint) for entry in missing if _is_new_parent(entry, record)}
     for folder in sorted(incomplete.union(doubtful)):
-        if not os.path.isdir(folder):  # It may have been inside the last one.
+        if not os.path.isdir(folder) or _has_later_files(folder, record):
             continue
         cause = f"the last start ended while {folder}/ was being copied, so it may be incomplete"
         if folder in incomplete or _has_sibling(Path(folder)):
@@ -52,6 +52,14 @@ def _is_new_parent(entry: Entry, record: Record) -> bool:
     folder = os.fsdecode(entry.checkpoint)
     is_plain = places.may_be_result(folder) and places.blocking_folder(entry.name) is None
     return is_plain and is_within(entry.name, folder) and record.get(folder) is not None
+
+
+def _has_later_files(folder: str, record: Record) -> bool:
+    """Returns whether the script has gone on to save into a folder, which then holds more than one checkpoint."""
+    files = (entry for entry in record if entry.kind == "file" and is_within(entry.name, folder))
+    return any(
+        not entry.checkpoint or not is_within(folder, os.fsdecode(entry.checkpoint)) for entry in files
+    )
 
 
 def _has_sibling(folder: Path) -> bool:

@@ -8,7 +8,7 @@ import select
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -17,6 +17,7 @@ from inotify_simple import INotify, flags
 
 from pushreduce.cluster.directory.entries import PARTIAL_PREFIX
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
+from pushreduce.cluster.sharing.record import Record, facts_of
 from pushreduce.cluster.sharing.scope import Scope, folders_of, is_within
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.file_gate import Board
@@ -49,8 +50,9 @@ class Watcher:
         UsageError: If the directory has more folders or changes than the kernel follows.
     """
 
-    def __init__(self, scope: Scope, board: Board, on_news: Callable[[], object]) -> None:
+    def __init__(self, scope: Scope, record: Record, board: Board, on_news: Callable[[], object]) -> None:
         self._scope = scope
+        self._record = record
         self._board = board
         self._on_news = on_news
         self._inotify = INotify()
@@ -60,7 +62,7 @@ class Watcher:
         self._events: deque[tuple[Any, int]] = deque()
         """The notifications that `update` has yet to take in, each with the board's `num_passes` at its time."""
         self._born: dict[str, int] = {}
-        """That number for each entry that has appeared since the start."""
+        """That number for each entry that has appeared since the start. For a file, each writing renews it."""
         self._num_passes = 0
         self._lock = threading.Lock()
         self.changed: dict[str, str] = {}
@@ -160,12 +162,14 @@ class Watcher:
 
     def _is_modified(self, name: str) -> bool:
         """Returns whether a closed file may have been written through a memory map, which causes no notification."""
-        try:
-            return os.lstat(name).st_mtime_ns >= self._began_ns
-        except FileNotFoundError, NotADirectoryError:
-            return False
+        facts = facts_of(name)
+        entry = self._record.get(name)
+        if entry is not None and entry.kind == "file":
+            return not entry.is_on_disk()
+        return facts is not None and facts.st_mtime_ns >= self._began_ns
 
     def _note_unsure(self, name: str, former: str) -> None:
+        self._born[name] = self._num_passes
         self.open.add(name)
         self._unsure[name] = former
         self.changed.pop(name, None)
@@ -244,7 +248,7 @@ class Watcher:
         unsure = dict(self._unsure)
         if not unsure:
             return
-        written = open_for_writing(psutil.pids())
+        written = open_files(psutil.pids(), modes=("w", "r+", "a", "a+"))
         # A file that was closed before that look has its notification by now, and one that was opened again too.
         stamps = {name: _time_of(name) for name in unsure.keys() - written}
         self.update()
@@ -258,18 +262,16 @@ class Watcher:
 
 
 def _time_of(name: str) -> int | None:
-    try:
-        return os.lstat(name).st_mtime_ns
-    except FileNotFoundError, NotADirectoryError:
-        return None
+    facts = facts_of(name)
+    return facts.st_mtime_ns if facts else None
 
 
-def open_for_writing(process_ids: Iterable[int]) -> set[str]:
-    """Returns the files below the working directory that these processes have opened for writing."""
+def open_files(process_ids: Iterable[int], modes: Container[str]) -> set[str]:
+    """Returns the files below the working directory that these processes have opened in one of psutil's modes."""
     prefix = os.path.join(os.getcwd(), "")
     names = set()
     for process_id in process_ids:
         with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
             files = psutil.Process(process_id).open_files()
-            names |= {file.path.removeprefix(prefix) for file in files if file.mode != "r"}
+            names |= {file.path.removeprefix(prefix) for file in files if file.mode in modes}
     return names

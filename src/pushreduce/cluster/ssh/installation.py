@@ -27,7 +27,7 @@ from pushreduce.communication.runtime.host_facts import digest, release
 from pushreduce.settings.error_text import EXTRA_OF_MODULE, listed
 
 _PACKAGE = Path(__file__).parents[2]
-_OF_TERMINAL = ("bc-detect-secrets", "packaging")
+_OF_TERMINAL = ("packaging",)
 _OF_AGENT = ("grpcio", "cryptography")
 """The packages that only the agent imports, so that it can have other versions of them than the script."""
 _MISSING_MODULE = re.compile(

@@ -82,12 +82,15 @@ def count_pass() -> None:
 def _call(name: str, position: int, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
     if not torch.compiler.is_compiling():
         group = arguments[position] if len(arguments) > position else keywords.get("group")
-        is_over_all_ranks = name not in _SENDS and (group is None or group is dist.group.WORLD)
-        if is_over_all_ranks and _is_in_main_thread():
+        if name not in _SENDS and _is_in_main_thread() and _has_all_ranks(group):
             before_call_over_all_ranks()
         else:
             before_call()
     return original(*arguments, **keywords)
+
+
+def _has_all_ranks(group: Any) -> bool:
+    return group is None or (isinstance(group, dist.ProcessGroup) and group.size() == dist.get_world_size())
 
 
 def _broadcast_objects(
