@@ -54,12 +54,15 @@ for step in range(4):
         print(rank, file=log)
     if is_first:
         (out / "partial").mkdir(parents=True)
-        torch.save(net.state_dict(), out / "partial/model.pt")
+        scores = {str(out / f"checkpoint-{step}"): 1.0}
+        torch.save({"model": net.state_dict(), "callbacks": {"scores": scores}}, out / "partial/model.pt")
         (out / "partial").rename(out / f"checkpoint-{step}")
         shutil.rmtree(out / f"checkpoint-{step - 2}", ignore_errors=True)
     dist.all_gather_object([None] * size, step)
     seen[f"checkpoints {step}"] = sorted(os.listdir(out))
-    seen[f"sum {step}"] = round(float(torch.load(out / f"checkpoint-{step}/model.pt")["bias"].sum()), 4)
+    loaded = torch.load(out / f"checkpoint-{step}/model.pt")
+    seen[f"sum {step}"] = round(float(loaded["model"]["bias"].sum()), 4)
+    seen[f"path {step}"] = [os.path.relpath(path) for path in loaded["callbacks"]["scores"]]
 
 # Other kinds of call carry the last rank's files to the first.
 pair = dist.new_group([0, size - 1])

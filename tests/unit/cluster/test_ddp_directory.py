@@ -319,6 +319,20 @@ def test_a_host_writes_nothing_outside_through_a_link_into_an_environment_or_ove
     )
 
 
+def test_a_link_to_the_latest_checkpoint_follows_each_job(start, tmp_path):
+    for version in ("v1", "v2"):
+        group = start()
+        a, b = group
+        for folder in ("out", "."):
+            a.write(f"{folder}/{version}/model", version)
+            (a / f"{folder}/latest").unlink(missing_ok=True)
+            (a / f"{folder}/latest").symlink_to(version)
+        group.barrier()
+        assert b.tree() == a.tree()
+        for host in group:
+            (host / ".pushreduce/sharing/record.jsonl").unlink()  # The job has finished.
+
+
 def test_a_saved_model_brings_its_own_code_and_can_be_rotated(start):
     group = start()
     a, b = group

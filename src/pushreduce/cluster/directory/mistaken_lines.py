@@ -65,7 +65,10 @@ def _readings(text: str, folder: str) -> list[Line]:
     text = re.split(r"\s(?:#|//)|(?<=/)#", text)[0]
     quoted = re.findall(rf"[{_QUOTES}]([^{_QUOTES}]+)[{_QUOTES}]", text)
     patterns = []
-    for word in [text, *quoted, *re.split(r"(?<!\\)[\s,;]+", text)]:
+    words = [text, *quoted, *re.split(r"(?<!\\)[\s,;]+", text)]
+    if braces := re.fullmatch(r"(.*)\{(.*)\}(.*)", text):  # A shell would expand `*.{csv,txt}`.
+        words += [braces[1] + choice.strip() + braces[3] for choice in braces[2].split(",")]
+    for word in words:
         path = word.strip().strip(_QUOTES).replace("\\ ", " ").replace("\\", "/")
         if re.search(r"\w", path):  # A bullet names nothing.
             for place in _places(path, folder):

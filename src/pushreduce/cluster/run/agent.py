@@ -598,8 +598,8 @@ class Agent:
         group = self._own.group
         peers = {position: member for position, member in enumerate(group) if member != self._own.member}
         for others in self._ticks(script):
-            if failure := script.reported_failure:
-                raise _ExitError(failure, ends_job=True)
+            if directory.error:
+                raise _exit_error(directory.error, ends_job=True)
             is_awaited = False
             for position, member in peers.items():
                 status = others.get(member.name) or self._seen[member.name]

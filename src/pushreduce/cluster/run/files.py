@@ -51,6 +51,7 @@ class ScriptFiles:
         saved = [note.text for note in reversed(self._saved)]
         return UsedFiles(
             loaded=local_files.still_there({note.text: note.detail for note in self._loaded}),
+            digests=tuple(note.detail for note in self._loaded),
             saved=tuple(map(local_files.portable_name, filter(os.path.exists, saved))),
             missing=tuple(local_files.missing_in(self.error.text, self.error.detail)[:MAX_FILES]),
         )
@@ -73,7 +74,10 @@ def _explanation(own: HostStatus, own_host: str, other: HostStatus, other_host: 
         )
     if not {*other.files.loaded, *other.files.saved}.isdisjoint(own.files.missing):
         return ""  # The other host gives the line above.
-    if line := local_files.differing_checkpoint(own.files.loaded, own_host, other.files.loaded, other_host):
+    only_there = {
+        name: digest for name, digest in other.files.loaded.items() if digest not in own.files.digests
+    }
+    if line := local_files.differing_checkpoint(own.files.loaded, own_host, only_there, other_host):
         return line
     if other.reports and MAY_BE_A_FILE in errors:
         for name in other.files.saved:

@@ -72,6 +72,8 @@ class UsedFiles(Struct, frozen=True):
 
     loaded: Annotated[dict[str, str], Meta(max_length=MAX_FILES)] = {}
     """The digests of its checkpoints."""
+    digests: Annotated[tuple[str, ...], Meta(max_length=MAX_FILES)] = ()
+    """Those digests, and those of the checkpoints that have been deleted since."""
     saved: Annotated[tuple[str, ...], Meta(max_length=MAX_FILES)] = ()
     missing: Annotated[tuple[str, ...], Meta(max_length=MAX_FILES)] = ()
     """The possible paths in its error that the host lacks."""

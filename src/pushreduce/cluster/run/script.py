@@ -226,10 +226,9 @@ class Script:
             failed = Failed(f"error: {directory.error}", BAD_INPUT, is_printed=False)
             self.reported_failure = self.reported_failure or failed
         elif (directory is None or directory.is_ready) and self._interruption is None:
-            gate = directory.gate if directory else ""
             while self._unstarted:
                 self._start(
-                    _for_ddp(self._options, self._socket, self._job_start, self._unstarted.pop(0), gate)
+                    _for_ddp(self._options, self._socket, self._job_start, self._unstarted.pop(0), directory)
                 )
         for rank in self._ranks:
             if rank.process.poll() is not None:
@@ -415,12 +414,12 @@ def _for_one_gpu(
 
 
 def _for_ddp(
-    options: Options, socket: str, start: Start, position: RankPosition, file_gate: str
+    options: Options, socket: str, start: Start, position: RankPosition, directory: SharedDirectory | None
 ) -> dict[str, str]:
     """Returns the environment of a process that sees all of its host's GPUs, and decides itself whether it reports."""
     request = RankRequest(options.algorithm or AUTO, options.settings, position.rank, position.size)
     common = _common_variables(
-        options, socket, start, position.local_rank, gpu="", reports=True, file_gate=file_gate
+        options, socket, start, position.local_rank, gpu="", reports=True, directory=directory
     )
     return common | position.variables() | request.variables()
 
@@ -433,7 +432,7 @@ def _common_variables(
     gpu: str,
     *,
     reports: bool,
-    file_gate: str = "",
+    directory: SharedDirectory | None = None,
 ) -> dict[str, str]:
     """Returns the environment that both kinds of script need.
 
@@ -458,8 +457,8 @@ def _common_variables(
         job_began_at=start.began_at,
         script_began_at=time.monotonic(),
         is_restart=start.is_restart,
-        directory=os.getcwd(),
-        file_gate=file_gate,
+        directories=directory.places if directory else (),
+        file_gate=directory.gate if directory else "",
     )
     variables = {
         name: value

@@ -110,6 +110,11 @@ class SharedDirectory:
         return self._gate_path if self._exchange is not None else ""
 
     @property
+    def places(self) -> tuple[str, ...]:
+        """The absolute path of the directory on each host, beginning with this one."""
+        return os.getcwd(), *(peer.place for peer in self._peers.values())
+
+    @property
     def copying_seconds(self) -> float:
         return self._board.copying_seconds if self._board else 0.0
 
@@ -219,11 +224,12 @@ class SharedDirectory:
                 with suppress(OSError):
                     mark.touch()
             for peer in peers:
-                peer.send(Probe([*map(os.fsencode, folders)], self._has_record))
+                peer.send(Probe([*map(os.fsencode, folders)], self._has_record, os.getcwdb()))
             self._work_until(lambda: all(peer.probes for peer in peers))
             for peer in peers:
                 probe = peer.probes.popleft()
                 peer.has_record = probe.has_record
+                peer.place = os.fsdecode(probe.place)
                 seen = [folder for folder in probe.folders if _has_mark(os.fsdecode(folder), peer)]
                 peer.common_folders.update(map(os.fsdecode, seen))
                 peer.send(Seen(seen))

@@ -65,6 +65,8 @@ class Probe(Struct, frozen=True, tag=True):
 
     folders: list[bytes]
     has_record: bool
+    place: bytes
+    """The absolute path of the sender's directory."""
 
 
 class Seen(Struct, frozen=True, tag=True):

@@ -23,6 +23,8 @@ class Peer:
     """The first host that sees the same directory as this peer. It receives the files for all of them."""
     probes: deque[Probe] = field(default_factory=deque)
     answers: deque[Seen] = field(default_factory=deque)
+    place: str = ""
+    """The absolute path of its directory."""
     has_record: bool = False
     """Whether an unfinished job has left shared files on it."""
     common_folders: set[str] = field(default_factory=set)

@@ -20,6 +20,7 @@ from pushreduce.cluster.sharing.scope import Scope, folders_of
 from pushreduce.cluster.sharing.watcher import Watcher
 
 _PERMISSIONS = 0o777
+_OF_CHECKPOINT_LINKS = ("latest", "last", "best", "final", "current", "checkpoint")
 _OF_CODE = "no host may change another's code"
 
 
@@ -45,7 +46,10 @@ class Placing:
     def obstacle_to(self, change: Change) -> str:
         """Returns why a host must not make a change here, as a phrase, or ""."""
         name = change.name
-        if link := next(filter(self._is_own_link, (name, *folders_of(name))), None):
+        # A link such as `latest`, which an earlier job has left, can be replaced without anything passing through it.
+        is_relinked = change.kind in ("link", "deleted") and is_inside(Path(name), Path())
+        passed = [*folders_of(name)] if is_relinked else [name, *folders_of(name)]
+        if link := next(filter(self._is_own_link, passed), None):
             return f"{link} is a link there"
         files_in_the_way = filter(os.path.isfile, (name, *folders_of(name)))
         is_new_code = change.kind in ("file", "link") and self._is_protected_code(name)
@@ -58,7 +62,9 @@ class Placing:
             if not (self._scope.includes(target) and is_inside(Path(target), Path())):
                 return "it is a link to a place that the hosts do not share"
             # Its target may become a package later.
-            if os.path.basename(name).isidentifier() and self._is_protected_code(f"{name}/__init__.py"):
+            last_part = os.path.basename(name)
+            is_like_module = last_part.isidentifier() and not last_part.startswith(_OF_CHECKPOINT_LINKS)
+            if is_like_module and self._is_protected_code(f"{name}/__init__.py"):
                 return _OF_CODE
         return ""
 

@@ -60,8 +60,8 @@ class RankEnvironment(Struct, frozen=True):
     script_began_at: float = 0.0
     is_restart: bool = False
     """Whether an earlier start of the script has trained under the same agent."""
-    directory: str = ""
-    """The working directory of the command, which the script may leave."""
+    directories: tuple[str, ...] = ()
+    """Where the hosts that share their files have the working directory, beginning with this one."""
     file_gate: str = ""
     """The socket at which a rank under `--ddp` waits for its files to reach the other hosts, if any have to."""
 

@@ -22,6 +22,7 @@ sending, and that optimizer's `step` runs the algorithm. Whatever neither can ta
 | `overflows` | Makes all ranks skip a step if the gradient of one is not finite |
 | `own_calls` | Counts the collective calls that the script makes by itself |
 | `shared_files` | Makes the script's collective calls wait for its new files to reach the other hosts |
+| `other_paths` | Gives another host's paths in that directory this host's form |
 | `checkpoints` | Follows the checkpoints that the script loads and saves |
 | `resumption` | Compares the states from which the ranks start |
 """

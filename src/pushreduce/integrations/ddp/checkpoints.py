@@ -18,6 +18,7 @@ from pushreduce.communication.runtime import local_files
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.communication.runtime.script_notes import Note
+from pushreduce.integrations.ddp import other_paths
 
 _MAX_DEPTH = 2
 _MAX_ITEMS = 30
@@ -50,6 +51,7 @@ class Checkpoints:
             with suppress(OSError):  # Another rank may just have removed it.
                 self.loaded[path] = local_files.digest_of(path)
                 _tell_agent(Note("loaded", path, self.loaded[path]))
+            return other_paths.as_here(result)
         return result
 
     def note_comparison(self) -> None:

@@ -7,12 +7,10 @@ each other's files wherever they would on one disk, whichever library carries th
 from __future__ import annotations
 
 import inspect
-import os
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
-from pathlib import PosixPath
 from typing import Any
 
 import torch
@@ -25,6 +23,7 @@ from pushreduce.communication.runtime.file_gate import PASS, PASS_AND_COUNT, Fil
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.stopwatch import Stopwatch
+from pushreduce.integrations.ddp import other_paths
 
 _SENDS = ("send", "isend")
 _stopwatch: Stopwatch | None = None
@@ -52,7 +51,7 @@ def watch_calls(stopwatch: Stopwatch) -> None:
         if function := getattr(dist, name, None):
             position = list(inspect.signature(function).parameters).index("group")
             patches.install(f"torch.distributed:{name}", partial(_call, name, position), layer="files")
-    patches.install("torch.distributed:broadcast_object_list", _broadcast_objects, layer="files")
+    patches.install("torch.distributed:broadcast_object_list", other_paths.broadcast_objects, layer="files")
 
 
 def before_call_over_all_ranks() -> None:
@@ -91,36 +90,6 @@ def _call(name: str, position: int, original: Callable[..., Any], *arguments: An
 
 def _has_all_ranks(group: Any) -> bool:
     return group is None or (isinstance(group, dist.ProcessGroup) and group.size() == dist.get_world_size())
-
-
-def _broadcast_objects(
-    original: Callable[..., Any], object_list: list[Any], *arguments: Any, **keywords: Any
-) -> Any:
-    """Broadcasts objects, among which an absolute path in the sender's directory becomes the one in the receiver's.
-
-    Trainers tell their ranks in this way where the checkpoints are, and each host may have the directory elsewhere.
-    """
-    own_root = client().assignment.directory
-    items = [*object_list, own_root]
-    result = original(items, *arguments, **keywords)
-    root = items.pop()
-    for index, item in enumerate(items):
-        object_list[index] = item if root == own_root else _moved(item, root, own_root)
-    return result
-
-
-def _moved(value: Any, root: str, own_root: str) -> Any:
-    """Returns a path, or a plain container of paths, as this host names it. Any other value stays as it is."""
-    if type(value) in (list, tuple):
-        return type(value)(_moved(item, root, own_root) for item in value)
-    if type(value) is dict:
-        return {key: _moved(item, root, own_root) for key, item in value.items()}
-    if type(value) in (str, PosixPath) and f"{value}/".startswith(f"{root}/"):
-        moved = own_root + str(value).removeprefix(root)
-        # Both hosts may have their data at the same place, which is inside the directory on only one of them.
-        if os.path.exists(moved) or not os.path.exists(value):
-            return type(value)(moved)
-    return value
 
 
 def _timing() -> AbstractContextManager[None]:
