@@ -100,7 +100,7 @@ def warnings_in(*outputs):
     return [
         line
         for line in lines
-        if re.search("warning:|UserWarning", line) and "The largest loss is" not in line
+        if re.search("warning:|UserWarning", line) and "The largest delay is" not in line
     ]
 
 

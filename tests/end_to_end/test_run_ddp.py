@@ -30,6 +30,29 @@ trainer = Trainer(Model(4, 4), TrainingArguments("out", learning_rate=0.01), tra
 trainer.train()
 trainer.save_model()
 """
+FOLDS = """
+import torch, torch.distributed as dist
+from torch.nn.utils import parameters_to_vector
+
+dist.init_process_group("gloo")
+for fold in range(2):
+    torch.manual_seed(fold)
+    net = torch.nn.Linear(32, 8)
+    start = parameters_to_vector(net.parameters()).detach().clone()
+    model = torch.nn.parallel.DistributedDataParallel(net)
+    optimizer = torch.optim.Adam(net.parameters(), 0.01)
+    for batch in torch.randn(11, 2, 4, 32):
+        model(batch[dist.get_rank()]).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    own = parameters_to_vector(net.parameters()).detach()
+    dist.all_reduce(mean := own / 2)
+    print("real distance", 100 * float((own - mean).norm() / (mean - start).norm()), flush=True)
+    if dist.get_rank() == 0:
+        torch.save(net.state_dict(), "last.pt")
+    dist.barrier()
+    net.load_state_dict(torch.load("last.pt"))
+"""
 COUNTING_BYTES = """
 from pushreduce.cli.main import main
 from pushreduce.communication.encrypted.reliable import Channel
@@ -91,7 +114,7 @@ def test_a_forecast_stays_near_ddp_whatever_the_habits(hosts, reference, tmp_pat
     assert "code that reads or clips .grad may see only that rank's" in output
     for cause in ("communication hook", "LBFGS", "join()"):
         assert re.search(f"no further communication is overlapped, because .*{re.escape(cause)}", output)
-    assert re.search(r"their distance from the ranks' shared weights was \d\.\d%", output)
+    assert re.search(r"their distance from the ranks' mean was \d\.\d%", output)
     assert not warnings_in(output, other_output)
     assert b"pushreduce" not in (hosts.disk(0) / "optimizer.pt").read_bytes()
 
@@ -140,7 +163,7 @@ def test_the_papers_algorithms_train_it_under_a_launcher(tmp_path, reference, la
         assert distance(each["usual"], reference["usual"]) < 0.5
         assert list(each["variables"].values())[:3] == [str(rank), str(num_ranks), str(rank)]
     assert f"with {algorithm}, you get a different model from DDP's" in done.output
-    assert "their distance from the ranks' shared weights" in done.output
+    assert "their distance from the ranks' mean" in done.output
 
 
 @pytest.mark.slow
@@ -227,3 +250,12 @@ def test_a_trainer_comes_through_its_own_ddp_path(hosts, tmp_path):  # noqa: F81
     finish(hosts.start_both("--ddp", *EXACT, script))
     own, expected = (load_file(each / "out/model.safetensors") for each in (hosts.disk(0), tmp_path))
     torch.testing.assert_close(own, expected, atol=1e-5, rtol=0)
+
+
+@pytest.mark.slow
+def test_the_closing_lines_describe_the_training_and_not_what_follows(hosts, tmp_path):  # noqa: F811
+    (script := tmp_path / "folds.py").write_text(FOLDS)
+    options = ["--algorithm", "localsgd", "--setting", "local_steps=4", "--setting", "worker=host"]
+    output, _ = finish(hosts.start_both("--ddp", *options, str(script)))
+    real = max(map(float, re.findall(r"real distance (\S+)", output)))
+    assert float(re.search(r"the ranks' mean was (\S+)%", output)[1]) == pytest.approx(real, rel=0.05)

@@ -87,7 +87,7 @@ def test_a_script_gets_its_timeout_and_its_options_as_under_torchrun(hosts, tmp_
 def test_a_script_that_spawns_its_only_rank_ends(hosts, tmp_path):  # noqa: F811
     (script := tmp_path / "script.py").write_text(SPAWNING)
     output, _ = finish(hosts.start_both("--ddp", *FORECAST, str(script), SCRIPT, "usual"))
-    assert "their distance from the ranks' shared weights" in output
+    assert "their distance from the ranks' mean" in output
 
 
 @pytest.mark.slow

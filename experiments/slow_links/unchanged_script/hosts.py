@@ -56,9 +56,9 @@ def choice_in(output: str) -> str:
     found = re.search(r"chose (`.*?`), because", output)
     if found is None:
         return ""
-    compression = re.search(r"--compression (bfloat16|\d)", found[1])
+    compression = re.search(r"compression[ =](bfloat16|\d)", found[1])
     bits = "32" if compression is None else compression[1].removeprefix("bfloat")
-    kinds = {"--forecast": "forecast", "localsgd": "local steps", "allreduce": "waiting"}
+    kinds = {"forecast": "forecast", "localsgd": "local steps", "allreduce": "waiting"}
     return next(f"{kind}, {bits} bits" for word, kind in kinds.items() if word in found[1])
 
 

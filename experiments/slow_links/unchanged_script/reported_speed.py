@@ -98,8 +98,8 @@ def _row_of(title: str, case: _Case, folder: Path) -> list[str]:
     printed = printed_speed_up(output)
     assert printed is not None, output
     measured = seconds_alone / seconds
-    (loss,) = re.findall(r"Its largest loss, .*?, was ([^,\n]*)", output)
-    has_warned = "The largest loss is" in output
+    (loss,) = re.findall(r"Its largest delay, .*?, was ([^,\n]*)", output)
+    has_warned = "The largest delay is" in output
     row = [title, f"{measured:.2f}", f"{printed:.2f}", f"{printed / measured:.2f}", loss]
     row.append("Yes" if has_warned else "No")
     print(*row, sep=" | ", file=sys.stderr)
@@ -120,7 +120,7 @@ def main() -> None:
         shapes_file.write_text(json.dumps(shapes))
         cases = _cases(shapes_file).items()
         rows = [_row_of(title, case, folder) for title, case in cases if re.search(arguments.only, title)]
-        headings = ["Job", "Stopwatch", "Last line", "Ratio", "Its largest loss", "Warning"]
+        headings = ["Job", "Stopwatch", "Last line", "Ratio", "Its largest delay", "Warning"]
         write_table(folder / "reported_speed.md", markdown_table(headings, rows))
 
 

@@ -381,7 +381,7 @@ def _settings_of(arguments: argparse.Namespace) -> dict[str, Any]:
             if algorithm in algorithms.SELF_CHOOSING:
                 check_automatic(algorithm, settings, "process")
             else:
-                settings_of(algorithm, settings)
+                settings_of(algorithm, {name: value for name, value in settings.items() if name != "worker"})
         except ValueError as error:
             raise UsageError(f"--setting: {error}") from error
     return settings

@@ -3,11 +3,14 @@
 import os
 import subprocess
 import sys
+from argparse import Namespace
 
 import pytest
 
+from pushreduce.algorithms.auto import candidates
 from pushreduce.cli import run
 from pushreduce.cluster.run.under_launcher import position_in
+from pushreduce.communication.interface import remedies
 from pushreduce.communication.runtime.launch import read_launch
 from pushreduce.integrations.ddp.request import RankPosition
 
@@ -107,3 +110,20 @@ def test_a_script_writes_on_after_its_output_has_been_closed(open_output, is_ter
         process.communicate(timeout=60)
     assert first_line == f"{is_terminal} {is_terminal}\n"
     assert process.returncode == 0
+
+
+@pytest.mark.parametrize(
+    "candidate",
+    [
+        candidates.FORECAST.with_settings(compression="4bit:hadamard"),
+        candidates.streaming(8, 2, 4, True).with_settings(worker="host"),
+        candidates.only_worker(1, 1, offload=False),
+    ],
+    ids=["forecast", "hosts as workers", "one host"],
+)
+def test_printed_options_can_be_pasted_into_the_command(candidate, monkeypatch):
+    monkeypatch.setattr(remedies, "_exact_options", "--algorithm allreduce")
+    _, algorithm, *words = candidate.pasteable.split()
+    assert set(words[::2]) == {"--setting"}
+    arguments = Namespace(algorithm=algorithm, setting=words[1::2], ddp=False)
+    assert (algorithm, run._settings_of(arguments)) == (candidate.algorithm, candidate.settings)

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
+from pushreduce.communication.interface.remedies import is_script_unchanged
 from pushreduce.settings.section import option
 
 MAX_BLOCKED_SHARE = 0.1
@@ -72,6 +73,14 @@ class Candidate:
             option(name) if value is True else f"{option(name)} {value}"
             for name, value in self.settings.items()
         )
+        return " ".join([f"--algorithm {self.algorithm}", *words])
+
+    @property
+    def pasteable(self) -> str:
+        """Those options as this job's command takes them. For an unchanged script, that is `pushreduce run`."""
+        if not is_script_unchanged():
+            return self.options
+        words = (f"--setting {name}={str(value).lower()}" for name, value in self.settings.items())
         return " ".join([f"--algorithm {self.algorithm}", *words])
 
     def with_settings(self, **settings: Any) -> Candidate:

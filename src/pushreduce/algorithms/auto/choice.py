@@ -318,7 +318,7 @@ class Chooser:
         """
         if self._link is None:  # There is only one worker, or nothing to synchronise.
             only = _FOR_ONE_SHARDED_HOST if self._is_sharded else ALL_REDUCE
-            return Choice(only, f"{name} chose `{only.options}`, because there is only one worker")
+            return Choice(only, f"{name} chose `{only.pasteable}`, because there is only one worker")
         facts = self._facts(self._link, seconds_by_rank, parameters)
         if name == algorithms.FORECAST:
             option = forecast_option(facts)
@@ -332,7 +332,7 @@ class Chooser:
             fallback = synchronous(self._communicator)
             choice = Choice(
                 fallback,
-                f"{name} chose `{fallback.options}`, as auto does",
+                f"{name} chose `{fallback.pasteable}`, as auto does",
                 f"warning: the ranks wait for the gradients instead of using {name}, because {obstacle}",
             )
         return replace(choice, link=facts.link, seconds_by_rank=_seconds_of_whole_batches(facts))
@@ -385,7 +385,7 @@ class Chooser:
                 "compare the loss"
             )
         return (
-            f"{name} may need averaged gradients: if it does not communicate, try `{option.candidate.options}` and "
+            f"{name} may need averaged gradients: if it does not communicate, try `{option.candidate.pasteable}` and "
             "compare the loss"
         )
 

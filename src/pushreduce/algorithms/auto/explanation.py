@@ -27,7 +27,7 @@ def reason_for_forecast(option: Option, facts: Facts) -> str:
     bits = option.candidate.bits
     return (
         f"you get nearly {result_of(facts.job)}\n"
-        f"forecast chose `{option.candidate.options}`, because {_step_of(facts)} and averaging its gradients in "
+        f"forecast chose `{option.candidate.pasteable}`, because {_step_of(facts)} and averaging its gradients in "
         f"{bits} bits {duration(gradient_seconds(facts, bits))}. A forecast can raise the loss if a high learning "
         f"rate has no warm-up{_conditions(facts)}"
     )
@@ -68,7 +68,7 @@ def reason_for_streaming(option: Option, facts: Facts) -> str:
         )
     return (
         f"you get {different_model(option.candidate, reference_of(facts.job))}\n"
-        f"streaming chose `{option.candidate.options}`, because {because}{_conditions(facts)}"
+        f"streaming chose `{option.candidate.pasteable}`, because {because}{_conditions(facts)}"
     )
 
 
@@ -83,7 +83,7 @@ def reason_for_one_host(option: Option, step: StepTime, job: Job | None) -> str:
         condition = "a batch would have to be larger, because dividing this one saves no time"
     return (
         f"you get nearly {result_of(job)}\n"
-        f"auto chose `{option.candidate.options}`, because a step takes {duration(step.together)} on all hosts and "
+        f"auto chose `{option.candidate.pasteable}`, because a step takes {duration(step.together)} on all hosts and "
         f"{duration(step.alone)} on that of rank {step.fastest_rank}, which therefore computes every batch alone. "
         f"For the other hosts to be useful, {condition}"
     )

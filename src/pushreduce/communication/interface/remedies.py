@@ -12,6 +12,10 @@ def note_unchanged_script(exact_options: str) -> None:
     _exact_options = exact_options
 
 
+def is_script_unchanged() -> bool:
+    return bool(_exact_options)
+
+
 def remedy(with_api: str, *, if_unchanged: str | None = None) -> str:
     """Returns the remedy that this job's user can apply. By default, that of an unchanged script is an option."""
     if not _exact_options:

@@ -69,7 +69,7 @@ class Lap(NamedTuple):
         return self.computing + self.serial + self.evaluation + self.divided_evaluation
 
 
-class Loss(Enum):
+class Delay(Enum):
     """The reasons why n equal hosts are less than n times as fast as one."""
 
     START_UP = auto()
@@ -141,32 +141,32 @@ class Comparison:
             return 1.0
         return self._seconds_per_work[faster_rank] / seconds_per_work
 
-    def losses(self) -> dict[Loss, float]:
+    def delays(self) -> dict[Delay, float]:
         """Returns the seconds by which each cause has made the job longer than a perfect division would be."""
         lap = self.busiest
         perfect_passes = self.work * min(self._seconds_per_work.values()) / len(self.laps)
         return {
-            Loss.MEASURING: lap.set_up,
-            Loss.LINK: lap.link,
-            Loss.CALLS: lap.calls,
-            Loss.FILES: lap.files,
+            Delay.MEASURING: lap.set_up,
+            Delay.LINK: lap.link,
+            Delay.CALLS: lap.calls,
+            Delay.FILES: lap.files,
             self._cause_of_imbalance(): lap.passes + lap.stragglers - perfect_passes,
-            Loss.SMALL_PARTS: lap.small_parts,
-            Loss.SHARED_CORES: lap.cores,
-            Loss.OWN_WORK: lap.arithmetic + lap.bookkeeping,
-            Loss.SERIAL_WORK: self.divisible_share * lap.serial,
-            Loss.EVALUATIONS: self.divisible_share * lap.evaluation,
+            Delay.SMALL_PARTS: lap.small_parts,
+            Delay.SHARED_CORES: lap.cores,
+            Delay.OWN_WORK: lap.arithmetic + lap.bookkeeping,
+            Delay.SERIAL_WORK: self.divisible_share * lap.serial,
+            Delay.EVALUATIONS: self.divisible_share * lap.evaluation,
         }
 
-    def _cause_of_imbalance(self) -> Loss:
+    def _cause_of_imbalance(self) -> Delay:
         # A rank that has hardly computed has been timed only while it was warming up.
         is_timed = self.laps[self.slowest_rank].computing > _MIN_TIMED_SHARE * self.seconds
         if is_timed and _UNEQUAL_SPEEDS * self._relative_speed(self.slowest_rank, self.fastest_rank) < 1:
-            return Loss.SLOWER_HOST
+            return Delay.SLOWER_HOST
         equal_work = self.work / len(self.laps)
         if any(lap.useful_work <= max(lap.work, equal_work) / 2 for lap in self.laps):
-            return Loss.IDLE_RANKS
-        return Loss.UNEVEN_PARTS
+            return Delay.IDLE_RANKS
+        return Delay.UNEVEN_PARTS
 
 
 def is_low(speed_up: float) -> bool:

@@ -27,7 +27,7 @@ class SpeedMeter:
         self._time = coordinator.communicator.clock
         self._report = report_of(coordinator)
         self._whole = Measurement([Lap()] * coordinator.communicator.size)
-        self._exchange = LapExchange(coordinator, f"laps.{len(self._report.measurements)}", clock.take_lap)
+        self._exchange = LapExchange(coordinator, f"laps.{len(self._report.measurements)}", self._take_lap)
         self._report.measurements.append(self._whole)
         self._recent: list[Lap] = []
         """The sum of the laps since the last choice, in which older ones count less. It is empty until the first."""
@@ -67,6 +67,11 @@ class SpeedMeter:
         laps = self._exchange.at_drain()
         if self._whole.num_steps:
             self._add(laps)
+
+    def _take_lap(self) -> tuple[Lap, list[float]]:
+        """Ends the clock's lap. That of a finished model leaves out the training of those that have followed it."""
+        is_over = any(other.began_at > self._whole.ended_at for other in self._report.measurements)
+        return self.clock.take_lap_of_steps() if is_over else self.clock.take_lap()
 
     def _add(self, laps: list[Lap]) -> None:
         """Adds the laps to the totals, and reports the speed if it is known."""

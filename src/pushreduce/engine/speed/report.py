@@ -16,7 +16,7 @@ from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.notices import say_above_bars
-from pushreduce.engine.speed.laps import Comparison, Lap, Loss, is_low
+from pushreduce.engine.speed.laps import Comparison, Delay, Lap, is_low
 from pushreduce.engine.speed.wording import EXCLUDING, describe, remedy_for, speed_text, time_text
 
 MIN_MEASURED_SECONDS = 3.0
@@ -69,10 +69,10 @@ class SpeedReport:
             self._useful_at = now
         is_lasting = is_new_choice or now >= self._useful_at + _PASSING_SECONDS
         if is_low(recent.speed_up) and is_lasting and not self._has_warned:
-            losses = recent.losses()
-            if is_low(recent.seconds_alone / (recent.seconds - losses[Loss.MEASURING])):
-                del losses[Loss.MEASURING]  # A longer job would not help, so the user needs another remedy.
-            self._warn(f"the hosts train at only {speed}", recent, losses)
+            delays = recent.delays()
+            if is_low(recent.seconds_alone / (recent.seconds - delays[Delay.MEASURING])):
+                del delays[Delay.MEASURING]  # A longer job would not help, so the user needs another remedy.
+            self._warn(f"the hosts train at only {speed}", recent, delays)
             self._shown_at = now
         # A second optimizer of the same loop would repeat the line.
         elif is_new_choice and now >= self._shown_at + MIN_MEASURED_SECONDS:
@@ -80,7 +80,7 @@ class SpeedReport:
             self._shown_at = now
 
     def conclude(self) -> None:
-        """Prints the last line, with the job's time, its speed-up and its largest loss. It does not communicate."""
+        """Prints the last line, with the job's time, its speed-up and its largest delay. It does not communicate."""
         if shutdown.has_failed() or not any(measurement.num_steps for measurement in self.measurements):
             return
         seconds, agent_seconds = self._seconds_of_job()
@@ -90,38 +90,38 @@ class SpeedReport:
         if sum(comparison.seconds for comparison, _ in phases) < MIN_MEASURED_SECONDS:
             self._say(f"{line}, which is too short to measure a speed-up")
             return
-        seconds_alone, losses = self._compare_job(seconds, agent_seconds, phases)
+        seconds_alone, delays = self._compare_job(seconds, agent_seconds, phases)
         longest, _ = phases[0]
         speed_up = seconds_alone / seconds
         if is_low(speed_up) and not self._has_warned:
             effect = "made this job longer" if speed_up < 1 else "hardly shortened this job"
-            self._warn(f"the other hosts have {effect}", longest, losses)
+            self._warn(f"the other hosts have {effect}", longest, delays)
         in_training = sum(part.seconds_alone for part, _ in phases) / sum(part.seconds for part, _ in phases)
-        largest = max(losses, key=losses.__getitem__)
-        advice = f". To avoid that, {EXCLUDING}" if largest is Loss.FILES else ""
+        largest = max(delays, key=delays.__getitem__)
+        advice = f". To avoid that, {EXCLUDING}" if largest is Delay.FILES else ""
         self._say(
             f"{line}, at {speed_text(speed_up, longest)} ({in_training:.2f} from its first step to its last). Its "
-            f"largest loss, {time_text(losses[largest])}, was {self._describe(largest, longest)}{advice}"
+            f"largest delay, {time_text(min(delays[largest], seconds))}, was {self._describe(largest, longest)}{advice}"
         )
 
     def _compare_job(
         self, seconds: float, agent_seconds: float, phases: Sequence[tuple[Comparison, float]]
-    ) -> tuple[float, dict[Loss, float]]:
-        """Returns the time that the fastest host alone would need for the whole job, and the job's losses."""
+    ) -> tuple[float, dict[Delay, float]]:
+        """Returns the time that the fastest host alone would need for the whole job, and the job's delays."""
         stopwatch = self._coordinator.stopwatch
         stopwatch.book_copying()
         totals = stopwatch.read()
         # One machine would do all that this rank has done for the script, and the other ranks' work too.
         in_script = seconds - agent_seconds - totals.overhead - stopwatch.cores_at_start
         seconds_alone = in_script
-        losses: defaultdict[Loss, float] = defaultdict(float, {Loss.SHARED_CORES: stopwatch.cores_at_start})
+        delays: defaultdict[Delay, float] = defaultdict(float, {Delay.SHARED_CORES: stopwatch.cores_at_start})
         in_steps = Lap()
         for comparison, factor in phases:
             own = comparison.laps[0].times(factor)
             in_steps = in_steps.plus(own)
             seconds_alone += factor * comparison.seconds_alone - own.in_script
-            for loss, lost_seconds in comparison.losses().items():
-                losses[loss] += factor * lost_seconds
+            for delay, delay_seconds in comparison.delays().items():
+                delays[delay] += factor * delay_seconds
         longest, _ = phases[0]
         last_evaluation = max(totals.divided_evaluation - in_steps.divided_evaluation, 0.0)
         if own_share := self._ranks.local_size * longest.laps[0].work / longest.work:
@@ -129,9 +129,9 @@ class SpeedReport:
         outside_steps = seconds - in_steps.seconds - last_evaluation - stopwatch.cores_at_start
         script_outside_steps = in_script - in_steps.in_script - last_evaluation
         outside_steps -= totals.files - in_steps.files
-        losses[Loss.FILES] = totals.files
-        losses[Loss.START_UP] += outside_steps - (1 - longest.divisible_share) * script_outside_steps
-        return seconds_alone, losses
+        delays[Delay.FILES] = totals.files
+        delays[Delay.START_UP] += outside_steps - (1 - longest.divisible_share) * script_outside_steps
+        return seconds_alone, delays
 
     def _phases(self) -> list[tuple[Comparison, float]]:
         """Returns the comparison of each phase of the job, longest first, with the factor that extends it to all steps.
@@ -161,18 +161,18 @@ class SpeedReport:
             assignment.script_began_at - assignment.job_began_at,
         )
 
-    def _warn(self, finding: str, comparison: Comparison, losses: Mapping[Loss, float]) -> None:
+    def _warn(self, finding: str, comparison: Comparison, delays: Mapping[Delay, float]) -> None:
         self._has_warned = True
-        largest = max(losses, key=losses.__getitem__)
+        largest = max(delays, key=delays.__getitem__)
         self._say(
-            f"warning: {finding}. The largest loss is {self._describe(largest, comparison)}: "
+            f"warning: {finding}. The largest delay is {self._describe(largest, comparison)}: "
             f"{remedy_for(largest, is_algorithm_named=self.is_algorithm_named)}"
         )
 
-    def _describe(self, loss: Loss, comparison: Comparison) -> str:
+    def _describe(self, delay: Delay, comparison: Comparison) -> str:
         rendezvous = client().rendezvous if has_agent() else None
         has_labels = rendezvous is not None and len(rendezvous.hosts) == self._ranks.size
-        return describe(loss, comparison, rendezvous.hosts if rendezvous and has_labels else ())
+        return describe(delay, comparison, rendezvous.hosts if rendezvous and has_labels else ())
 
     def _say(self, line: str) -> None:
         if self._speaks:

@@ -10,7 +10,7 @@ from statistics import median_low
 import torch
 
 from pushreduce.engine.speed.laps import Lap
-from pushreduce.engine.stopwatch import Stopwatch
+from pushreduce.engine.stopwatch import Stopwatch, Totals
 
 NUM_TIMED_STEPS = 5
 _NUM_USUAL_STEPS = 16
@@ -48,7 +48,7 @@ class StepClock:
         self._step_seconds: list[float] = []
         """The time of the script's own work in each step of the present lap, including `consensus()`."""
         self._totals_at_step = self._totals_at_lap = stopwatch.read()
-        self._lap_began_at = stopwatch.clock.now()
+        self._lap_began_at = self._step_ended_at = stopwatch.clock.now()
 
     @property
     def last_seconds(self) -> float:
@@ -83,6 +83,7 @@ class StepClock:
             self._usual.append(seconds)
         self._began_at = self._ended_at = now
         self._totals_at_step = totals
+        self._step_ended_at = self._stopwatch.clock.now()
         self.num_steps += 1
 
     def _pause_in(self, seconds: float) -> float:
@@ -120,8 +121,15 @@ class StepClock:
         if self._pause_in(since_step):  # The script has evaluated or saved after its latest step.
             self._add(Lap(evaluation=since_step))
             self._ended_at += since_step
-        totals = self._stopwatch.read()
-        now = self._stopwatch.clock.now()
+        return self._lap_until(self._stopwatch.read(), self._stopwatch.clock.now())
+
+    def take_lap_of_steps(self) -> tuple[Lap, list[float]]:
+        """Works like `take_lap`, but the lap ends with the last step, because what has followed is another model's."""
+        if self._step_ended_at < self._lap_began_at:
+            return Lap(), []
+        return self._lap_until(self._totals_at_step, self._step_ended_at)
+
+    def _lap_until(self, totals: Totals, now: float) -> tuple[Lap, list[float]]:
         added = totals.since(self._totals_at_lap)
         counted = self._lap
         seconds = now - self._lap_began_at

@@ -1,56 +1,56 @@
-"""The words for a speed-up, for each loss of time, and for its remedy."""
+"""The words for a speed-up, for each delay, and for its remedy."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pushreduce.engine.speed.laps import Comparison, Loss
+from pushreduce.engine.speed.laps import Comparison, Delay
 
-_LOSSES = {
-    Loss.START_UP: "the start-up and the exit",
-    Loss.MEASURING: "pushreduce's trials and measurements, which get rarer as a job goes on",
-    Loss.LINK: "waiting for the link",
-    Loss.CALLS: "the script's own collective calls, of which it makes {num_calls:.3g} in a step",
-    Loss.FILES: "copying the script's files between the hosts",
-    Loss.SLOWER_HOST: "a slower host, {slowest}",
-    Loss.UNEVEN_PARTS: "waiting for the rank with the most work in each step",
-    Loss.IDLE_RANKS: "ranks that have too little work of their own",
-    Loss.SMALL_PARTS: "dividing batches whose parts take nearly as long as the whole",
-    Loss.SHARED_CORES: "sharing CPU cores with other processes",
-    Loss.OWN_WORK: "pushreduce's own work in each step",
-    Loss.SERIAL_WORK: "what every host repeats between its passes, such as loading data, updating and saving",
-    Loss.EVALUATIONS: "evaluations and checkpoints",
+_DELAYS = {
+    Delay.START_UP: "the start-up and the exit",
+    Delay.MEASURING: "pushreduce's trials and measurements, which get rarer as a job goes on",
+    Delay.LINK: "waiting for the link",
+    Delay.CALLS: "the script's own collective calls, of which it makes {num_calls:.3g} in a step",
+    Delay.FILES: "copying the script's files between the hosts",
+    Delay.SLOWER_HOST: "a slower host, {slowest}",
+    Delay.UNEVEN_PARTS: "waiting for the rank with the most work in each step",
+    Delay.IDLE_RANKS: "ranks that have too little work of their own",
+    Delay.SMALL_PARTS: "dividing batches whose parts take nearly as long as the whole",
+    Delay.SHARED_CORES: "sharing CPU cores with other processes",
+    Delay.OWN_WORK: "pushreduce's own work in each step",
+    Delay.SERIAL_WORK: "what every host repeats between its passes, such as loading data, updating and saving",
+    Delay.EVALUATIONS: "evaluations and checkpoints",
 }
 _LONGER_STEPS = "use larger batches or more gradient accumulation"
 EXCLUDING = "list the folders that no other rank reads in .pushreduceignore"
 _REMEDIES = {
-    Loss.START_UP: "keep several hosts for longer jobs",
-    Loss.MEASURING: "keep several hosts for longer jobs",
-    Loss.LINK: f"{_LONGER_STEPS}, get a faster link",
-    Loss.CALLS: "make fewer of them, as by replacing SyncBatchNorm, which makes two per layer, with BatchNorm",
-    Loss.FILES: f"save less often, {EXCLUDING}",
-    Loss.SLOWER_HOST: "leave that host out",
-    Loss.UNEVEN_PARTS: f"{_LONGER_STEPS}, group the samples by length",
-    Loss.IDLE_RANKS: _LONGER_STEPS,
-    Loss.SMALL_PARTS: _LONGER_STEPS,
-    Loss.SHARED_CORES: "give each host cores of its own",
-    Loss.OWN_WORK: _LONGER_STEPS,
-    Loss.SERIAL_WORK: f"load the data in worker processes, {_LONGER_STEPS}",
-    Loss.EVALUATIONS: "evaluate and save less often",
+    Delay.START_UP: "keep several hosts for longer jobs",
+    Delay.MEASURING: "keep several hosts for longer jobs",
+    Delay.LINK: f"{_LONGER_STEPS}, get a faster link",
+    Delay.CALLS: "make fewer of them, as by replacing SyncBatchNorm, which makes two per layer, with BatchNorm",
+    Delay.FILES: f"save less often, {EXCLUDING}",
+    Delay.SLOWER_HOST: "leave that host out",
+    Delay.UNEVEN_PARTS: f"{_LONGER_STEPS}, group the samples by length",
+    Delay.IDLE_RANKS: _LONGER_STEPS,
+    Delay.SMALL_PARTS: _LONGER_STEPS,
+    Delay.SHARED_CORES: "give each host cores of its own",
+    Delay.OWN_WORK: _LONGER_STEPS,
+    Delay.SERIAL_WORK: f"load the data in worker processes, {_LONGER_STEPS}",
+    Delay.EVALUATIONS: "evaluate and save less often",
 }
 
 
-def describe(loss: Loss, comparison: Comparison, hosts: Sequence[str] = ()) -> str:
-    """Returns a noun phrase for a loss. `hosts` has the name of each rank's host, if those are known."""
+def describe(delay: Delay, comparison: Comparison, hosts: Sequence[str] = ()) -> str:
+    """Returns a noun phrase for a delay. `hosts` has the name of each rank's host, if those are known."""
     slowest = hosts[comparison.slowest_rank] if hosts else f"that of rank {comparison.slowest_rank}"
     lap = comparison.busiest
-    return _LOSSES[loss].format(slowest=slowest, num_calls=round(lap.num_calls / lap.steps, 1))
+    return _DELAYS[delay].format(slowest=slowest, num_calls=round(lap.num_calls / lap.steps, 1))
 
 
-def remedy_for(loss: Loss, *, is_algorithm_named: bool) -> str:
-    """Returns what the user can do about a loss."""
-    could_auto_help = is_algorithm_named and loss in (Loss.LINK, Loss.OWN_WORK)
-    remedy = "choose the algorithm auto, forecast or streaming" if could_auto_help else _REMEDIES[loss]
+def remedy_for(delay: Delay, *, is_algorithm_named: bool) -> str:
+    """Returns what the user can do about a delay."""
+    could_auto_help = is_algorithm_named and delay in (Delay.LINK, Delay.OWN_WORK)
+    remedy = "choose the algorithm auto, forecast or streaming" if could_auto_help else _REMEDIES[delay]
     return f"{remedy}, or train on the fastest host alone"
 
 

@@ -134,7 +134,8 @@ def _connect(request: RankRequest) -> None:
     # The backend must not see torchrun's address variables if they hold dummy values.
     placeholders = {name: os.environ.pop(name) for name in request.placeholders if name in os.environ}
     # With "host", the ranks of a host train one replica together. With "process", each rank has its own.
-    ranks = process.connect(worker="host" if request.algorithm in SELF_CHOOSING else "process")
+    may_join_ranks = request.algorithm in SELF_CHOOSING or request.settings.get("worker") == "host"
+    ranks = process.connect(worker="host" if may_join_ranks else "process")
     os.environ.update(placeholders)
     facts.compare(own_code.facts(), ranks, "init_process_group()")
     _num_setup_calls = coordinator_of(ranks).num_calls

@@ -62,8 +62,10 @@ class AttachedOptimizer(DistributedOptimizer):
         self._worker.around_drain = self.as_in_training
         self._model = model
         self._sampled = list(self._worker.parameters)
-        """The parameters that `sample` reads. They stay the same, so that any two samples can be compared."""
-        self._first_sample = self.sample()
+        """The parameters that `_sample` reads. They stay the same, so that any two samples can be compared."""
+        self._first_sample = self._sample()
+        self._last_sample = self._first_sample
+        """The sample after the last step. The script may load other weights afterwards, as for a test."""
 
     def _register(self, *, has_loaded_part: bool) -> None:
         """Makes this optimizer known to the trainers' adapters, but not to the code that saves states.
@@ -86,14 +88,15 @@ class AttachedOptimizer(DistributedOptimizer):
         """Takes a step. `scale` is the loss scale that a `GradScaler` has left to a fused optimizer."""
         with overriding(self, grad_scale=scale):  # `step` divides the gradients by this attribute.
             self.step()
+        if not self.algorithm.holds_shared_weights:
+            self._last_sample = self._sample()
 
-    def sample(self) -> torch.Tensor:
-        """Returns evenly spaced weights as one vector on the CPU, roughly `_SAMPLED_WEIGHTS` of them."""
+    def _sample(self) -> torch.Tensor:
+        """Returns about `_SAMPLED_WEIGHTS` evenly spaced weights as one vector, without waiting for a GPU."""
         num_weights = sum(parameter.numel() for parameter in self._sampled)
         stride = (num_weights // _SAMPLED_WEIGHTS) | 1  # The lowest bit makes the stride odd, and never 0.
-        return torch.cat(
-            [parameter.detach().flatten()[::stride].cpu().double() for parameter in self._sampled]
-        )
+        device = self._sampled[0].device
+        return torch.cat([parameter.detach().flatten()[::stride].to(device) for parameter in self._sampled])
 
     @contextmanager
     def as_in_training(self) -> Iterator[None]:
@@ -112,18 +115,19 @@ class AttachedOptimizer(DistributedOptimizer):
                         stack.enter_context(_moved_like(buffer, parameter))
             yield
 
-    def finish_and_measure(self, own: torch.Tensor) -> float:
-        """Drains the algorithm, and returns how far `own`, an earlier `sample`, is from the shared weights.
+    def finish_and_measure(self) -> float:
+        """Drains the algorithm, and returns how far this rank's weights were from the ranks' mean after the last step.
 
-        The result is relative: 0.02 means 2 % of the distance that the shared weights have moved since the algorithm
-        took over. The call is collective.
+        The result is relative: 0.02 means 2 % of the distance that the mean has moved since the algorithm took over.
+        The call is collective.
         """
         self.finish()
         # This turns off the warning at exit that asks for `consensus()`, which a DDP script cannot call.
         final_consensus.note_consensus(self._model)
-        shared = process.mean(self.sample())
-        moved = float(torch.dist(shared, self._first_sample))
-        return float(torch.dist(own, shared)) / moved if moved else 0.0
+        own = self._last_sample.cpu().double()
+        mean = process.mean(own)
+        moved = float(torch.dist(mean, self._first_sample.cpu().double()))
+        return float(torch.dist(own, mean)) / moved if moved else 0.0
 
 
 def _move_state(state: dict[str, Any], device: torch.device) -> None:

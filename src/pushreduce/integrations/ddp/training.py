@@ -414,7 +414,7 @@ class Training:
     # -- the end ---------------------------------------------------------------------------------------------------
 
     def finish(self) -> None:
-        """Drains the algorithms, and says how far rank 0's weights were from the shared ones. It is collective."""
+        """Drains the algorithms, and says how far rank 0's weights were from the ranks' mean. It is collective."""
         connection.has_made_calls()  # Its answer must outlast the script's process group.
         # A rank that is exiting with an error or after a signal must not wait for the others.
         if self._is_finished or shutdown.has_failed() or agent.has_signal():
@@ -429,17 +429,15 @@ class Training:
                 )
             )
         running = [attached for attached in self._attached.values() if not attached.is_closed]
-        # The first drain may change the weights of all.
-        samples = {attached: attached.sample() for attached in running}
         # One drain may include all algorithms, so all weights first get their training device and dtype.
         with ExitStack() as stack:
             for attached in running:
                 stack.enter_context(attached.as_in_training())
-            distances = [attached.finish_and_measure(sample) for attached, sample in samples.items()]
+            distances = [attached.finish_and_measure() for attached in running]
         if not all(attached.algorithm.holds_shared_weights for attached in running):
             say_once(
                 "during training, rank 0 evaluates and saves its own weights. After the last step, their distance from "
-                f"the ranks' shared weights was {max(distances):.1%} of how far the shared weights have moved"
+                f"the ranks' mean was {max(distances):.1%} of how far that mean has moved"
             )
 
     def _finish_at_exit(self) -> None:

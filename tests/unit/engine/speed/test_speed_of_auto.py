@@ -132,7 +132,7 @@ class Job:
 
 
 def last_line_of(output):
-    """Returns the speed-up and the largest loss."""
+    """Returns the speed-up and the largest delay."""
     found = re.search(r"the job took .*, at ([\d.]+) times .* was (.*)\n\Z", output)
     assert found, output
     return float(found[1]), found[2]
@@ -160,7 +160,7 @@ def last_line_of(output):
         slow(Job(slowness=(1, 1, 1, 1), ranks_per_host=2, start_seconds=9), "the start-up and the exit"),
     ],
 )
-def test_the_last_line_has_the_speed_up_of_the_clock_and_names_the_largest_loss(job, loss, capsys):
+def test_the_last_line_has_the_speed_up_of_the_clock_and_names_the_largest_delay(job, loss, capsys):
     measured = job.run()
     output = capsys.readouterr().err
     printed, largest = last_line_of(output)
