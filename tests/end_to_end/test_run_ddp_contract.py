@@ -52,7 +52,7 @@ def test_drawn_programs_of_calls_give_gloos_results(hosts, tmp_path, launcher): 
             hosts.disk(0), launched(3, [sys.executable, "-m", "pushreduce", "run", "--ddp", *words], launcher)
         )
     for rank in range(3):
-        (path,) = tmp_path.glob(f"*/calls{rank}.pt")
+        path = hosts.disk(0) / f"calls{rank}.pt"
         assert torch.load(path) == torch.load(tmp_path / f"calls{rank}.pt")
 
 

@@ -79,7 +79,7 @@ def test_the_advised_line_names_its_file(name):
         ("private/  # patients", "private/"),
         ("private/#patients", "private/"),
         ("*.csv # patients", "private/patients.csv"),
-        ("*.{txt,csv}", "private/patients.csv"),
+        ("*.{{txt,csv}}", "private/patients.csv"),
         ("privat[ae] # patients", "private/"),
         ("{here}/private/", "private/"),
         ("~/job/private", "private/"),
