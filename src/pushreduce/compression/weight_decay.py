@@ -47,7 +47,8 @@ def remove_decay(
         reduce(torch.hypot, change_norms).div_(reduce(torch.hypot, weight_norms)).mul_(-_MAX_DECAY_PER_CHANGE)
     )
     # Rows that a script resets decay less than the others. But a row that has not changed at all takes precedence.
-    factor = torch.where(factors >= limit, factors, 0.0).amin().mul_(factors.amax() < 0)
+    # The comparison is strict, because the limit of a matrix of zeros is -inf, like its rows' factors.
+    factor = torch.where(factors > limit, factors, 0.0).amin().mul_(factors.amax() < 0)
     for (a, c), own in zip(staging.pieces(change, weights, writes=1), parts, strict=True):
         a.addcmul_(c, factor, value=-1).masked_fill_(own.sub_(factor).abs_() <= tolerance, 0.0)
     return factor
