@@ -183,6 +183,11 @@ def _entries(raw_line: str) -> Iterator[_Entry]:
         for name in _expanded(match["names"]):
             if len(name) > _MAX_NAME_LENGTH or not _WORD.fullmatch(name):
                 raise not_a_host
+            if name.isdecimal():  # In `node01,4`, it could mean slots or the host node4.
+                raise ValueError(
+                    f"{_quoted(line)} has the number {name} in place of a host's name; write `node01:4` for slots, or "
+                    "`node[01,04]` for several hosts"
+                )
             if options.get("ifhn", name).lower() != name.lower():
                 raise ValueError(
                     f"mpirun cannot send the messages of {name} through another address, as ifhn= asks; remove it, "

@@ -37,6 +37,8 @@ def test_the_list_for_mpirun_reads_back(hosts: list[tuple[str, int]]) -> None:
     ("text", "line", "wrong"),
     [
         ("a slots=4\n\nb slots=none\n", 3, "'none' slots"),
+        ("node01,4\nnode02,2", 1, "the number 4 in place of a host's name; write `node01:4`"),
+        ("a\n4", 2, "the number 4"),
         ("a:0", 1, "'0' slots"),
         ("a:", 1, "'' slots"),
         ("# x\na slots=", 2, "'' slots"),
