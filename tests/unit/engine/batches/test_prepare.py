@@ -494,9 +494,7 @@ def test_a_rank_whose_own_count_of_steps_lags_ends_with_the_same_weights(num_ste
             islice((rows for index, rows in batches if not (script.rank and 2 < index < 7)), num_steps)
         )
 
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*loses its part")
-        first, second = run(loop)
+    first, second = run(loop)
     torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=1e-12)
 
 
@@ -505,12 +503,39 @@ def test_a_rank_whose_own_count_of_steps_lags_ends_with_the_same_weights(num_ste
     [
         (lambda loader: (rows for rows in loader if len(rows) == 16), "not taken a step"),
         (lambda loader: (rows for rows in chain(*[loader] * 4) if len(rows) > 4), "skips most"),
-        (lambda loader: loader.original, "without the loader"),
     ],
 )
-def test_a_loop_that_does_not_use_its_parts_is_told(batches, cause):
-    with pytest.warns(UserWarning, match=cause):
+def test_a_loop_that_tests_the_size_of_its_parts_is_refused(batches, cause):
+    with pytest.raises(UsageError, match=f"{cause}.*drop_last=True"):
         run(lambda script: script.train(batches(script.loader)))
+
+
+def test_a_loop_that_does_not_use_the_prepared_loader_is_told():
+    with pytest.warns(UserWarning, match="without the loader"):
+        run(lambda script: script.train(script.loader.original))
+
+
+def test_passes_without_a_step_that_lose_nothing_are_accepted():
+    def loop(script):
+        with script.optimizer.consensus():
+            assert sum(map(len, script.loader)) == len(ROWS)
+        for rows in script.loader:  # This accumulates over more than an epoch.
+            script.forward(rows).mean().backward()
+        script.optimizer.finish()
+        script.train()
+
+    run(loop)
+
+
+def test_a_rank_that_waits_in_a_call_while_the_others_train_is_refused():
+    def loop(script):
+        for index, rows in enumerate(chain(*[script.loader] * 3)):
+            script.train([rows])
+            if index == 9 + script.rank:
+                script.optimizer.finish()
+
+    with pytest.raises(CoordinationError, match=r"rank 0 has waited .* after the same batch"):
+        run(loop)
 
 
 def test_a_plateau_scheduler_gets_the_loss_of_all_ranks():
@@ -549,8 +574,8 @@ def test_an_evaluation_that_a_skip_has_shifted_brings_the_ranks_level_again():
             if (count := count + 1) % 5 == 0:
                 script.optimizer.finish()
 
-    with pytest.warns(UserWarning, match="loses its part"):
-        first, second = run(loop)
+    first, second = run(loop)
+    assert 3 * len(ROWS) - len(first.drawn) - len(second.drawn) <= 16  # One machine skips a batch too.
     assert first.scheduler.last_epoch == second.scheduler.last_epoch == 18
     torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=1e-12)
 

@@ -490,9 +490,7 @@ class DividedLoop(DividedScript):
 
         It runs whenever the algorithm's messages in flight have been drained, as in `finish()`.
         """
-        self.iterations.warn_if_unused()
-        num_missed_batches = self.skipped.level_after_drain()
-        self.iterations.drop(num_missed_batches)
+        self.iterations.level_after_drain()
         self.settle_at(self._events.num_steps)  # This joins the exchanges of speeds of the missed steps.
 
     def close(self) -> None:

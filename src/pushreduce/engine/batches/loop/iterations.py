@@ -123,8 +123,8 @@ class Iterations:
         self._thread = threading.get_ident()
         """The thread that has created this object, which is taken to run the script's loop."""
         self._forward_hook: RemovableHandle | None = None
-        self._has_completed = False
-        """Whether the script has gone through a whole epoch."""
+        self._has_skipped_epoch = False
+        """Whether the script has gone through its last whole epoch without a backward pass or a step."""
         self._unconfirmed: tuple[LoopPosition, _Start] | None = None
         """The place and the value of rank 0's start of an iteration, while that iteration is unconfirmed."""
         self.current = Iteration(None)
@@ -276,7 +276,7 @@ class Iterations:
 
     def _complete(self, epoch: Epoch) -> None:
         """Records that the script has gone through the whole epoch."""
-        self._has_completed = True
+        self._has_skipped_epoch = not epoch.is_trained
         if epoch.is_trained and epoch.counts_batches and self.may_train:
             self._skipped.catch_up()  # The script may have skipped the epoch's last step.
 
@@ -367,30 +367,28 @@ class Iterations:
             )
 
     def warn_if_unused(self) -> None:
-        """Warns if the script takes steps without the prepared loader, or takes no step in a whole epoch."""
-        if not self._has_loader or self._ranks.size == 1:
-            return
+        """Warns if the script takes steps without the prepared loader, so that the ranks repeat each other's work."""
         # Fewer steps without the loader may be a warm-up on made-up data.
-        if self.current.epoch is None and self._events.num_steps == NUM_WARM_UP_STEPS:
+        is_unused = self.current.epoch is None and self._events.num_steps == NUM_WARM_UP_STEPS
+        if is_unused and self._has_loader and self._ranks.size > 1:
             warnings.warn(UNUSED_LOADER, stacklevel=1)
-        elif self._has_completed and not self._events.num_steps:
-            warnings.warn(
-                "the loop has not taken a step in a whole epoch: remove any test of a batch's size, because a rank "
-                "gets only a part, and pass drop_last=True instead",
-                stacklevel=1,
-            )
 
-    def drop(self, num_batches: int) -> None:
-        """Makes the open iteration leave out its next `num_batches` batches, and warns of that.
+    def level_after_drain(self) -> None:
+        """Makes the open iteration leave out the batches on which the others have trained meanwhile. It is collective.
 
-        The other ranks have trained on those batches while this one has waited in a collective call.
+        Raises:
+            UsageError: If the script has skipped a whole epoch and never trained, or has lost batches by waiting.
         """
-        if num_batches and self.current.epoch is not None and self.current.is_open:
-            self.current.epoch.num_to_drop += num_batches
-            warnings.warn(
-                f"rank {self._ranks.rank} has waited in a collective call while the others trained, and loses its "
-                "part of those batches: make such calls after the same batch on all ranks, also after a skip",
-                stacklevel=1,
+        epoch = self.current.epoch if self.current.is_open else None
+        num_missed_batches = self._skipped.level_after_drain(is_in_loop=epoch is not None)
+        if epoch is not None:
+            epoch.num_to_drop += num_missed_batches
+        # A script that resumes may skip a whole epoch, but its state has samples.
+        has_trained = self._events.num_steps or self._worker.algorithm.progress.samples
+        if self._has_skipped_epoch and not has_trained and self._has_loader and self._ranks.size > 1:
+            raise UsageError(
+                "the loop has not taken a step in a whole epoch: remove any test of a batch's size, because a rank "
+                "gets only a part, and pass drop_last=True. Make passes without training inside consensus()"
             )
 
 

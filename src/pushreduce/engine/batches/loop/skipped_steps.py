@@ -9,7 +9,6 @@ event with that place, and its `hear` waits until the other ranks have got as fa
 
 from __future__ import annotations
 
-import warnings
 from collections import deque
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -18,7 +17,7 @@ import torch
 
 from pushreduce import torch_private
 from pushreduce.algorithms.components.combined_optimizer import parts_of
-from pushreduce.communication.interface.errors import CoordinationError
+from pushreduce.communication.interface.errors import CoordinationError, UsageError
 from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents
 from pushreduce.engine.batches.loop.passes import DividedBackwardPasses
 from pushreduce.engine.batches.schedulers import advance_to, counts_calls, position_of, schedulers_of
@@ -30,7 +29,7 @@ _NUM_RECENT_STEPS = 3
 _NUM_WATCHED_STEPS = 16
 """The number of recent steps among which the skipped ones are counted."""
 _MAX_SKIPPED_SHARE = 0.75
-"""The share of the watched steps that a script may skip without a warning."""
+"""The share of the watched steps that a script may skip. More are taken for a test of the batch's size."""
 _OUT_OF_PHASE = [False, True] * 5
 """The pattern of rejected steps that shows that the ranks accumulate gradients out of phase.
 
@@ -87,6 +86,10 @@ class SkippedSteps:
         """Another rank's announcement of the step that is being repaired, or None outside a repair."""
         self.num_taken = 0
         """The number of steps by which the script's own count lags, because they were taken in its place."""
+        self._num_repaired = 0
+        """The number of all steps that have been taken in the script's place."""
+        self._num_waited = 0
+        """The number of steps in which this rank has waited in a collective call from inside its loop."""
         self._were_skipped: deque[bool] = deque(maxlen=_NUM_WATCHED_STEPS)
         """Whether each of the recent steps was repaired."""
         self.may_be_behind = False
@@ -104,16 +107,16 @@ class SkippedSteps:
         """Whether each of the recent steps was rejected."""
 
     def count_step(self) -> None:
-        """Records a step of the script or a repaired one, and warns if most are repaired."""
+        """Records a step of the script or a repaired one, and raises UsageError if most are repaired."""
         self.may_be_behind = True
         if self.missed is not None:
             self.num_taken += 1
+            self._num_repaired += 1
         self._were_skipped.append(self.missed is not None)
         if sum(self._were_skipped) > _MAX_SKIPPED_SHARE * _NUM_WATCHED_STEPS:
-            warnings.warn(
-                f"rank {self._worker.coordinator.communicator.rank} skips most of its batches, so their samples are "
-                "lost: remove any test of a batch's size, because a rank gets only a part",
-                stacklevel=1,
+            raise UsageError(
+                f"rank {self._worker.coordinator.communicator.rank} skips most of its batches, so their samples would "
+                "be lost: remove any test of a batch's size, because a rank gets only a part, and pass drop_last=True"
             )
         if self.missed is None:
             self._were_rejected.append(False)
@@ -185,23 +188,44 @@ class SkippedSteps:
             self.missed = None
             self._optimizer.zero_grad()
 
-    def level_after_drain(self) -> int:
+    def level_after_drain(self, *, is_in_loop: bool) -> int:
         """Advances this rank's counts and schedulers to those of the furthest rank. It is collective.
 
         A rank that waits in a collective call takes part in the others' steps, but its loop does not count them.
         Such a wait ends when all ranks drain the algorithm's messages in flight.
 
+        The waiting rank loses its part of those batches. That is accepted once for each step that another rank has
+        skipped, which has made that rank's count lag. Both parts together are at most the batch that one machine
+        would have skipped.
+
+        Args:
+            is_in_loop: Whether the script has made the call from inside an iteration.
+
         Returns:
             The number of batches by which the others have got ahead in such steps.
+
+        Raises:
+            CoordinationError: On all ranks, if a rank has waited for more steps than skips explain.
         """
         events = self._events
-        progress = events.num_batches, events.num_steps, events.schedule
+        num_trained = events.num_steps - self._num_waited if is_in_loop else None
+        progress = events.num_batches, events.num_steps, events.schedule, self._num_repaired, num_trained
         progress_by_rank = self._worker.coordinator.communicator.allgather(progress)
-        batches_by_rank, steps_by_rank, schedules = zip(*progress_by_rank, strict=True)
+        batches_by_rank, steps_by_rank, schedules, repaired_by_rank, trained_by_rank = zip(
+            *progress_by_rank, strict=True
+        )
         num_batches = max(batches_by_rank)
         num_steps = max(steps_by_rank)
+        for rank, num_trained in enumerate(trained_by_rank):
+            if num_trained is not None and num_steps - num_trained > max(repaired_by_rank):
+                raise CoordinationError(
+                    f"rank {rank} has waited in a collective call while the others trained, so its part of those "
+                    "batches is lost: make such calls after the same batch on all ranks, counted with enumerate(loader)"
+                )
         if num_steps == events.num_steps:
             return 0
+        if is_in_loop:
+            self._num_waited += num_steps - events.num_steps
         num_missed_batches: int = num_batches - events.num_batches
         self._follow_schedules(list(schedules))
         events.num_steps = num_steps
