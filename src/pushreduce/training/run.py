@@ -411,8 +411,8 @@ class Run:
                     f"{loaded.path} was saved with {given}: resume with that option, or start a new run in another "
                     "--run-dir"
                 )
-        if self.communicator.rank == 0:
-            _warn_of_other_data(loaded.path, facts.get("data", {}), self.data_description)
+        if not self.settings.allow_other_data:
+            _refuse_other_data(loaded.path, facts.get("data", {}), self.data_description)
         self.milestones.load_state_dict(facts["milestones"])
         self.wall_seconds = facts["wall_seconds"]
         self.validation_loss_before = facts.get("validation_loss_before")
@@ -591,19 +591,14 @@ def _fixed_settings(settings: Settings) -> dict[str, str | bool]:
     }
 
 
-def _warn_of_other_data(path: Path, saved: dict[str, int | str], current: dict[str, int | str]) -> None:
-    """Warns if a checkpoint was trained on other data. That is allowed, because a user may have added some."""
+def _refuse_other_data(path: Path, saved: dict[str, int | str], current: dict[str, int | str]) -> None:
+    """Raises ValueError if a checkpoint was trained on other data. All ranks have the same descriptions."""
     for subject, value in current.items():
         if saved.get(subject, value) != value:
-            logger.warning(
-                "%s was trained on other data (the %s was %s and is now %s): unless you intend that, stop the run and "
-                "check --data-dir and the working directory",
-                path,
-                subject,
-                saved[subject],
-                value,
+            raise ValueError(
+                f"{path} was trained on other data (the {subject} was {saved[subject]} and is now {value}): check "
+                "--data-dir and the working directory, or add --allow-other-data"
             )
-            return
 
 
 def describe_workers(num_workers: int, num_ranks: int) -> str:

@@ -79,9 +79,9 @@ class RunDirectory:
         """Writes `settings.yaml`, which marks the directory as holding a run. Call it on rank 0 at the end of set-up.
 
         The file omits `run_dir` and `resume`, so that it can be passed to `--settings` for another run and the
-        directory can be moved.
+        directory can be moved. It omits `allow_other_data`, which is meant for one change of the data.
         """
-        text = to_text(replace(settings, run_dir=None, resume=False))
+        text = to_text(replace(settings, run_dir=None, resume=False, allow_other_data=False))
         write_atomically(self.settings_yaml, text.encode())
 
     @classmethod
@@ -127,6 +127,7 @@ def for_joining(settings: Settings) -> str:
 
     A host that joins is started again with the same command, and must not begin from zero for lack of --run-dir.
     """
+    settings = replace(settings, allow_other_data=False)  # Adding it does not ask for another run.
     digest = _digest(asdict(settings))
     for marker in sorted(DEFAULT_PARENT.glob(f"*/{_COMMAND}"), reverse=True):
         with suppress(OSError):  # It may be another user's.
@@ -160,7 +161,11 @@ def _as_known_to(run: RunDirectory, settings: Settings) -> dict[str, Any]:
             if name in known or value != defaults[name]
         }
 
-    return without_new(asdict(settings), asdict(type(settings)()))
+    content = without_new(asdict(settings), asdict(type(settings)()))
+    # The releases without this key had a fixed default length.
+    if "allow_other_data" not in known and "fine_tuning" in content:
+        content["fine_tuning"]["sequence_length"] = content["fine_tuning"]["sequence_length"] or 512
+    return content
 
 
 def _find_disks(path: Path, communicator: Communicator, made: list[Path]) -> Disks:

@@ -60,3 +60,18 @@ def test_a_run_with_options_that_auto_chose_names_its_algorithm_when_resumed_wit
 def test_auto_says_how_to_change_one_of_its_settings():
     with pytest.raises(SettingsError, match="remove --offload, or copy the options that it prints"):
         parse(["--algorithm", "auto", "--offload"])
+
+
+def test_other_data_is_allowed_for_one_start_of_a_resumed_run(tmp_path):
+    words = ["--run-dir", str(tmp_path), "--auto-resume"]
+    RunDirectory(tmp_path).save_settings(parse([*words, "--allow-other-data"]))
+    assert parse([*words, "--allow-other-data"]).allow_other_data
+    assert not parse(words).allow_other_data
+    with pytest.raises(SettingsError, match="no effect on a new run"):
+        parse(["--allow-other-data"])
+
+
+def test_a_stored_run_keeps_the_length_that_was_once_the_default(tmp_path):
+    words = ["--recipe", "lora", "--run-dir", str(tmp_path), "--auto-resume"]
+    RunDirectory(tmp_path).save_settings(parse([*words, "--sequence-length", "512"]))
+    assert parse(words).of_workload.sequence_length == 512

@@ -227,14 +227,14 @@ def test_processes_resume_from_the_consensus_of_hosts(tmp_path, caplog):
     assert "by 2 workers on 4 ranks, so the run resumes with 4 ranks from its consensus model" in caplog.text
 
 
-@pytest.mark.parametrize("num_samples", [400, 480])
-def test_a_resumed_run_warns_only_if_its_data_has_changed(tmp_path, caplog, num_samples):
+def test_a_run_resumes_on_other_data_only_if_that_is_allowed(tmp_path):
     settings = with_run_dir(tmp_path)
     train(SimulatedCluster(2), settings, lambda rank: 0.01, stop_after=10)
-    images = replace(settings.images, num_synthetic_samples=num_samples)
-    train(SimulatedCluster(3), replace(settings, resume=True, images=images), lambda rank: 0.01)
-    assert caplog.text.count("other data (the number of training images was 400") == (num_samples != 400)
-    assert caplog.text.count("other data") <= (num_samples != 400)
+    changed = replace(settings, resume=True, images=replace(settings.images, num_synthetic_samples=480))
+    with pytest.raises(ValueError, match=r"number of training images was 400 .* --allow-other-data"):
+        train(SimulatedCluster(2), changed, lambda rank: 0.01)
+    train(SimulatedCluster(2), replace(changed, allow_other_data=True), lambda rank: 0.01, stop_after=20)
+    assert all(ended for ended, _ in train(SimulatedCluster(3), changed, lambda rank: 0.01))
 
 
 def test_another_number_of_ranks_resumes_from_the_consensus(tmp_path):

@@ -111,10 +111,20 @@ def test_a_different_copy_is_refused_on_all_ranks(open_on_two_hosts, change, mes
     assert message in str(error_of(2, open_on_two_hosts))
 
 
-@pytest.mark.parametrize("dataset", ["text"])
+@pytest.mark.parametrize("dataset", ["imagefolder"])
 def test_warnings_about_each_copy_are_logged_once(open_on_two_hosts, tmp_path: Path, caplog) -> None:
+    for host in "ab":
+        (tmp_path / host / "train/cat/notes.pdf").touch()
+    results_of(2, open_on_two_hosts)
+    assert ["notes.pdf" in message for message in caplog.messages] == [True, True]
+
+
+@pytest.mark.parametrize("dataset", ["text"])
+def test_other_tokens_than_were_prepared_are_refused(open_on_two_hosts, tmp_path: Path) -> None:
     for host in "ab":
         shutil.copy(tmp_path / host / "train-00000.npy", tmp_path / host / "TRAIN-00000 - Copy.NPY")
         (tmp_path / host / "._train-00000.npy").touch()
+    assert "was copied twice, or delete text.yaml" in str(error_of(2, open_on_two_hosts))
+    for host in "ab":
+        (tmp_path / host / "text.yaml").unlink()
     results_of(2, open_on_two_hosts)
-    assert ["was copied twice" in message for message in caplog.messages] == [True, True]

@@ -181,6 +181,8 @@ class Request:
         if given["auto_resume"] and self.run_dir is None:
             raise SettingsError("--auto-resume needs the directory of the run: add --run-dir")
         self.may_resume |= self.unresumed.join is not None and self.run_dir is not None
+        if self.unresumed.allow_other_data and not self.may_resume and self.unresumed.join is None:
+            raise SettingsError("--allow-other-data has no effect on a new run: remove it, or add --resume")
         if file is not None:
             # None stands for a default that the run has chosen and saved at its first start.
             self._from_file = {name: value for name, value in leaves(base) if value is not None}

@@ -41,6 +41,8 @@ class Settings(Section):
     """The directory of this run. The default is runs/DATASET-ALGORITHM-TIME."""
     resume: bool = False
     """Resume from the newest checkpoint in --run-dir, with the settings saved there. Options override them."""
+    allow_other_data: bool = field(default=False, kw_only=True)
+    """Resume although the data differs from that of the checkpoint, as after you have added some. It is not saved."""
     trace: bool = False
     """Record every event of the algorithm, for `pushreduce replay`."""
     evaluate: str | None = None

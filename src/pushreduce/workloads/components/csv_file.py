@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, count, islice
 from pathlib import Path
@@ -14,6 +13,8 @@ from pushreduce.workloads.components.data_file import plain_name, read_text
 _MAX_TITLE_LINES = 10
 _MAX_CELL_CHARACTERS = 2**31 - 1
 _NUM_SHOWN_COLUMNS = 12
+_NO_DELIMITER = "\ud800"
+"""The delimiter of a file with one column. `csv` needs one, and decoded text never has half a surrogate pair."""
 _OPENING_QUOTE = re.compile('(^|[,;\t|])"')
 
 
@@ -37,7 +38,8 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
     """Yields the line number and the cells in `columns` of each row that is not empty.
 
     The delimiter is the comma, semicolon, tab or bar with which the header has these columns. Titles and empty rows
-    may precede the header, and files that were joined may repeat it.
+    may precede the header, and files that were joined may repeat it. If the header of a CSV file has only one cell, so
+    has every row, because a spreadsheet that would write semicolons does not quote commas.
 
     Raises:
         MissingColumnError: The header lacks a column.
@@ -73,10 +75,10 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
                         f"{'add a delimiter for each missing cell, or ' if is_short else ''}{remedy}"
                     )
                 if delimiter == "\t" and _holds_several_rows(row):
-                    warnings.warn(
-                        f"{path} has a quoted cell with lines that look like rows, and they are read as its text: if "
-                        "they are rows, put cells that begin with a quote into quotes, and double the quotes in them",
-                        stacklevel=1,
+                    raise ValueError(
+                        f"{path}, line {number}, has a quote that merges the rows up to line "
+                        f"{num_titles + rows.line_num}: put cells that begin with a quote into quotes, and double the "
+                        "quotes in them. If those lines are one row, save the table with commas"
                     )
                 yield number, [row[index] for index in indices]
             number = num_titles + rows.line_num + 1
@@ -99,10 +101,10 @@ def _distinct(names: list[str]) -> list[str]:
 
 
 def _holds_several_rows(row: list[str]) -> bool:
-    """Returns whether each line of a TSV row could be a row. A line that starts with a tab is more likely code."""
+    """Returns whether each line of a TSV row could be a row. Lines that all start with a tab are likely code."""
     lines = [line for line in "\t".join(row).split("\n") if line.strip()]
-    are_rows = all(line.count("\t") == len(row) - 1 and not line.startswith("\t") for line in lines)
-    return len(row) > 1 and len(lines) > 1 and are_rows
+    are_rows = all(line.count("\t") == len(row) - 1 for line in lines)
+    return len(row) > 1 and are_rows and not all(line.startswith("\t") for line in lines[1:])
 
 
 def _without_padding(lines: Iterable[str], delimiter: str, *, is_spaced: bool = False) -> Iterator[str]:
@@ -151,7 +153,7 @@ def _find_header(path: Path, lines: Sequence[str], columns: Sequence[str]) -> tu
     names: list[str] = []
     for number, delimiter, cells in _possible_headers(path, lines):
         if all(find_column(cells, column) is not None for column in columns):
-            return number, delimiter
+            return number, _NO_DELIMITER if len(cells) == 1 and delimiter != "\t" else delimiter
         names = max(names, [cell for cell in cells if cell.strip()], key=len)
     missing = next((column for column in columns if find_column(names, column) is None), columns[0])
     raise MissingColumnError(path, missing, names)

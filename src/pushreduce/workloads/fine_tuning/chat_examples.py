@@ -29,9 +29,11 @@ _MAX_NAMED_FIELDS = 12
 _UNANSWERED = "that are not used, because they have no response"
 
 
-def write(splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: Path) -> dict[str, Any]:
+def write(
+    splits: Splits, settings: FineTuningSettings, tokenizer: Any, max_length: int | None, folder: Path
+) -> dict[str, Any]:
     """Writes the sequences into `folder`, and returns the warnings and the stop token. Raises ValueError."""
-    reader = _Reader(settings, tokenizer)
+    reader = _Reader(settings, tokenizer, max_length)
     own_keys = array("Q")
     given_keys = array("Q")
     cache.write_examples(folder / "all.arrow", reader.examples(splits.train, own_keys))
@@ -56,15 +58,17 @@ def write(splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: 
     if settings.packing:
         # In a sorted file, the chats of one sequence would otherwise all be alike.
         train = cache.read_sequences(folder / "all.arrow").select(rows[np.argsort(keys[rows], kind="stable")])
-        cache.write_examples(
-            folder / "train.arrow", train.examples, packed_length=settings.sequence_length + 1
-        )
+        length = max(settings.length_to_fill(max_length), reader.longest)
+        cache.write_examples(folder / "train.arrow", train.examples, packed_length=length + 1)
     return {"warnings": reader.warnings(), "stop_token": reader.format.stop_token}
 
 
 class _Reader:
-    def __init__(self, settings: FineTuningSettings, tokenizer: Any) -> None:
+    def __init__(self, settings: FineTuningSettings, tokenizer: Any, max_length: int | None) -> None:
         self._settings = settings
+        self._max_length = max_length
+        self.longest = 0
+        """The length of the longest chat so far, without its last token, which is only predicted."""
         self.format = ChatFormat(tokenizer)
         self.counts: Counter[str] = Counter()
         self._unused: set[str] = set()
@@ -90,7 +94,6 @@ class _Reader:
                 yield example
 
     def _example_of(self, chat: Chat) -> Example | None:
-        length = self._settings.sequence_length
         counts = self.counts
         if chat.is_rejected:
             counts["that are not used, because they are labelled false"] += 1
@@ -99,6 +102,12 @@ class _Reader:
         if not is_response.any():
             counts[_UNANSWERED] += 1
             return None
+        length = self._settings.sequence_length or len(tokens) - 1
+        if self._max_length is not None and length > self._max_length:
+            raise ValueError(
+                f"{chat.place} has {length:,} tokens, but the model takes at most {self._max_length:,}: shorten such "
+                f"chats, or truncate them with --sequence-length {self._max_length}"
+            )
         if not is_response[1 : length + 1].any():
             counts[f"that are not used, because they have no response within --sequence-length {length}"] += 1
             return None
@@ -113,6 +122,7 @@ class _Reader:
         counts["whose response is a list or an object, which is learnt as JSON"] += chat.has_json
         counts["with reasoning that the chat template leaves out"] += self.format.drops_reasoning(chat)
         is_response[0] &= not self._settings.packing  # It would be predicted from the chat before it.
+        self.longest = max(self.longest, min(length, len(tokens) - 1))
         return tokens[: length + 1].copy(), is_response[: length + 1].copy()
 
     def _problems(self) -> list[str]:

@@ -24,7 +24,7 @@ from pushreduce.workloads.fine_tuning.forms import (
     plain,
     refuse_other_kinds,
 )
-from pushreduce.workloads.fine_tuning.rows import kind_of, read_rows
+from pushreduce.workloads.fine_tuning.rows import WrittenNumber, as_json, kind_of, read_rows
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.language.documents import without_surrogates
 
@@ -125,6 +125,8 @@ def read_chats(path: Path, settings: FineTuningSettings = _DEFAULTS) -> Iterator
             yield _chat_of(_in_lower_case(row), form, place, has_named_prompt=bool(settings.prompt_column))
         except _TooLongError:
             raise ValueError(f"{place} {TOO_LONG}") from None
+        except RecursionError:
+            raise ValueError(f"{place} is nested too deeply: correct or remove that row") from None
 
 
 def _is_header(settings: FineTuningSettings, names: list[str]) -> bool:
@@ -241,7 +243,7 @@ def _written(value: object, *, is_in_message: bool = False) -> object:
     is_divided = bool(items) and all(_is_part(item, may_lack_type=is_in_message) for item in items)
     if isinstance(value, list | dict | bool) and not is_divided:
         with suppress(TypeError):  # Parquet may hold bytes, which are refused later.
-            return _Json(json.dumps(value, ensure_ascii=False))
+            return _Json(as_json(value))
     return value
 
 
@@ -331,9 +333,10 @@ def _parsed(value: Any) -> Any:
         # Parsing takes 200 times its size in memory.
         if len(value) - 5 * value.count("\\u") > MAX_CHAT_BYTES:
             raise _TooLongError
-        for parse in (json.loads, ast.literal_eval):
-            with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
-                return json.loads(json.dumps(parse(value.strip())))
+        with suppress(ValueError, RecursionError):
+            return json.loads(value.strip(), parse_float=WrittenNumber)
+        with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            return json.loads(json.dumps(ast.literal_eval(value.strip())))
     return value
 
 
@@ -367,7 +370,7 @@ def _message_of(turn: dict[str, Any], place: str) -> dict[str, Any]:
         calls = _parsed(content)
         content = None
     elif _ROLES[plain(role)] == "tool" and isinstance(content, dict):
-        content = json.dumps(content, ensure_ascii=False)
+        content = as_json(content)
     elif _content_key(turn) == "parts" and isinstance(content, list):
         content = list(map(_typed_part, content))
     text = "" if calls and content is None else _text_of(content, place)
@@ -398,8 +401,8 @@ def _text_of(content: object, place: str) -> str:
                 f"{place} has a message with a part of type {kind!r}, which is not text: {USE_TRL}"
             )
         content = "".join(part["text"] for part in content)
-    if type(content) in (int, float) and is_filled(content):
-        content = str(content)
+    if type(content) in (int, float, WrittenNumber) and is_filled(content):
+        content = as_json(content)
     if not isinstance(content, str):
         raise ValueError(f"{place} has a message whose content is not text: {FORMS}")
     return without_surrogates(content)[0].replace("\r\n", "\n")

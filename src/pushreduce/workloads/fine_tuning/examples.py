@@ -21,7 +21,7 @@ from pushreduce.workloads.fine_tuning.sources import Source, Splits, divide, ope
 from pushreduce.workloads.fine_tuning.templates import PLAIN_TEMPLATE
 from pushreduce.workloads.language.documents import is_document
 
-_Write = Callable[[Splits, FineTuningSettings, Any, Path], dict[str, Any]]
+_Write = Callable[[Path], dict[str, Any]]
 """Writes the splits into a folder, as `_open` reads them, and returns further fields of `Examples`."""
 _OF_DATA = (
     "sequence_length",
@@ -68,13 +68,18 @@ class Examples:
     """Lines for the user that say which files serve for what."""
 
 
-def read_examples(path: Path, settings: FineTuningSettings, tokenizer: Any) -> Examples:
+def read_examples(
+    path: Path, settings: FineTuningSettings, tokenizer: Any, max_length: int | None = None
+) -> Examples:
     """Reads and tokenises the data. If it holds chats, a tokenizer without a chat template gets `PLAIN_TEMPLATE`.
 
     Without validation files, the split into training and validation depends only on the content.
 
+    Args:
+        max_length: The largest number of tokens that the model takes, if it has a limit.
+
     Raises:
-        ValueError: The data is missing, damaged, too small or of another kind.
+        ValueError: The data is missing, damaged, too small, too long for the model or of another kind.
     """
     source = open_source(path, "--data-dir")
     warnings = list[str]()
@@ -99,15 +104,16 @@ def read_examples(path: Path, settings: FineTuningSettings, tokenizer: Any) -> E
         warnings.append(
             'the model has no chat template, so turns start with "User:" and "Assistant:" on their own lines'
         )
-    write = chat_examples.write if are_chats else text_examples.write
+    write = partial(
+        chat_examples.write if are_chats else text_examples.write, splits, settings, tokenizer, max_length
+    )
     options = [
         [[str(file.absolute()) for file in split] for split in splits[:2]],  # The warnings name them.
         [getattr(settings, name) for name in _OF_DATA],
         _describe(tokenizer),
+        max_length,
     ]
-    folder, facts = cache.cached(
-        [*splits.train, *splits.validation], options, partial(_fill, write, splits, settings, tokenizer)
-    )
+    folder, facts = cache.cached([*splits.train, *splits.validation], options, partial(_fill, write))
     totals = Totals(**facts["totals"] | {"checksums": tuple(facts["totals"]["checksums"])})
     return Examples(
         *_open(folder), are_chats, warnings + facts["warnings"], totals, facts.get("stop_token"), notes
@@ -174,8 +180,8 @@ def _describe(tokenizer: Any) -> list[object]:
     return [fingerprint(state), tokenizer.special_tokens_map, tokenizer.chat_template, *libraries]
 
 
-def _fill(write: _Write, splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: Path) -> Any:
-    facts = write(splits, settings, tokenizer, folder)
+def _fill(write: _Write, folder: Path) -> Any:
+    facts = write(folder)
     return facts | {"totals": vars(Totals.of(*_open(folder)))}
 
 

@@ -6,6 +6,7 @@ turn the response "007" into 7.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,25 @@ from typing import Any
 from pushreduce.workloads.components.csv_file import find_header, read_csv
 from pushreduce.workloads.language.columns import read_json_rows, read_typed_rows
 from pushreduce.workloads.language.documents import format_of, is_arrow, named_format
+
+
+class WrittenNumber(float):
+    """A JSON number that remembers its spelling, because a model that is to answer 3.10 must not learn 3.1."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
+def as_json(value: object) -> str:
+    """Returns the text of `json.dumps`, but with each number as the data spells it. `json` has no hook for that."""
+    match value:
+        case WrittenNumber():
+            return value.text
+        case list():
+            return f"[{', '.join(map(as_json, value))}]"
+        case dict():
+            return f"{{{', '.join(f'{as_json(name)}: {as_json(item)}' for name, item in value.items())}}}"
+    return json.dumps(value, ensure_ascii=False)
 
 
 def is_named_as_table(path: Path) -> bool:
@@ -35,7 +55,7 @@ def read_rows(path: Path, is_header: Callable[[list[str]], bool]) -> Iterator[tu
     """
     match kind_of(path):
         case "json":
-            for number, row in read_json_rows(path):
+            for number, row in read_json_rows(path, WrittenNumber):
                 yield f"{path}, line {number},", {"messages": row} if isinstance(row, list) else row
         case "csv":
             if names := [name for name in find_header(path, is_header) if name.strip()]:

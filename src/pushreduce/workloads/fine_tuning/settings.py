@@ -8,14 +8,17 @@ from typing import ClassVar
 from pushreduce.settings.section import Section, SettingsError, option
 
 RAW_TEMPLATE = "raw"
+_USUAL_LENGTH = 512
 
 
 @dataclass(frozen=True)
 class FineTuningSettings(Section):
     """Fine-tuning settings (used only by `--dataset fine-tuning`)."""
 
-    sequence_length: int = 512
-    """The largest number of tokens in a sequence. Text is split into such sequences, and longer chats are truncated."""
+    sequence_length: int | None = None
+    """The largest number of tokens in a sequence. Text is split into such sequences, and longer chats are truncated. By
+    default, chats stay whole, and text gets 512 tokens, or as many as the model takes if that is fewer.
+    """
     lora_rank: int | None = None
     """Freeze the model, and train LoRA adapters of this rank. Otherwise, all weights are trained."""
     text_column: str | None = None
@@ -58,6 +61,10 @@ class FineTuningSettings(Section):
         "lora_alpha": "(0, inf)",
         "lora_dropout": "[0, 1)",
     }
+
+    def length_to_fill(self, max_length: int | None) -> int:
+        """Returns the length of the sequences that text or packed chats fill, for a model with that limit or none."""
+        return self.sequence_length or min(_USUAL_LENGTH, max_length or _USUAL_LENGTH)
 
     def check(self) -> None:
         for name in ("load_in_4bit", "lora_alpha", "lora_dropout", "lora_target_modules", "merge_adapters"):

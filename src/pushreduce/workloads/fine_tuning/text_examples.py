@@ -141,7 +141,9 @@ def _first_row(path: Path, column: str, *, is_needed: bool) -> list[tuple[str, d
     return [(place, row)] if isinstance(row, dict) else []
 
 
-def write(splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: Path) -> dict[str, Any]:
+def write(
+    splits: Splits, settings: FineTuningSettings, tokenizer: Any, max_length: int | None, folder: Path
+) -> dict[str, Any]:
     """Writes the sequences into `folder`, and returns the warnings. Raises ValueError."""
     with _with_own_options():
         texts = [Documents(files, column=settings.text_column) for files in splits[:2] if files]
@@ -153,7 +155,7 @@ def write(splits: Splits, settings: FineTuningSettings, tokenizer: Any, folder: 
         for split, text in (("train", texts[0]), ("validation", texts[-1])):
             documents = in_parts(text) if holdout is None else _of_split(holdout, text, split)
             pieces = shown(_tokens_of(documents, tokenizer), "documents")
-            sequences = _cut(pieces, start_tokens(tokenizer), settings.sequence_length)
+            sequences = _cut(pieces, start_tokens(tokenizer), settings.length_to_fill(max_length))
             cache.write_examples(path := folder / f"{split}.arrow", sequences)
             if not cache.read_sequences(path):
                 raise ValueError("the text is too short to hold some of it out for validation: use more text")

@@ -47,12 +47,12 @@ def partition_examples(
         ValueError: For the reasons listed in `build_workload`.
     """
     pretrained = Pretrained(settings.model or SPEC.default_model, own.lora_rank, own)
-    if pretrained.max_length is not None and own.sequence_length > pretrained.max_length:
+    if pretrained.max_length is not None and (own.sequence_length or 0) > pretrained.max_length:
         raise ValueError(
             f"--sequence-length is {own.sequence_length}, but {pretrained.name} takes at most {pretrained.max_length} "
             "tokens: lower it"
         )
-    examples = read_examples(data_path(settings), own, pretrained.tokenizer)
+    examples = read_examples(data_path(settings), own, pretrained.tokenizer, pretrained.max_length)
     pretrained.stop_token = examples.stop_token
     largest = _totals_of(examples).largest_token
     if largest >= pretrained.num_tokens:

@@ -79,9 +79,7 @@ class ShardFiles:
 def open_shards(settings: DataSettings, own: ImageSettings, _seed: int) -> ImageDataset:
     """Opens WebDataset shards. The classes are the integers from 0 to the largest training label."""
     directory = Path(settings.data_dir or "data/webdataset")
-    (train_paths, compressed_train), (validation_paths, compressed_validation) = (
-        _find(directory, split) for split in ("train", "val")
-    )
+    train_paths, validation_paths = (_find(directory, split) for split in ("train", "val"))
     train = read_index(train_paths)
     validation = read_index(validation_paths)
     num_classes = int(train.labels.max()) + 1
@@ -90,23 +88,17 @@ def open_shards(settings: DataSettings, own: ImageSettings, _seed: int) -> Image
             f"the validation shards in {directory} contain class {int(validation.labels.max())}, but the training "
             f"shards only go up to class {num_classes - 1}: check whether training shards are missing"
         )
-    compressed = [*compressed_train, *compressed_validation]
-    warnings = [
-        f"compressed shards cannot be read, so decompress them: skipped {len(compressed):,}, such as {path}"
-        for path in compressed[:1]
-    ]
     return image_dataset(
         settings,
         own,
         (ShardFiles(train_paths, train), train.labels),
         (ShardFiles(validation_paths, validation), validation.labels),
         [str(number) for number in range(num_classes)],
-        warnings,
     )
 
 
-def _find(directory: Path, split: str) -> tuple[list[Path], list[Path]]:
-    """Returns the shards of a split, and those that exist only in compressed form."""
+def _find(directory: Path, split: str) -> list[Path]:
+    """Returns the shards of a split. Raises ValueError if there is none, or one exists only in compressed form."""
     found = []
     for path in entries_of(directory):
         name = path.name.lower()
@@ -126,7 +118,12 @@ def _find(directory: Path, split: str) -> tuple[list[Path], list[Path]]:
             f"no shards *{split}*.tar in {directory}; set --data-dir to the directory that contains the uncompressed "
             "train-*.tar and val-*.tar"
         )
-    return paths, compressed
+    if compressed:
+        raise ValueError(
+            f"compressed shards cannot be read ({len(compressed):,}, such as {compressed[0]}): decompress them, or "
+            "move them away to train without them"
+        )
+    return paths
 
 
 def read_index(paths: Sequence[Path]) -> Index:

@@ -24,6 +24,10 @@ _LONGEST_LITERAL = 16
 """A JSON error this close to the end of the text read so far may only mean that a literal or an escape continues."""
 
 
+class NoTextError(ValueError):
+    """A table is intact, but has no text in the wanted column. It may hold metadata."""
+
+
 def read_column(path: Path, table_format: str, column: str) -> Iterator[str | None]:
     """Yields the text in one column of each row, or None for a null.
 
@@ -31,24 +35,25 @@ def read_column(path: Path, table_format: str, column: str) -> Iterator[str | No
         table_format: "json", "csv", "parquet" or "arrow".
 
     Raises:
-        ValueError: The file is damaged, a row lacks the column, or the column does not hold text.
+        NoTextError: A row lacks the column, or the column does not hold text.
+        ValueError: The file is damaged.
     """
     remedy = "name the column that holds the text with --column"
     try:
         for place, value in _READERS[table_format](path, column):
             if value is not None and not isinstance(value, str):
-                raise ValueError(
+                raise NoTextError(
                     f"{path}, {place}, has a value of type {type(value).__name__} in the column {column!r}: {remedy}"
                 )
             yield value
     except MissingColumnError as error:
         other = ", or rename the file to *.txt to read it as plain text" if table_format == "csv" else ""
-        raise ValueError(f"{error}: {remedy}{other}") from error
+        raise NoTextError(f"{error}: {remedy}{other}") from error
 
 
-def read_json_rows(path: Path) -> Iterator[tuple[int, object]]:
+def read_json_rows(path: Path, parse_float: Callable[[str], float] = float) -> Iterator[tuple[int, object]]:
     """Yields the line number and the value of each row of a JSON or JSON Lines file, or raises ValueError."""
-    return _JsonStream(path).rows()
+    return _JsonStream(path, parse_float).rows()
 
 
 def read_typed_rows(path: Path, table_format: str, column: str | None = None) -> Iterator[dict[str, Any]]:
@@ -119,7 +124,7 @@ def _json_cells(path: Path, column: str) -> Cells:
                 raise MissingColumnError(f"{path}, line {number},", column, names)
             yield f"line {number}", value[names[index]]
         else:
-            raise ValueError(
+            raise NoTextError(
                 f"{path}, line {number}, is not a JSON object: write each document as {{{json.dumps(column)}: ...}}"
             )
 
@@ -127,10 +132,10 @@ def _json_cells(path: Path, column: str) -> Cells:
 class _JsonStream:
     """A JSON file that is parsed one row at a time. Files named *.json hold JSON Lines as often as an array."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, parse_float: Callable[[str], float]) -> None:
         self._path = path
         self._parts = read_text(path, _READ_CHARACTERS, by_line=False)
-        self._decoder = json.JSONDecoder()
+        self._decoder = json.JSONDecoder(parse_float=parse_float)
         self._text = ""
         self._position = 0
         self._line = 1

@@ -20,7 +20,7 @@ from pushreduce.workloads.components.data_file import (
     plain_name,
     read_text,
 )
-from pushreduce.workloads.language.columns import read_column
+from pushreduce.workloads.language.columns import NoTextError, read_column
 
 _FORMAT_OF_SUFFIX = {
     **dict.fromkeys((".txt", ".text", ".md", ".markdown", ".rst"), "text"),
@@ -84,8 +84,12 @@ def select_files(directory: Path, column: str) -> tuple[list[Path], dict[Path, s
     """Returns the sorted files under a directory that hold text, and the reason for skipping each of the others.
 
     A directory that is skipped as a whole has one entry.
+
+    Raises:
+        ValueError: A table is damaged, and others with its suffix hold text, so that it is probably part of the data.
     """
     skipped: dict[Path, str] = {}
+    damaged: dict[Path, ValueError] = {}
     files = []
 
     def skip_unreadable(error: OSError) -> None:
@@ -99,14 +103,20 @@ def select_files(directory: Path, column: str) -> tuple[list[Path], dict[Path, s
             elif path.is_dir():
                 if path.is_symlink():
                     skipped[path] = "it is a link to a directory, which is read only if you name it"
-            elif reason := _reason_to_skip(path, column):
+            elif reason := _reason_to_skip(path):
                 skipped[path] = reason
+            elif error := _error_of_first_row(path, column):
+                skipped[path] = str(error).replace(str(path), path.name, 1)
+                if not isinstance(error, NoTextError):
+                    damaged[path] = error
             else:
                 files.append(path)
         folders[:] = [name for name in folders if not is_system_file(name)]
     # A README.md describes a set of *.txt or *.parquet files, but it is part of a set of *.md files.
     descriptions = {path for path in files if path.parent == directory and path.stem.lower() in _DESCRIPTIONS}
     suffixes = {_suffix(path) for path in files if path not in descriptions}
+    if parts_of_data := [path for path in damaged if _suffix(path) in suffixes]:
+        raise damaged[min(parts_of_data)]
     # It must not stand in for tables or archives that cannot be read.
     suffixes |= {_suffix(path) for path in skipped if _may_hold_data(path)}
     for path in descriptions:
@@ -146,7 +156,7 @@ def _is_archive(path: Path) -> bool:
     return path.suffix.lower() in (".zst", ".zip", ".7z", ".rar", ".tgz") or _suffix(path) == ".tar"
 
 
-def _reason_to_skip(path: Path, column: str) -> str | None:
+def _reason_to_skip(path: Path) -> str | None:
     named = named_format(path)
     if not path.is_file():
         return "it is a broken link or not a regular file"
@@ -156,11 +166,16 @@ def _reason_to_skip(path: Path, column: str) -> str | None:
         return "its suffix is not that of a text file, so it is read only if you name it"
     if plain_name(path) != path and plain_name(path).is_file():
         return f"it is the compressed form of {plain_name(path).name}"
-    if named != "text":  # Directories of text often have metadata in these formats.
+    return None
+
+
+def _error_of_first_row(path: Path, column: str) -> ValueError | None:
+    """Returns why a table gives no text, if it does not. Directories of text often have metadata in such files."""
+    if (named := named_format(path)) is not None and named != "text":
         try:
             next(read_column(path, named, column), None)
         except ValueError as error:
-            return str(error).replace(str(path), path.name, 1)
+            return error
     return None
 
 

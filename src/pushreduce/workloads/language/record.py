@@ -33,22 +33,22 @@ class TextRecord:
     validation: Split
 
 
-def compare_with_record(directory: Path, num_tokens: tuple[int, int]) -> list[str]:
-    """Returns a warning for each split whose files do not have as many tokens as were prepared.
+def compare_with_record(directory: Path, num_tokens: tuple[int, int]) -> None:
+    """Raises ValueError if the files of a split do not have as many tokens as were prepared.
 
     Args:
         num_tokens: The numbers of training and validation tokens in the files in `directory`.
     """
     if not (directory / RECORD).exists():
-        return []
+        return
     record = load_dataclass(TextRecord, directory / RECORD, kind="record")
     splits = {"training": record.train, "validation": record.validation}
-    return [
-        f"the {name} files in {directory} have {found:,} tokens, but {split.tokens:,} were prepared: "
-        "check whether a file is missing or was copied twice"
-        for (name, split), found in zip(splits.items(), num_tokens, strict=True)
-        if found != split.tokens
-    ]
+    for (name, split), found in zip(splits.items(), num_tokens, strict=True):
+        if found != split.tokens:
+            raise ValueError(
+                f"the {name} files in {directory} have {found:,} tokens, but {split.tokens:,} were prepared: check "
+                f"whether a file is missing or was copied twice, or delete {RECORD} to use them as they are"
+            )
 
 
 def open_vocabulary(directory: Path) -> Vocabulary | None:

@@ -37,7 +37,6 @@ class Text:
     vocabulary: Vocabulary | None
     """The vocabulary, or None if another tool made the tokens. They then cannot be displayed as text."""
     vocabulary_size: int
-    warnings: tuple[str, ...] = ()
 
 
 def open_text(settings: DataSettings, own: LanguageSettings) -> Text:
@@ -61,8 +60,8 @@ def open_text(settings: DataSettings, own: LanguageSettings) -> Text:
     train, validation = (
         Sequences(directory, split, own.context_length, vocabulary_size) for split in ("train", "val")
     )
-    warnings = compare_with_record(directory, (train.num_tokens, validation.num_tokens))
-    return Text(train, validation, vocabulary, vocabulary_size, tuple(warnings))
+    compare_with_record(directory, (train.num_tokens, validation.num_tokens))
+    return Text(train, validation, vocabulary, vocabulary_size)
 
 
 def partition_text(
@@ -124,7 +123,6 @@ class LanguageModelling(Workload):
         self.num_validation_samples = len(text.validation)
         self.shard_sizes = [len(shard) for shard in shards]
         self.batch_size_per_rank = batch_size
-        self.data_warnings = text.warnings
         self._train = text.train.select(shards[rank])
         self._whole = text.train
         self._validation = text.validation

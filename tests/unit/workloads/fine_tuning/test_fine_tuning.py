@@ -155,6 +155,30 @@ def test_duplicates_stay_in_one_split_and_unusable_chats_are_counted(tokenizer, 
     ]
 
 
+@pytest.mark.parametrize("packing", [False, True])
+def test_chats_stay_whole_by_default(packing, tokenizer, tmp_path):
+    responses = [letter * 700 for letter in "ABC"]
+    path = save_rows(tmp_path / "a.jsonl", [chat("Q", response) for response in responses])
+    found = examples.read_examples(path, FineTuningSettings(packing=packing), tokenizer, 1024)
+    learnt = "".join(targets_of(found.train, tokenizer) + targets_of(found.validation, tokenizer))
+    assert all(response in learnt for response in responses)
+
+
+def test_a_chat_that_the_model_cannot_take_is_truncated_only_on_request(folder, tmp_path):
+    path = save_rows(tmp_path / "a.jsonl", [chat("Q", text) for text in ("A", "B", "C" * 700, *"DEFG")])
+    with pytest.raises(ValueError, match=r"line 3, has 7\d\d tokens, .* --sequence-length 512$"):
+        workload_for(settings_for(folder, path))
+    workload = workload_for(settings_for(folder, path, "--sequence-length", "512"))
+    assert "chats that are truncated to --sequence-length 512: 1" in workload.data_warnings
+
+
+@pytest.mark.parametrize(("max_length", "length"), [(64, 64), (8192, 512), (None, 512)])
+def test_the_default_length_of_text_fits_the_model(max_length, length, tokenizer, tmp_path):
+    (path := tmp_path / "book.txt").write_text(" ".join(f"word{n}" for n in range(300)))
+    found = examples.read_examples(path, FineTuningSettings(), tokenizer, max_length)
+    assert max(len(tokens) for tokens, _ in found.train.examples) == length + 1
+
+
 def test_every_token_of_a_text_is_a_target_once(tokenizer, tmp_path):
     text = " ".join(f"word{n}" for n in range(300))
     (tmp_path / "book.txt").write_text(text)

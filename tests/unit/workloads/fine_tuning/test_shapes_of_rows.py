@@ -222,15 +222,44 @@ def test_a_short_row_gets_its_own_remedy(tmp_path):
         said(tmp_path / "a.csv")
 
 
-@pytest.mark.filterwarnings("error:.*look like rows")
-def test_an_open_quote_that_swallows_the_rows_of_a_tsv_file_is_reported(tmp_path):
-    (path := tmp_path / "a.tsv").write_text('a\tb\n1\t"To be\n2\tor not\n3\tto be"\n')
-    with pytest.warns(UserWarning, match="lines that look like rows"):
-        list(read_csv(path, "ab"))
+def test_an_open_quote_that_swallows_the_rows_of_a_tsv_file_is_refused(tmp_path):
+    path = tmp_path / "a.tsv"
+    for first_cell in ("2", ""):
+        path.write_text(f'a\tb\n1\t"To be\n{first_cell}\tor not\n3\tto be"\n')
+        with pytest.raises(ValueError, match="line 2, has a quote that merges the rows up to line 4"):
+            list(read_csv(path, "ab"))
     cells = ['"To be', "two\nlines", "if x:\n\tpass", "ends\n"]
     with path.open("w", newline="") as file:
         csv.writer(file, delimiter="\t").writerows([["a", "b"], *enumerate(cells)])
     assert [each for _, (_, each) in read_csv(path, "ab")] == cells
+
+
+def test_a_csv_file_with_one_column_may_have_commas(tmp_path):
+    (path := tmp_path / "a.csv").write_text(
+        'text\nOne, two.\nShe said, "No",\n"Three, ""four""\nfive"\na;b\n'
+    )
+    cells = [cell for _, (cell,) in read_csv(path, ["text"])]
+    assert cells == ["One, two.", 'She said, "No",', 'Three, "four"\nfive', "a;b"]
+
+
+@pytest.mark.parametrize(
+    "response", ["3.10", "1e3", "100", '{"price": 12.50, "sizes": [1.0, 2E-3, null, "ø"]}']
+)
+def test_a_number_is_learnt_as_it_is_written(response, tmp_path):
+    messages = f'[{json.dumps(ASKED)}, {{"role": "assistant", "content": {response}, "weight": 1.00}}]'
+    rows = [
+        f'{{"prompt": "Q", "completion": {response}}}',
+        f'{{"messages": {messages}}}',
+        json.dumps({"messages": messages}),
+    ]
+    (path := tmp_path / "a.jsonl").write_text("\n".join(rows))
+    assert said(path) == 3 * [[("user", "Q"), ("assistant", response)]]
+
+
+def test_a_response_that_is_nested_too_deeply_is_refused(tmp_path):
+    (path := tmp_path / "a.jsonl").write_text(f'{{"prompt": "Q", "completion": {"[" * 2000}{"]" * 2000}}}')
+    with pytest.raises(ValueError, match="nested too deeply"):
+        said(path)
 
 
 def test_a_huge_cell_is_refused_before_it_is_parsed(tmp_path, monkeypatch):

@@ -397,17 +397,17 @@ def test_shards_may_have_other_members_and_spellings(tmp_path: Path, monkeypatch
         samples_in(members | {"g.jpg": b"G", "g.cls": b"cat"}, tmp_path / "2.tar")
 
 
-def test_files_next_to_the_shards_are_ignored_or_reported(folders: Path, tmp_path: Path) -> None:
+def test_files_next_to_the_shards_are_ignored_or_refused(folders: Path, tmp_path: Path) -> None:
     shards = tmp_path / "shards"
     write_shards(folders, shards)
     expected = open_data(shards, "webdataset").describe_data()
     (shards / "imagenet-val-000001.tar").rename(shards / "imagenet-val-000001.TAR")
-    for name in ("._imagenet-train-000000.tar", "imagenet-train-000000.tar.gz", "imagenet-train-000002.tgz"):
+    for name in ("._imagenet-train-000000.tar", "imagenet-train-000000.tar.gz"):
         (shards / name).write_bytes(b"\0\5\26\7")
-    workload = open_data(shards, "webdataset")
-    assert workload.describe_data() == expected
-    (warning,) = workload.data_warnings
-    assert warning.endswith(f"skipped 1, such as {shards}/imagenet-train-000002.tgz")
+    assert open_data(shards, "webdataset").describe_data() == expected
+    (shards / "imagenet-train-000002.tgz").touch()
+    with pytest.raises(ValueError, match=r"imagenet-train-000002\.tgz\): decompress them"):
+        open_data(shards, "webdataset")
 
 
 @pytest.mark.parametrize("kind", ["grey", "cmyk", "rotated", "png named JPEG"])

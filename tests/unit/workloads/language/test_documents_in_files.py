@@ -193,6 +193,21 @@ def test_every_file_in_a_directory_is_read_or_reported(used: str, skipped: str, 
     assert {path.name for path in found.skipped} == {*skipped.split(), "__MACOSX", "link"}
 
 
+@pytest.mark.parametrize(
+    ("suffix", "intact", "damaged"),
+    [(".tsv", "id\ttext\n1\tA\n", 'id\ttext\n1\t"A\n2\tB"\n'), (".jsonl", '{"text": "A"}', '{"text": "A')],
+)
+def test_a_damaged_part_of_the_data_is_refused(
+    suffix: str, intact: str, damaged: str, tmp_path: Path
+) -> None:
+    (tmp_path / "settings.json").write_text("{ // This is not data.")
+    (tmp_path / f"a{suffix}").write_text(intact)
+    assert list(Documents([tmp_path])) == ["A"]
+    (tmp_path / f"b{suffix}").write_text(damaged)
+    with pytest.raises(ValueError, match=f"b{suffix}, line"):
+        Documents([tmp_path])
+
+
 def test_a_directory_without_usable_files_gives_the_reason(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"no \*\.txt, .* files in"):
         Documents([tmp_path])
