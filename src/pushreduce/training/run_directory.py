@@ -39,6 +39,7 @@ from pushreduce.training.replication.run_identity import (
 )
 from pushreduce.training.replication.saved_run import DEFAULT_PARENT
 from pushreduce.training.settings.command_line import HOLDS_A_RUN
+from pushreduce.training.settings.migrations import FORMER_SEQUENCE_LENGTH
 from pushreduce.training.settings.run import Settings, to_text
 
 _LOCK_TIMEOUT_SECONDS = 120.0
@@ -164,7 +165,8 @@ def _as_known_to(run: RunDirectory, settings: Settings) -> dict[str, Any]:
     content = without_new(asdict(settings), asdict(type(settings)()))
     # The releases without this key had a fixed default length.
     if "allow_other_data" not in known and "fine_tuning" in content:
-        content["fine_tuning"]["sequence_length"] = content["fine_tuning"]["sequence_length"] or 512
+        section = content["fine_tuning"]
+        section["sequence_length"] = section["sequence_length"] or FORMER_SEQUENCE_LENGTH
     return content
 
 

@@ -12,6 +12,10 @@ from pushreduce.settings.format_version import (
     check_format,
     migrate,
 )
+from pushreduce.settings.spelling import meant_name
+
+FORMER_SEQUENCE_LENGTH = 512
+"""The default length of fine-tuning in earlier releases, which all their runs have saved."""
 
 _MOVED_IN_FORMAT_2 = (
     ("wire_dtype", "sgp", "wire"),
@@ -34,12 +38,22 @@ def migrate_settings(content: Any, source: object = "the file") -> Any:
         return content
     is_format_1 = any(name in _section(content, old) for name, old, _ in _MOVED_IN_FORMAT_2)
     version = check_format(content, source, unversioned=1 if is_format_1 else 2)
-    return migrate({key: value for key, value in content.items() if key != FORMAT_KEY}, version, _MIGRATIONS)
+    content = {key: value for key, value in content.items() if key != FORMAT_KEY}
+    return _without_unused_length(migrate(content, version, _MIGRATIONS))
 
 
 def _section(content: Content, name: str) -> Content:
     section = content.get(name)
     return section if isinstance(section, dict) else {}
+
+
+def _without_unused_length(content: Content) -> Content:
+    """Removes the former default length from a run that does not fine-tune, where it would be refused as unused."""
+    dataset = meant_name(str(_section(content, "data").get("dataset", "fine-tuning")), ["fine-tuning"])
+    section = _section(content, "fine_tuning")
+    if dataset == "fine-tuning" or section.get("sequence_length") != FORMER_SEQUENCE_LENGTH:
+        return content
+    return content | {"fine_tuning": section | {"sequence_length": None}}
 
 
 def _from_format_1(content: Content) -> Content:

@@ -83,7 +83,8 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
                 yield number, [row[index] for index in indices]
             number = num_titles + rows.line_num + 1
     except csv.Error as error:
-        raise ValueError(f"{path}, line {number}, is not valid CSV ({error}): {remedy}") from error
+        reason = str(error).replace(f"'{_NO_DELIMITER}'", "the end of the line")
+        raise ValueError(f"{path}, line {number}, is not valid CSV ({reason}): {remedy}") from error
 
 
 def _distinct(names: list[str]) -> list[str]:

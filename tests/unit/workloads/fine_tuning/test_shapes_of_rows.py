@@ -240,6 +240,9 @@ def test_a_csv_file_with_one_column_may_have_commas(tmp_path):
     )
     cells = [cell for _, (cell,) in read_csv(path, ["text"])]
     assert cells == ["One, two.", 'She said, "No",', 'Three, "four"\nfive', "a;b"]
+    path.write_text('text\n"One", two\n')
+    with pytest.raises(ValueError, match=r"line 2, is not valid CSV \(the end of the line expected"):
+        list(read_csv(path, ["text"]))
 
 
 @pytest.mark.parametrize(
