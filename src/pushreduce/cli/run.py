@@ -49,6 +49,7 @@ from pushreduce.communication.interface.peer_messages import MAX_HOSTS
 from pushreduce.communication.runtime.health import outage
 from pushreduce.communication.runtime.launch import this_launch
 from pushreduce.settings.command_line import Parser
+from pushreduce.settings.error_text import in_one_line
 from pushreduce.settings.section import option
 
 _LIMITS = {"min_hosts": (1, MAX_HOSTS), "processes": (1, MAX_RANKS), "seed": (0, 2**32 - 1)}
@@ -191,7 +192,7 @@ def main() -> int:
     except UsageError as error:
         fail(str(error))
     except OSError as error:
-        fail(f"the script cannot be started ({error}): check the command, and that TMPDIR is a short path")
+        fail(in_one_line(error))
 
 
 def _run_over_ssh(arguments: argparse.Namespace) -> int:

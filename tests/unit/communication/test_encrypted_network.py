@@ -1,6 +1,7 @@
 """Real gRPC links among hosts in this process, on loopback."""
 
 import os
+import select
 import socket
 import threading
 import time
@@ -10,7 +11,7 @@ import psutil
 import pytest
 from ports import reserve_port
 
-from pushreduce.communication.encrypted import neighbours, network, streams
+from pushreduce.communication.encrypted import neighbours, network, streams, unproven
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 
 SECRET, JOB = "a secret for tests", {"the setting": "a value that nobody may read"}
@@ -89,6 +90,23 @@ def test_a_mesh_fails_on_all_hosts_when_a_link_of_a_detour_is_replaced(start, on
     streams.event_loop().call_soon_threadsafe(link.has_ended.set)
     until(lambda: all(each.has_failed for each in meshes), others[0])
     assert_exchange(others, mesh_of(others, "again"))
+
+
+def test_idle_connections_are_bounded_and_keep_no_host_out(start, monkeypatch):
+    monkeypatch.setattr(unproven, "MAX_UNPROVEN", 8)
+    monkeypatch.setattr(unproven, "_MAX_CONNECTIONS", 40)
+    without_time_limit = dict(streams._OPTIONS) | {"grpc.server_handshake_timeout_ms": 600_000}
+    monkeypatch.setattr(streams, "_OPTIONS", tuple(without_time_limit.items()))
+    hosts = [start([port]) for port in [reserve_port()] * 2]
+    meshes = mesh_of(hosts)
+    with ExitStack() as stack:
+        address = "127.0.0.1", hosts[0].port
+        idle = [stack.enter_context(socket.create_connection(address, 60)) for _ in range(100)]
+        # gRPC sends nothing before the handshake, so a connection becomes readable only by its end.
+        until(lambda: len(select.select(idle, [], [], 0)[0]) >= len(idle) - 8, hosts[0])
+        assert_exchange(hosts, meshes)
+        hosts.append(start([hosts[0].port]))
+        assert_exchange(hosts, mesh_of(hosts, "with a newcomer"))
 
 
 class MappedPort:

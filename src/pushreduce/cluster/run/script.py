@@ -43,6 +43,7 @@ from pushreduce.communication.interface.agent_messages import (
     TimeLeft,
     Utilisation,
 )
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import UploadBan
 from pushreduce.communication.runtime.launch import AGENT_VARIABLE
 from pushreduce.communication.runtime.script_notes import ScriptNotes
@@ -143,7 +144,11 @@ class Script:
     def __init__(
         self, options: Options, network: EncryptedNetwork, socket: str, start: Start, *, reports: bool
     ) -> None:
-        self.switchboard = Switchboard(network, socket)
+        try:
+            switchboard = Switchboard(network, socket)
+        except OSError as error:
+            raise UsageError(f"{socket} cannot be opened ({error}): set TMPDIR to a short path") from error
+        self.switchboard = switchboard
         """Carries the processes' messages, both to and from the agent and to the other ranks."""
         self.seconds_left = math.inf
         """The script's latest estimate of the remaining training time."""
@@ -209,14 +214,17 @@ class Script:
         """
         is_first = not self._ranks
         # A new session keeps the terminal's Ctrl-C from the process, so that the agent can let it save first.
-        process = subprocess.Popen(
-            self._options.words,
-            env=variables,
-            stdin=None if is_first else subprocess.DEVNULL,
-            stdout=self._outputs.stdout if is_first or self._options.is_ddp else subprocess.DEVNULL,
-            stderr=self._outputs.stderr,
-            start_new_session=True,
-        )
+        try:
+            process = subprocess.Popen(
+                self._options.words,
+                env=variables,
+                stdin=None if is_first else subprocess.DEVNULL,
+                stdout=self._outputs.stdout if is_first or self._options.is_ddp else subprocess.DEVNULL,
+                stderr=self._outputs.stderr,
+                start_new_session=True,
+            )
+        except OSError as error:
+            raise UsageError(f"the script cannot be started ({error}): check the command") from error
         self._ranks.append(_Rank(process))
 
     def update(self) -> None:

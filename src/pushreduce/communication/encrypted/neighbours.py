@@ -185,6 +185,8 @@ class Neighbours:
     async def start(self, job: Mapping[str, str]) -> None:
         self.own = replace(self.own, job=dict(job))
         await self._endpoint.server.start()
+        watched = self.own.address[1], self._is_closed
+        threading.Thread(target=self._endpoint.unproven.watch, args=watched, name="port", daemon=True).start()
         for address in self._listed:
             if address.label != self.entry:
                 threading.Thread(target=self._resolve, args=(address,), daemon=True).start()

@@ -16,6 +16,12 @@ from urllib.parse import unquote
 from pushreduce.communication.encrypted.addresses import Address
 from pushreduce.communication.encrypted.certificates import HOST_NAME, certificates_for
 from pushreduce.communication.encrypted.messages import PROTOCOL
+from pushreduce.communication.encrypted.unproven import (
+    UnprovenConnections,
+    max_connections,
+    peer_of,
+    plain_ip,
+)
 from pushreduce.communication.interface.peer_messages import MAX_MESSAGE_BYTES
 from pushreduce.communication.runtime.sockets import borrowed, open_sockets
 
@@ -114,14 +120,22 @@ class Endpoint:
         self._as_server = grpc.ssl_server_credentials([(key, own)], authority, require_client_auth=True)
         self._as_caller = grpc.ssl_channel_credentials(authority, key, own)
         self._called: set[Address] = set()
+        self.unproven = UnprovenConnections()
 
         async def take(_: object, context: Any) -> None:
-            ip = unquote(context.peer()).partition(":")[2].rpartition(":")[0]  # As in "ipv6:[fd00::3]:40000"
-            await serve(Stream(context, ip.strip("[]").partition("%")[0].removeprefix("::ffff:")))
+            # gRPC names a peer as in "ipv6:[fd00::3]:40000".
+            ip, _, port = unquote(context.peer()).partition(":")[2].rpartition(":")
+            peer = Address(plain_ip(ip.strip("[]")), int(port))
+            self.unproven.proven.add(peer)
+            try:
+                await serve(Stream(context, peer.host))
+            finally:
+                self.unproven.proven.discard(peer)
 
         methods = {_METHOD: grpc.stream_stream_rpc_method_handler(take)}
         self.server = grpc.aio.server(
-            handlers=[grpc.method_handlers_generic_handler(_SERVICE, methods)], options=_OPTIONS
+            handlers=[grpc.method_handlers_generic_handler(_SERVICE, methods)],
+            options=(*_OPTIONS, ("grpc.max_allowed_incoming_connections", max_connections())),
         )
 
     def listen(self, address: Address) -> int | None:
@@ -151,11 +165,6 @@ def _close_inherited(port: int, called: Collection[Address]) -> None:
         for descriptor in open_sockets().values():
             with suppress(OSError), borrowed(descriptor) as connection:  # It may not be connected.
                 if connection.family in (socket.AF_INET, socket.AF_INET6) and (
-                    connection.getsockname()[1] == port or _peer_of(connection) in called
+                    connection.getsockname()[1] == port or peer_of(connection) in called
                 ):
                     os.dup2(nothing.fileno(), descriptor)  # gRPC's objects must not find another file there.
-
-
-def _peer_of(connection: socket.socket) -> Address:
-    ip, port, *_ = connection.getpeername()
-    return Address(ip.removeprefix("::ffff:"), port)
