@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pushreduce.engine.join_facts import Data
@@ -51,6 +52,8 @@ def share_out(host: LiveHost, settings: Settings, workload: Workload, order: Sha
     description = f"{num_samples} {noun} in batches of {order.batch_size} with seed {settings.seed}"
     end = order.number_at(max(1, round(settings.training.epochs * num_samples)))
     host.share_out(Data(description, end, order.number_at), job)
+    if host.leader is not None and settings.run_dir is not None:
+        host.leader.folder = Path(settings.run_dir)
 
 
 class JobThroughput:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 from typing import Any, Unpack
 
 import torch
@@ -33,6 +34,7 @@ from pushreduce.engine.join_facts import Data
 from pushreduce.engine.membership.channel import Channel, Contribution
 from pushreduce.engine.membership.description import Sharded, describe_worker, short_hash
 from pushreduce.engine.membership.group import Group
+from pushreduce.engine.membership.leader import replaced_model
 from pushreduce.engine.membership.leader.assignment import HostBatches
 from pushreduce.engine.membership.leader.buffers import read_buffers, write_buffers
 from pushreduce.engine.membership.leader.monitor import POLL_SECONDS, Monitor
@@ -86,6 +88,8 @@ class ChangingRounds(Algorithm):
         self.announce: Callable[[str], object] = lambda line: shutdown.say(f"pushreduce: {line}")
         self.must_stop: Callable[[], bool] = lambda: False
         """The condition that ends any wait for the other hosts."""
+        self.folder: Path | None = None
+        """Where the host keeps a model that is replaced. A simulated host has no disk."""
         self.is_stopping = False
         self.has_joined = False
         self._saved_data: str | None = None
@@ -310,6 +314,9 @@ class ChangingRounds(Algorithm):
         if self.rejections.skipped:
             log.pending.append(Step(self._num_steps, 0, sorted(self.rejections.skipped)))
         if self._channel.is_ready:
+            if self._channel.replaced and self.folder:
+                self.announce(replaced_model.keep(self.model, self._channel.replaced, self.folder))
+            self._channel.replaced = None
             self._rule.adopt()
             write_buffers(self.model, self._channel.buffers)
             self._record("adopt", tag=self.ledger.version.tag)

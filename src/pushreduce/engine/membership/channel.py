@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from pushreduce.algorithms.streaming.fragment import Offer
-from pushreduce.engine.membership.ledger import Header
+from pushreduce.engine.membership.ledger import Header, Version
 from pushreduce.engine.membership.shared_model import SharedModel
 
 
@@ -48,6 +48,8 @@ class Channel:
     """The batches that the host has given up, until a round has freed them."""
     generation: int = 0
     """A counter of restarts. When it grows, training drops its uncommitted steps and its batches."""
+    replaced: Version | None = None
+    """The version of the parameters, if `model` lacks some of its samples, so that training has to save them first."""
     num_rejected: int = 0
     """The number of this host's changes that were rejected."""
     is_ready: bool = False

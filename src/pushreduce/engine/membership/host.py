@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
@@ -157,6 +158,7 @@ class LiveHost:
         )
         self.leader = leader
         if self._ranks.is_real:
+            leader.folder = Path(".pushreduce").absolute()
             shutdown.before_shut_down(leader.close, first=True)
         rounds = leader.rounds
         account_of(self._ranks).bytes_by_process = lambda: rounds.bytes_sent

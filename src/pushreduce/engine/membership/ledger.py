@@ -199,6 +199,12 @@ class Ledger(NamedTuple):
         others = (batches for holder, batches in self.assigned.items() if holder != name)
         return any(min(batches, default=before) < before for batches in others)
 
+    def includes(self, other: Ledger) -> bool:
+        """Returns whether these weights have all the samples of `other`, as they do if they descend from it."""
+        return all(
+            self.samples_by_name.get(name, 0) >= count for name, count in other.samples_by_name.items()
+        )
+
     def samples_of(self, label: str) -> int:
         return sum(
             samples

@@ -64,7 +64,9 @@ class Report:
         """Warns once that this side of a partition may lose its steps. Call it when a round takes place."""
         if self._is_minority:
             self._is_minority = False
-            self.lines.append("if the others still train elsewhere, only one side's steps will be kept")
+            self.lines.append(
+                "if the others still train elsewhere, the job will go on from only one side's steps"
+            )
 
     def split(self, version: Version) -> Split | None:
         """Returns the hosts that have fallen silent and have missed some of the training since."""
@@ -74,7 +76,7 @@ class Report:
 
     def begin_fetching(self, own: Version, best: Version, holder: str, *, has_trained: bool) -> None:
         if has_trained and own.origin != best.origin:
-            self.warn(
+            self.lines.append(
                 f"{holder} has brought a more advanced model of this job, with {best.samples:,} samples, which "
                 f"replaces this host's with {own.samples:,}"
             )

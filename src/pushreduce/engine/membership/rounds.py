@@ -285,6 +285,8 @@ class Rounds:
         channel = self._channel
         self.roster.origin = model.ledger.version.origin
         with channel.lock:
+            if not model.ledger.includes(channel.model.ledger):
+                channel.replaced = channel.replaced or channel.model.ledger.version
             channel.model = model
             channel.is_ready = True
             channel.contribution = None

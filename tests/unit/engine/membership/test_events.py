@@ -41,7 +41,7 @@ class Start:
 
 
 @pytest.fixture
-def run(monkeypatch):
+def run(monkeypatch, tmp_path):
     monkeypatch.setattr(transfers, "_SLICE_BYTES", (1 << 10, 1 << 22))
 
     def train(starts, num_batches, listed, events=(), width=WIDTH, relay=None):
@@ -62,6 +62,7 @@ def run(monkeypatch):
             plain = torch.optim.SGD(model.parameters(), 0.03, momentum=0.5)
             optimizer = DistributedOptimizer(plain, model, "auto", join=listed, communicator=communicator)
             start.leader = leader = optimizer.state_keeper.worker.live_leader
+            leader.folder = tmp_path / start.label
             leader.announce = lambda line: start.lines.append((network.now(), line))
             for (batch,) in SharedBatchSampler(range(num_batches), 1, optimizer, epochs=1, shuffle=False):
                 model[0].grad = (model[0].detach() - targets[batch % 7]) * start.factor(
@@ -141,7 +142,7 @@ def test_a_transfer_goes_on_after_each_interruption_and_stalls_nobody(run):
 
 @pytest.mark.slow_except("ab")
 @pytest.mark.parametrize("listed", ["ab", "abc"])
-def test_a_host_that_was_cut_off_fetches_only_the_rounds_that_it_has_missed(run, listed):
+def test_a_host_that_was_cut_off_fetches_only_the_rounds_that_it_has_missed(run, listed, tmp_path):
     starts = [
         Start(each, step_seconds=0.5 + (each == "b") / 10, bytes_per_second=6 * SLOW) for each in listed
     ]
@@ -150,6 +151,12 @@ def test_a_host_that_was_cut_off_fetches_only_the_rounds_that_it_has_missed(run,
     assert starts[1].said("has received the model")[0] < 30 + 160 / 6 / 2
     assert [each.leader.num_dropped_samples > 0 for each in starts] == [each == "b" for each in listed]
     assert not any(each.said("has split") for each in starts)
+    (replaced,) = tmp_path.glob("*/*")  # Only the losing side has a model that the job lacks.
+    assert replaced.parent.name == "b"
+    assert starts[1].said(f"is kept in {replaced}")
+    kept = torch.load(replaced)["0"]
+    assert kept.any()
+    assert not kept.equal(starts[1].weights)
 
 
 @pytest.mark.slow_except("True-0")
