@@ -44,6 +44,23 @@ for upload in (
     except huggingface_hub.errors.OfflineModeIsEnabled:
         print("a request for the Hub")
 """
+SFT = """
+import os, sys
+import datasets, transformers, trl
+
+class Mistake(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        assert not (state.global_step == 4 and os.path.exists("fail"))
+
+rows = [{"prompt": f"square {each}", "completion": f" {each * each}" + " indeed" * (each % 4)} for each in range(24)]
+arguments = trl.SFTConfig(
+    "out", max_steps=7, logging_steps=3, use_cpu=True, bf16=False, optim="sgd", learning_rate=0.5, save_strategy="no"
+)
+trainer = trl.SFTTrainer(sys.argv[1], arguments, train_dataset=datasets.Dataset.from_list(rows), callbacks=[Mistake()])
+trainer.train()
+trainer.save_model()
+trainer.save_state()
+"""
 
 
 class Hosts:
@@ -142,6 +159,8 @@ def test_the_first_host_is_killed_and_comes_back(hosts, options, own_options):
     assert after_return in (9, 10)
     hosts.assert_as_alone(script)
     assert hosts.logged(0, "eval_loss") == pytest.approx(hosts.logged("alone", "eval_loss"), rel=1e-4)
+    # The loss of the step in which a host is killed may be an estimate.
+    assert hosts.logged(0, "train_loss") == pytest.approx(hosts.logged("alone", "train_loss"), rel=0.02)
 
 
 @pytest.mark.slow
@@ -216,6 +235,19 @@ def test_the_commands_of_trl_give_one_machines_adapters(hosts, method, tmp_path,
     (tmp_path / "sitecustomize.py").write_text("import torch; torch.manual_seed(0)")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     hosts.assert_as_alone(script, "out/adapter_model.safetensors")
+
+
+@pytest.mark.slow
+def test_a_restart_keeps_the_final_loss_and_the_count_of_tokens(hosts, tmp_path):
+    (script := tmp_path / "sft.py").write_text(SFT)
+    words = [str(script), str(save_model(tmp_path / "model"))]
+    (mistake := hosts.disk(1) / "fail").touch()
+    finish(hosts.start_both(*EXACT, *words), 1)
+    mistake.unlink()
+    assert "resuming after step 4" in finish(hosts.start_both(*EXACT, *words))[0]
+    hosts.assert_as_alone(words)
+    for name in ("train_loss", "num_tokens"):
+        assert hosts.logged(0, name) == pytest.approx(hosts.logged("alone", name), rel=1e-4)
 
 
 @pytest.mark.slow

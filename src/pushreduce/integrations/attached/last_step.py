@@ -46,6 +46,7 @@ from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.resuming.part import STATE_KEY, for_other_hosts
 from pushreduce.integrations.accelerate import distributed_optimizer_in
 from pushreduce.integrations.attached import state_file
+from pushreduce.integrations.attached.totals import RunningTotals, Totals
 from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.transformers_trainer.data_order import STATES_FILE
 from pushreduce.integrations.transformers_trainer.divided_trainer import DividedTrainer
@@ -62,6 +63,8 @@ _SECONDS_BETWEEN_SAVES = 60.0
 """The shortest time between two periodic saves. They are needed only if all hosts lose their power at once."""
 _MAX_SAVING_SHARE = 0.01
 """The largest share of the time that periodic saves may take."""
+_SECONDS_FOR_TOTALS = 1.0
+"""The time for which an interrupted rank waits for the other ranks' losses of the step that it saves."""
 _FLAGS = ("should_evaluate", "should_save", "should_training_stop")
 """The flags of the trainer's `control` that say what is still due after a step."""
 
@@ -301,6 +304,8 @@ class LastStep:
         self._first_step = trainer.state.global_step
         """The number of steps that were complete when this run of the loop began."""
         self._num_applied = self._first_step
+        totals = self._restored.get("totals")  # The states of earlier releases have none.
+        self._totals = RunningTotals(trainer, self._ranks, totals and Totals(*totals))
         self._changes.enter_context(self._optimizer.wrapped.register_step_post_hook(self._count_update))
         with _continuing_wandb_run(self._restored.get("wandb_run")):
             trainer.control = original(*arguments)
@@ -315,6 +320,7 @@ class LastStep:
             self._catch_up()
         if trainer.control.should_training_stop:  # A restored step may have been the last.
             self._changes.enter_context(without_epochs(trainer))
+            self._totals.include_earlier_steps(unlogged_loss=0.0)
         if self._was_finished:
             # The checkpoints may belong to a later `train()` by now, so none of them may be loaded or deleted.
             self._changes.enter_context(
@@ -341,6 +347,7 @@ class LastStep:
         arrived, the process saves and ends right after the first snapshot.
         """
         state = self._trainer.state
+        self._totals.note_step(arguments[0], self._divided.unmerged_tokens)
         self._take_snapshot()
         client().stop_if_interrupted()
         original(*arguments, **keywords)
@@ -354,13 +361,14 @@ class LastStep:
             saving_seconds = time.monotonic() - now
             self._next_save_at = now + max(_SECONDS_BETWEEN_SAVES, saving_seconds / _MAX_SAVING_SHARE)
 
-    def _before_best_model(self, _loss: torch.Tensor) -> None:
+    def _before_best_model(self, unlogged_loss: torch.Tensor) -> None:
         """Keeps the final step's snapshot for `finish`. It runs after the last epoch, and is collective.
 
         If the trainer is about to load its best model, it first saves the final step, and then drops all snapshots.
         """
         trainer = self._trainer
         client().tell(TimeLeft(0.0))
+        self._totals.include_earlier_steps(float(unlogged_loss))
         with self._optimizer.consensus():
             if trainer.args.load_best_model_at_end:
                 self._save()
@@ -494,8 +502,10 @@ class LastStep:
         persistent_names = model.state_dict().keys()
         weights = {name: parameter for name, parameter in model.named_parameters() if parameter in trained}
         buffers = {name: buffer for name, buffer in model.named_buffers() if name in persistent_names}
+        patience_seconds = _SECONDS_FOR_TOTALS if client().was_interrupted.is_set() else 0.0
         return {
             **snapshot,
+            "totals": list(self._totals.at(snapshot["trainer"]["global_step"], patience_seconds)),
             "weights": weights | buffers,
             "optimizer": optimizer_state,
             "scaler": scaler and scaler.state_dict(),

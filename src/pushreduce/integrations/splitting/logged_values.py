@@ -60,6 +60,8 @@ class LoggedValues:
     def __init__(self, divider: DividedMicroBatches) -> None:
         self._divider = divider
         self._terms: list[_Term] = []
+        self.own_sums: defaultdict[str, float] = defaultdict(float)
+        """This rank's part of the sum of each number over the micro-batches that have not been merged yet."""
 
     def add(self, step: int, row_slice: RowSlice, values: Mapping[str, Any]) -> None:
         """Notes what one of this rank's passes has logged. `values` has the logged values by their names."""
@@ -88,6 +90,8 @@ class LoggedValues:
                 value=value,
             )
             self._terms.append(term)
+            if isinstance(value, torch.Tensor) and value.dim() == 0:
+                self.own_sums[name] += float(term.weighted())
 
     def merge(self) -> dict[MicroBatchId, dict[str, Any]]:
         """Returns each micro-batch's values by name, in the order of one machine. It is collective.
@@ -107,6 +111,7 @@ class LoggedValues:
         by_rank = self._divider.worker.coordinator.all_gather_object(call, (self._terms, own))
         terms_by_rank, gathered = zip(*by_rank, strict=True)
         self._terms = []
+        self.own_sums.clear()
         return self._by_micro_batch(terms_by_rank), list(gathered)
 
     def _by_micro_batch(self, terms_by_rank: Sequence[list[_Term]]) -> dict[MicroBatchId, dict[str, Any]]:

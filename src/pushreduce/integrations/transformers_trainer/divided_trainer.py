@@ -563,6 +563,11 @@ class DividedTrainer:
 
     # -- logging ---------------------------------------------------------------------------------------------------
 
+    @property
+    def unmerged_tokens(self) -> float:
+        """The tokens of this rank's passes that TRL's running total does not include yet."""
+        return self._step.logged.own_sums[NUM_TOKENS] if self._num_ranks > 1 else 0.0
+
     def _log_unmergeable(self, logs: dict[str, Any]) -> None:
         """Logs those values of a pass that the ranks cannot merge, such as images."""
         self._logs.log_own(logs)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 _TABLES = ("_metrics", "_stored_metrics")
 """The names of the attributes in which TRL's trainers keep their table of metrics."""
-_TOTAL_TOKENS = "_total_train_tokens"
+TOTAL_TOKENS = "_total_train_tokens"
 """The name of the attribute in which TRL's trainers count the tokens that they have trained on."""
 NUM_TOKENS = "num_tokens"
 """The key for the number of tokens in a pass. TRL logs their running total under the same name."""
@@ -57,7 +57,7 @@ def metrics_in(trainer: Trainer, mode: str) -> defaultdict[str, list[Any]] | Non
 
 def merged_attributes(trainer: Trainer) -> tuple[str, str]:
     """Returns the names of the trainer's attributes whose values `PassLogs` merges over the ranks."""
-    return _name_of_table(trainer), _TOTAL_TOKENS
+    return _name_of_table(trainer), TOTAL_TOKENS
 
 
 def _name_of_table(trainer: Trainer) -> str:
@@ -94,8 +94,8 @@ def holding_back(
             stages_of(trainer).serving("logs", log=lambda _, logs, *__, **___: log_calls.append(logs))
         )
         # The counter and the table start empty, so that afterwards they hold only what this pass has added.
-        if hasattr(trainer, _TOTAL_TOKENS):
-            stack.enter_context(overriding(trainer, **{_TOTAL_TOKENS: 0}))
+        if hasattr(trainer, TOTAL_TOKENS):
+            stack.enter_context(overriding(trainer, **{TOTAL_TOKENS: 0}))
         if lists is not None:
             lists.clear()
             # The callbacks run in reverse: they remove the pass's entries, and then restore the earlier ones.
@@ -105,7 +105,7 @@ def holding_back(
         for name, entries in (lists or {}).items():
             if entries and name != NUM_TOKENS:  # The number of tokens is taken from the counter instead.
                 values.update(_as_one_value(name, entries))
-        if num_tokens := getattr(trainer, _TOTAL_TOKENS, 0):
+        if num_tokens := getattr(trainer, TOTAL_TOKENS, 0):
             values[NUM_TOKENS] = num_tokens
     for number, logs in enumerate(log_calls, 1):
         for name, value in logs.items():
@@ -194,7 +194,7 @@ class PassLogs:
         """
         if self._epoch_by_step:  # A merge without any step does not show whether the script calls `log`.
             self._merges_every_step = False  # `_repeat` sets it again if a pass has called `log`.
-        total_tokens = getattr(self._trainer, _TOTAL_TOKENS, 0)
+        total_tokens = getattr(self._trainer, TOTAL_TOKENS, 0)
         for origin, values in merged.items():
             if NUM_TOKENS in values:
                 # The count may be a fraction, if it is one rank's share of what several have counted together.
@@ -205,7 +205,7 @@ class PassLogs:
 
     def _set_total_tokens(self, total: int) -> None:
         """Sets TRL's running total of tokens, both in its counter and in its table of metrics."""
-        setattr(self._trainer, _TOTAL_TOKENS, total)
+        setattr(self._trainer, TOTAL_TOKENS, total)
         if (lists := metrics_in(self._trainer, "train")) is not None:
             lists[NUM_TOKENS] = [total]
 
