@@ -183,4 +183,4 @@ def test_a_lost_host_ends_a_script_that_hides_the_error_or_never_gets_one(hosts,
     await_text(first, text)
     second.kill()
     (output,) = finish([first], exit_code=2)
-    assert "is lost, and the script cannot resume" in output
+    assert "is lost, so the job ends" in output

@@ -8,7 +8,7 @@ import json
 import time
 from pathlib import Path
 
-from pushreduce.communication.interface.agent_messages import Ending
+from pushreduce.communication.interface.agent_messages import Ending, UsesStates
 from pushreduce.communication.runtime.agent import client
 
 parser = argparse.ArgumentParser()
@@ -28,6 +28,7 @@ def save():
 
 
 agent.save = save
+agent.tell(UsesStates([state.name]))
 agent.next_rendezvous()
 print(f"begins after {len(model)} steps")
 try:

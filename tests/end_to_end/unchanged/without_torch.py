@@ -10,7 +10,7 @@ import sys
 import time
 from pathlib import Path
 
-from pushreduce.communication.interface.agent_messages import Ending, Utilisation
+from pushreduce.communication.interface.agent_messages import Ending, UsesStates, Utilisation
 from pushreduce.communication.runtime.agent import client
 
 parser = argparse.ArgumentParser()
@@ -30,6 +30,7 @@ def save():
 
 
 agent.save = save
+agent.tell(UsesStates([state.name]))
 group = agent.next_rendezvous()
 agent.tell(Utilisation(1 / len(group.hosts), 0.25, speed_up=1.5))
 print(f"working with {len(group.hosts)} after {num_saves} saves")

@@ -72,6 +72,12 @@ def test_deleting_a_state_that_a_finished_job_has_kept_deletes_the_hosts_copies(
     assert not Path(job.hosts[0].facts.folder, "work", STATE).exists()
 
 
+def test_a_finished_job_leaves_here_only_the_states_that_its_host_has_kept(job):
+    STATE.with_name("of_finished_job").touch()
+    states.finish(job.hosts[0], START, job.ledger)
+    assert list(STATE.parent.iterdir()) == [STATE]
+
+
 def test_an_interrupted_copy_of_several_states_is_completed(job):
     host = job.hosts[0]
     host.record.states.clear()

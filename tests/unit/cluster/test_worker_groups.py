@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from pushreduce.cluster.run import rendezvous
 from pushreduce.cluster.run.devices import Gpus
+from pushreduce.cluster.run.job_folder import JobFolder
 from pushreduce.cluster.run.options import Options
 from pushreduce.cluster.run.rendezvous import GroupMember, HostStatus
 
@@ -32,6 +33,29 @@ def test_the_first_group_waits_for_all_hosts_and_puts_the_reporter_first():
 )
 def test_a_restart_takes_only_newcomers_that_are_ready_and_alike(newcomer, group):
     assert names(rendezvous.proposal(host("b", num_rounds=1), [newcomer], 3)) == group
+
+
+def test_only_a_host_that_joins_a_running_job_is_on_probation():
+    new, old = host("a"), host("b", num_rounds=1)
+    group = old.member, new.member
+    assert rendezvous.is_on_probation(new, group, [old, new])
+    assert not rendezvous.is_on_probation(old, group, [old, new])
+    has_just_entered = replace(old, phase="training", group=group)
+    assert not rendezvous.is_on_probation(new, group, [has_just_entered, new])
+    has_crashed = replace(new, num_rounds=1, is_on_probation=True)
+    assert rendezvous.is_on_probation(has_crashed, group, [old, has_crashed])
+    assert not rendezvous.is_on_probation(has_crashed, group[1:], [has_crashed])
+
+
+def test_a_finished_job_deletes_only_its_own_states(tmp_path):
+    folder = JobFolder(tmp_path / ".pushreduce" / "command")
+    folder.path.mkdir(parents=True)
+    for name in ("own", ".tmp-own", "before the edit"):
+        (folder.path / name).touch()
+    folder.remove_states(["own"])
+    assert [path.name for path in folder.path.iterdir()] == ["before the edit"]
+    folder.remove_states(["before the edit"])
+    assert not list(tmp_path.iterdir())
 
 
 def test_newcomers_never_start_a_second_job():

@@ -5,7 +5,9 @@ are the values that must be equal on all members, such as the seed. Its states a
 has saved in order to resume. If a partition splits the job, `quorum` decides which side may upload the model.
 
 An error such as an exception fails the script, since another start would only repeat it. After a crash, in which one of
-its processes is killed, another start may succeed. A member that stays out of reach counts as lost.
+its processes is killed, another start may succeed, and so it may after a broken connection between ranks. A member that
+stays out of reach counts as lost. A host that joins a running job is on probation until it has completed a step. Any
+error in that time leaves it out, and the others start again without it. An error of their own then shows again.
 
 A host's `num_rounds` counts the rendezvous that it has completed, and so is 0 until it has trained. Its
 `name` changes with each start of the agent, its `identity` does not, and its `label` names it in messages.
@@ -35,7 +37,7 @@ from pushreduce.cluster.run.options import Options
 from pushreduce.cluster.run.rendezvous import MAX_FAILURES, GroupMember, HostStatus, WorkerGroup
 from pushreduce.cluster.run.script import Script, Start
 from pushreduce.cluster.run.signal_relay import SignalRelay
-from pushreduce.cluster.run.terminal import Terminal
+from pushreduce.cluster.run.terminal import MAY_RESUME, Terminal
 from pushreduce.cluster.sharing import record
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 from pushreduce.communication.encrypted.switchboard import RankAddress
@@ -73,9 +75,8 @@ _MAX_ERROR_LENGTH = 20_000
 """The most characters of an error's text that are sent to the other hosts."""
 _THIS_HOST = ""
 """The key under which an agent counts the crashes of its own script, beside the identities of other hosts."""
-_CANNOT_RESUME = (
-    "the script cannot resume: start all hosts again, with --script-resumes if it loads its own checkpoints"
-)
+_CONNECTIONS = "connections"
+"""The key under which it counts the broken connections between ranks."""
 
 Statuses = Mapping[str, HostStatus]
 """The statuses of the other hosts that can be reached, by the names of their agents."""
@@ -113,6 +114,8 @@ class _Stop:
     """The first error of any member's script. It ends the job."""
     has_lost_rank: bool = False
     """Whether some rank will not answer any more, so that the others must save without it."""
+    has_blamed_newcomers: bool = False
+    """Whether an error has left out the members on probation, and so does not end the job."""
 
     @property
     def is_due(self) -> bool:
@@ -371,7 +374,7 @@ class Agent:
             self._leave_if_signalled()
             has_begun = rendezvous.has_begun([self._own, *others.values()])
             # The problems of a host that joins late must not end the job of those that train already.
-            joins_late = has_begun and not self._own.num_rounds
+            joins_late = self._own.is_on_probation or (has_begun and not self._own.num_rounds)
             if failure := script.failure:
                 raise _ExitError(failure, ends_job=not joins_late)
             if script.has_crashed:
@@ -486,6 +489,7 @@ class Agent:
             phase="training",
             group=group,
             num_rounds=self._own.num_rounds + 1,
+            is_on_probation=rendezvous.is_on_probation(self._own, group, members),
             electorate=electorate,
             is_apart=bool(self._missing_voters),
         )
@@ -551,7 +555,7 @@ class Agent:
         """Watches the worker group, and returns whether the script has finished, or else stopped for some reason.
 
         Once there is a reason to stop, it interrupts the script and waits until the ranks have saved. It then raises
-        `_ExitError` if a member has failed, or if the script cannot resume or has crashed too often.
+        `_ExitError` if a member has failed, or if the script does not resume by itself or has crashed too often.
         """
         stop = _Stop()
         relay = SignalRelay(script, self._label_of(self._own))
@@ -562,6 +566,9 @@ class Agent:
                 self._complete_copies(script, has_finished=True)
                 return True
             self._publish(is_leaving=bool(self._signals))
+            if self._own.is_on_probation:
+                self._leave_if_unwanted(others)
+                self._publish(is_on_probation=not script.has_trained)
             if relay.signalled_host and self._signals and stop.error is None:
                 if relay.is_waiting and len(self._signals) == 1:
                     continue
@@ -578,7 +585,11 @@ class Agent:
             raise stop.error
         self._complete_copies(script, has_finished=False)
         if self._own.resumption == "none" and not self._signals:
-            raise _exit_error(f"{stop.reason}, and {_CANNOT_RESUME}", ends_job=True)
+            line = f"{stop.reason}, so the job ends. {MAY_RESUME}"
+            members = rendezvous.statuses_of(self._own.group, self._last_statuses())
+            if not (self._own.signalled_host or any(member.is_leaving for member in members)):
+                line += ", and with --script-resumes the job goes on by itself"
+            raise _exit_error(line, ends_job=True)
         self._count_lost_members()
         if script.has_crashed and not self._signals:
             self._count_crash()
@@ -650,22 +661,36 @@ class Agent:
 
         It may set three fields, each of which keeps its first value:
 
-        - `error`, if the script has failed on any member. This host then enters the phase "failed".
-        - `has_lost_rank`, after such a failure, a crash on this host, or a member's loss or leaving.
+        - `error`, if the script has failed on any member. This host then enters the phase "failed", unless it is
+          on probation. If only others are, it leaves them out instead.
+        - `has_lost_rank`, after a failure, a crash on this host, a broken connection, or a member's loss or leaving.
         - `reason`, unless there is an error. This host then enters the phase "stopping", and tells the user.
 
         `stop.error` is not raised here, so that the ranks can save first. The only error raised here is the
         `_ExitError` of `_planned_stop`, if this group has to give way to another one after a partition.
         """
-        if stop.error is None:
+        line_about_loss = self._own_crash(script) or self._lost_member(others)
+        if stop.error is None and not stop.has_blamed_newcomers:
             is_interrupted = bool(stop.reason)
             # `reported_failure` is an error that the script's messages show, and `failure` also covers its
             # exit codes. The interruption itself may cause a non-zero code, which must not end the job.
             own_failure = script.reported_failure if is_interrupted else script.failure
-            stop.error = self._error_in_group(own_failure)
-            if stop.error is not None:
+            # A member that is out of reach explains a broken connection, and will count as lost.
+            are_all_present = all(member.name in (*others, self._network.name) for member in self._own.group)
+            if (
+                script.broken_connection
+                and are_all_present
+                and not (is_interrupted or line_about_loss or own_failure)
+            ):
+                line_about_loss = "a connection between the ranks has broken"
+                own_failure = self._count_broken_connection(script.broken_connection)
+            if line := self._blame_newcomers(own_failure):
+                stop.has_blamed_newcomers = True
+                line_about_loss = line
+            else:
+                stop.error = self._error_in_group(own_failure)
+            if stop.error is not None and stop.error.ends_job:
                 self._publish_failure(stop.error.failed)
-        line_about_loss = self._own_crash(script) or self._lost_member(others)
         if line_about_loss or stop.error is not None:
             stop.has_lost_rank = True
         # The first cause has been announced already. A later error or loss still had to be recorded above,
@@ -678,6 +703,30 @@ class Agent:
         if stop.reason:
             self._publish(phase="stopping")
             self._say(stop.reason)
+
+    def _count_broken_connection(self, cause: str) -> Failed | None:
+        """Notes a broken connection between ranks, and returns an error if there have been too many recently."""
+        self._loss_times[_CONNECTIONS].append(time.monotonic())
+        if self._num_recent_losses(_CONNECTIONS) < MAX_FAILURES:
+            return None
+        message = f"error: the connections between the ranks have broken {MAX_FAILURES} times within an hour ({cause})"
+        if self._options.trusts_network:
+            message += ": repair the network, or remove --trusted-network"
+        return Failed(message, 1, is_printed=False)
+
+    def _blame_newcomers(self, own_failure: Failed | None) -> str:
+        """Leaves out members on probation if one of them or this host has failed. It returns a line, or else ""."""
+        members = rendezvous.statuses_of(self._own.group, self._last_statuses())
+        newcomers = [status for status in members if status.is_on_probation]
+        blamed = [status for status in newcomers if status.error] or (newcomers if own_failure else [])
+        if self._own.is_on_probation or not blamed:
+            return ""
+        for newcomer in blamed:
+            text = newcomer.error or (own_failure.message if own_failure else "")
+            last_line = text.rstrip().rpartition("\n")[2].removeprefix("error: ")
+            self._loss_times[newcomer.identity].append(time.monotonic())
+            self._refuse(newcomer, f"the job has failed with it: {last_line}")
+        return f"the job goes on without {listed(map(self._label_of, blamed), 'and')}"
 
     def _count_lost_members(self) -> None:
         """Counts a loss against each member that has gone without saying goodbye, unless most are gone."""
@@ -693,7 +742,7 @@ class Agent:
     def _error_in_group(self, own_failure: Failed | None) -> _ExitError | None:
         """Returns the error for this host's failure, or else for another member's, or None if none has failed."""
         if own_failure is not None:
-            return _ExitError(own_failure, ends_job=True)
+            return _ExitError(own_failure, ends_job=not self._own.is_on_probation)
         members = (self._seen[member.name] for member in self._own.group if member.name in self._seen)
         return next((_failure_of(status) for status in members if status.phase == "failed"), None)
 
@@ -799,8 +848,10 @@ class Agent:
         line = "stopped"
         if others := self._hosts_that_go_on():
             line += f". The job goes on with {listed(others, 'and')}. Until it has finished, the same command resumes"
-        elif self._folder.has_states:
+        elif self._folder.has_states or (self._own.num_rounds and self._own.resumption != "none"):
             line += ". The same command resumes"
+        elif self._own.num_rounds:
+            line += f". {MAY_RESUME}"
         exit_code = 128 + self._signals[0]  # Shells report a signal in the same way.
         raise _SignalledError(Failed(line, exit_code, is_printed=False), ends_job=False)
 
@@ -825,7 +876,7 @@ class Agent:
         ]
 
     def _finish(self, script: Script) -> None:
-        """Announces that the script has finished, waits for the other members, and deletes the saved states.
+        """Announces that the script has finished, waits for the other members, and deletes the job's states.
 
         The agent stays because the others may still need its messages, or reach each other only through this host.
         """
@@ -849,7 +900,11 @@ class Agent:
         # After a banned upload, the states may be the only copy of the model. That holds for any member's upload,
         # because the members may share one folder.
         if not any(status.lacks_upload for status in members):
-            self._folder.remove_states()
+            self._folder.remove_states(script.state_names)
+            if self._own.state_folder and self._folder.has_states:
+                self._say(
+                    f"the state of a job that was stopped before a change stays in {self._own.state_folder}"
+                )
         # An absent host may still have a state, from which it must not resume the finished job unnoticed.
         num_known_hosts = max(len(self._partners), len(self._network.listed))
         if len(group) < num_known_hosts:
@@ -867,9 +922,7 @@ class Agent:
 
     def _publish_failure(self, failed: Failed) -> None:
         """Enters the phase "failed", and sends the end of the error's text to the other hosts."""
-        # The round trip replaces the characters that UTF-8 cannot encode, which could not be sent.
-        text = failed.message[-_MAX_ERROR_LENGTH:].encode(errors="replace").decode()
-        self._publish_end(phase="failed", error=text, exit_code=failed.exit_code)
+        self._publish_end(phase="failed", error=_sendable(failed.message), exit_code=failed.exit_code)
 
     def _publish_end(self, **changes: Any) -> None:
         """Publishes the last phase together with any line about files, because the others may end on seeing it."""
@@ -904,7 +957,10 @@ class Agent:
         else:
             self._terminal.show_error(error.failed, is_own=error.is_own)
         if not error.ends_job:
-            self._publish(is_leaving=True)
+            has_failed_probation = self._own.is_on_probation and not isinstance(error, _SignalledError)
+            self._publish(
+                is_leaving=True, error=_sendable(error.failed.message) if has_failed_probation else ""
+            )
             if self._hosts_that_go_on():
                 self._folder.add_note(self._folder.left_note)
             return
@@ -914,6 +970,11 @@ class Agent:
             if not rendezvous.active(others.values()) or time.monotonic() > deadline:
                 break
         self._say_line_about_files()
+
+
+def _sendable(error: str) -> str:
+    """Returns the end of an error's text, without the characters that UTF-8 cannot encode."""
+    return error[-_MAX_ERROR_LENGTH:].encode(errors="replace").decode()
 
 
 def _failure_of(other: HostStatus) -> _ExitError:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import shutil
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -37,8 +37,14 @@ class JobFolder:
             with suppress(OSError):
                 note.unlink()
 
-    def remove_states(self) -> None:
-        """Deletes the folder, and `.pushreduce/` too if that is then empty."""
-        shutil.rmtree(self.path, ignore_errors=True)  # A host that shares it may be deleting it too.
-        with suppress(OSError):  # Other commands may have their folders there.
-            self.path.parent.rmdir()
+    def remove_states(self, names: Iterable[str]) -> None:
+        """Deletes the named states and any half-written ones, and then the folder and `.pushreduce/` if they are empty.
+
+        Any other state belongs to a job that was stopped and then edited, and may be the only copy of its training.
+        """
+        for path in (*(self.path / name for name in names), *self.path.glob(".*")):
+            with suppress(OSError):  # A host that shares the folder may be deleting it too.
+                path.unlink()
+        for folder in (self.path, self.path.parent):
+            with suppress(OSError):  # It may hold the states of other jobs.
+                folder.rmdir()

@@ -90,6 +90,8 @@ class HostStatus(Struct, frozen=True):
     """The host's index in the user's list. Hosts that are not listed come last."""
     num_rounds: Count = 0
     """The number of rendezvous that the host has completed. If there are none, it is a newcomer."""
+    is_on_probation: bool = False
+    """Whether the host has joined a running job and has yet to complete a step, so that an error only leaves it out."""
     reports: bool = False
     """Whether the host's script has been started as the one that reports, which logs to W&B and uploads the model."""
     is_leaving: bool = False
@@ -122,7 +124,7 @@ class HostStatus(Struct, frozen=True):
     line_about_files: str = ""
     """A line about a file that only this host or only another one has, once the script has ended."""
     error: str = ""
-    """The error's text, if the host has failed."""
+    """The error's text, if the host has failed, or leaves because of an error on probation."""
     exit_code: Annotated[int, Meta(ge=0, le=255)] = 0
 
     @property
@@ -190,6 +192,16 @@ def statuses_of(group: WorkerGroup, known: Collection[HostStatus]) -> list[HostS
     """Returns the members' statuses in the group's order, as far as they are known."""
     by_name = {status.member.name: status for status in known}
     return [by_name[member.name] for member in group if member.name in by_name]
+
+
+def is_on_probation(own: HostStatus, group: WorkerGroup, members: Collection[HostStatus]) -> bool:
+    """Returns whether a host that enters `group` is new to a job which other members can continue without it."""
+
+    def has_trained_before(status: HostStatus) -> bool:
+        has_entered = status.group == group and status.phase != "ready"
+        return status.num_rounds > has_entered and not status.is_on_probation
+
+    return not has_trained_before(own) and any(map(has_trained_before, members))
 
 
 def election(group: WorkerGroup, known: Collection[HostStatus]) -> tuple[Electorate, list[Voter]]:

@@ -32,6 +32,7 @@ from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 from pushreduce.communication.encrypted.switchboard import Switchboard
 from pushreduce.communication.interface.agent_messages import (
+    Disconnected,
     Ending,
     Failed,
     FromRank,
@@ -41,6 +42,7 @@ from pushreduce.communication.interface.agent_messages import (
     RendezvousInfo,
     Stopped,
     TimeLeft,
+    UsesStates,
     Utilisation,
 )
 from pushreduce.communication.interface.errors import UsageError
@@ -156,6 +158,12 @@ class Script:
         """The time from the start until the latest process became ready, or 0 before any has."""
         self.reported_failure: Failed | None = None
         """The error that the processes' messages have shown, if any. Unlike `failure`, it ignores exit codes."""
+        self.has_trained = False
+        """Whether some process has reported its progress, and so has completed a step."""
+        self.broken_connection = ""
+        """The error with which a direct connection to another rank has broken, if one has."""
+        self.state_names: set[str] = set()
+        """The files in the job's folder that the script has claimed as its own states."""
         self._started_at = time.monotonic()
         self._interruption: Interruption | None = None
         """The last request to stop that the processes have been sent, if any."""
@@ -256,8 +264,15 @@ class Script:
                 self.start_up_seconds = time.monotonic() - self._started_at
             case TimeLeft():
                 self.seconds_left = message.seconds_left
+                # A call of `train()` that an earlier start has completed reports no time left, and takes no step.
+                self.has_trained |= message.seconds_left > 0
             case Utilisation():
                 rank.utilisation = message
+                self.has_trained = True
+            case Disconnected():
+                self.broken_connection = self.broken_connection or message.cause
+            case UsesStates():
+                self.state_names.update(message.names)
             case Ending():
                 rank.is_ending = True
             case Stopped():

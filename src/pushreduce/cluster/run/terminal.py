@@ -13,6 +13,9 @@ from pushreduce.settings.wrapping import wrapped
 if TYPE_CHECKING:  # gRPC is slow to import.
     from pushreduce.communication.encrypted.network import EncryptedNetwork
 
+MAY_RESUME = "If the script loads its own checkpoints, the same command resumes"
+"""What the user learns when a job ends early whose states pushreduce does not keep."""
+
 
 class Terminal:
     """The terminal in which the user has started one agent. `--ssh` has a subclass, which shows all hosts."""

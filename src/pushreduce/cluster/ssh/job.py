@@ -17,7 +17,7 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
-from pushreduce.cluster.run.terminal import printable
+from pushreduce.cluster.run.terminal import MAY_RESUME, printable
 from pushreduce.cluster.ssh import disclosure, installation, named_paths, outcome, states, supervisor
 from pushreduce.cluster.ssh.connection import HostError, LoginError
 from pushreduce.cluster.ssh.copying import Upload, folders_of
@@ -268,6 +268,8 @@ class _Job:
             self._ledger.stopped_command_id = self._command_id
             self._ledger.save()
             self._display.say(f"stopped. The same command resumes{rest}")
+        elif any(host.report.num_rounds for host in self._hosts):
+            self._display.say(f"stopped. {MAY_RESUME}{rest}")
         else:
             self._display.say(f"stopped{rest}")
         return 128 + number

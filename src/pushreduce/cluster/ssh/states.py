@@ -99,11 +99,14 @@ def fetch(hosts: Sequence[Host], start: Start, ledger: Ledger, display: Display)
 
 
 def finish(source: Host, start: Start, ledger: Ledger) -> None:
-    """Forgets a job that has finished on `source`. Its states stay here only if that host has kept them."""
+    """Forgets a job that has finished on `source`. Only the states that that host has kept stay here."""
     job = ledger.jobs.get(start.job_key)
     if job is None or job.last_start_id != start.start_id:
         return
-    if not _states_on(source, job):
+    kept = _states_on(source, job)
+    for name in _states_here(job).keys() - kept.keys():
+        (path_of(job) / name).unlink()
+    if not kept:
         shutil.rmtree(path_of(job), ignore_errors=True)  # Most jobs have never had the folder here.
     _outdate(job, ledger)
     del ledger.jobs[start.job_key]

@@ -102,6 +102,18 @@ class Stopped(Struct, frozen=True, tag=True):
     """After an `Interruption`, the rank has saved what it can, and waits to be killed."""
 
 
+class Disconnected(Struct, frozen=True, tag=True):
+    """A direct connection to another rank has broken, and the rank waits for an `Interruption`."""
+
+    cause: str
+
+
+class UsesStates(Struct, frozen=True, tag=True):
+    """These files in `RankEnvironment.folder` hold states of this job, and so are deleted when it has finished."""
+
+    names: list[str]
+
+
 class Failed(Struct, frozen=True, tag=True):
     message: str
     exit_code: int
@@ -127,5 +139,5 @@ class Interruption(Struct, frozen=True, tag=True):
     """Whether this host leaves the job, so that even a script that needs no other rank must stop."""
 
 
-FromRank = Ready | TimeLeft | Utilisation | Ending | Stopped | Failed
+FromRank = Ready | TimeLeft | Utilisation | Ending | Stopped | Disconnected | UsesStates | Failed
 ToRank = RendezvousInfo | Interruption

@@ -7,6 +7,7 @@ lack of memory. Any other exception is a bug, which propagates and ends the job.
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Callable
 from typing import cast
 
@@ -29,7 +30,7 @@ def agree[T](communicator: Communicator, action: Callable[[], T]) -> list[T]:
 
     Raises:
         AgreedError: on all ranks, if `action` raised a ValueError, OSError or MemoryError on any of them. It has the
-            message of the lowest such rank.
+            message of the lowest such rank, and names that rank's host unless all ranks have the same error.
     """
     outcome: T | AgreedError
     try:
@@ -44,12 +45,15 @@ def agree[T](communicator: Communicator, action: Callable[[], T]) -> list[T]:
             raise
         outcome = AgreedError("there is not enough memory: choose something smaller")
     outcomes = communicator.allgather(outcome)
-    results = []
-    for of_rank in outcomes:
-        if isinstance(of_rank, AgreedError):
-            raise of_rank
-        results.append(of_rank)
-    return results
+    errors = {rank: str(of_rank) for rank, of_rank in enumerate(outcomes) if isinstance(of_rank, AgreedError)}
+    if not errors:
+        return cast(list[T], outcomes)
+    rank = min(errors)
+    is_everywhere = len(errors) == len(outcomes) and len(set(errors.values())) == 1
+    if is_everywhere or not communicator.is_real or communicator.local_size == communicator.size:
+        raise AgreedError(errors[rank])
+    hosts = communicator.allgather(communicator.host_label or socket.gethostname())
+    raise AgreedError(f"{errors[rank]} (reported by {hosts[rank]})")
 
 
 def agree_with_root[T](communicator: Communicator, action: Callable[[], T]) -> T:

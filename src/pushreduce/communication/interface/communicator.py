@@ -155,6 +155,8 @@ class Communicator(ABC):
     local_rank: int
     """The rank among the processes of this host."""
     local_size: int
+    host_label: str = ""
+    """The name of this rank's host in messages, if a launcher knows it by another than its host name."""
     clock: Clock
     is_real: bool = False
     """Whether the rank is a process of its own, which runs in real time and uses the machine's network."""

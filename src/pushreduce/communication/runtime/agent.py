@@ -20,6 +20,7 @@ from pushreduce.communication.interface.agent_messages import (
     HEADER,
     OPENING,
     SEND_BUFFER_BYTES,
+    Disconnected,
     FromRank,
     Interruption,
     Line,
@@ -37,6 +38,8 @@ _SECONDS_TO_BE_KILLED = 600.0
 """A rank that exited by itself would make a wrapper such as `accelerate launch` print a traceback."""
 _SECONDS_TO_NOTICE_LOSS = 30.0
 """The time in which the agent notices a host or a rank whose connections have been closed."""
+_SECONDS_TO_LEARN_CAUSE = 10.0
+"""The time in which the agent hears of another rank's error, or misses a host whose connections have been closed."""
 _POLL_SECONDS = 0.1
 
 
@@ -198,16 +201,22 @@ class AgentClient:
             save()
         self.end_with(Stopped(), 1)
 
-    def stop_if_peer_is_lost(self, has_other_cause: Callable[[], bool] = lambda: False) -> None:
-        """Lets the agent decide what a broken connection to another rank means. It returns if no rank is lost.
+    def stop_after_broken_connection(self, cause: str) -> NoReturn:
+        """Makes the worker group start again, because gloo and NCCL cannot mend a connection."""
+        if not self.was_interrupted.wait(_SECONDS_TO_LEARN_CAUSE):
+            self.tell(Disconnected(cause))
+        self._stop_when_interrupted()
 
-        After a loss, the main thread saves and stops here. Any other thread just stays, because the script may have
-        finished its training.
-        """
+    def stop_if_peer_is_lost(self, has_other_cause: Callable[[], bool] = lambda: False) -> None:
+        """Lets the agent decide what a broken connection to another rank means. It returns if no rank is lost."""
         deadline = time.monotonic() + _SECONDS_TO_NOTICE_LOSS
         while not self.was_interrupted.wait(_POLL_SECONDS):
             if has_other_cause() or time.monotonic() > deadline:
                 return
+        self._stop_when_interrupted()
+
+    def _stop_when_interrupted(self) -> NoReturn:
+        """Saves and stops in the main thread. Any other just stays, because the script may have finished training."""
         while True:
             if threading.current_thread() is threading.main_thread():
                 self.stop_if_interrupted()

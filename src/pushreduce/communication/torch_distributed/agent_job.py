@@ -59,6 +59,7 @@ def _start() -> Communicator:
     local = client.assignment.local_rank, rendezvous.hosts.count(rendezvous.hosts[rendezvous.rank])
     communicator = TorchDistributed(world.Dup(), rendezvous.hosts, local)
     communicator.can_mix_devices = True
+    communicator.host_label = rendezvous.hosts[rendezvous.rank]
     if world.torch_groups is None or len(set(rendezvous.hosts)) == 1:
         account_of(communicator).bytes_by_process = lambda: groups.bytes_to_other_hosts
     return communicator

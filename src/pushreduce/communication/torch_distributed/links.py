@@ -76,9 +76,10 @@ def ending_job_on_failure(peer: str) -> Iterator[None]:
         if raises_failures.get():
             raise
         if has_agent():
-            client().stop_if_peer_is_lost()
-        else:  # The peer or the watchdog usually knows the cause, and ends the job first.
-            time.sleep(_SECONDS_FOR_REPORT)
+            client().stop_after_broken_connection(one_line(error))
+        time.sleep(
+            _SECONDS_FOR_REPORT
+        )  # The peer or the watchdog usually knows the cause, and ends the job first.
         shutdown.abort(
             f"error: the connection to {peer} has failed ({one_line(error)}): look for the first error in the other "
             "ranks' output",

@@ -1,8 +1,8 @@
 """Chooses the state file of one call of `train()`, and explains why the command's other states cannot be used.
 
-A saved state is used only if the job's code, model, arguments and data are still the same. It stays on the disk, so
-that the user can undo the change and resume it. `Origin` describes those four, and says which command and which call of
-`train()` have saved it.
+A saved state is used only if the job's code, model, arguments and data are still the same. Otherwise it stays on the
+disk, even after the new job has finished, so that the user can undo the change and resume it. `Origin` describes those
+four, and says which command and which call of `train()` have saved it.
 """
 
 from __future__ import annotations
@@ -61,14 +61,15 @@ class EarlierStates:
             path = self._folder / f"{stem}-{digest(ascii(origin).encode())}"
             return state_file.StateChoice(path, origin, if_unused=" ".join(self._reasons(origin)))
         path = max(usable, key=state_file.step_of)
+        superseded = tuple(state for state in usable if state != path)
         has_recorded_facts = state_file.origin_of(path) is not None
         if has_recorded_facts:
-            return state_file.StateChoice(path, origin)
+            return state_file.StateChoice(path, origin, superseded)
         caveat = (
             f"{path} is from an earlier version of pushreduce, which did not record the script's modules or the "
             "model's settings. If you have changed one since, stop the job and delete that file on all hosts"
         )
-        return state_file.StateChoice(path, origin, if_used=caveat)
+        return state_file.StateChoice(path, origin, superseded, if_used=caveat)
 
     def _reasons(self, origin: Origin) -> Iterator[str]:
         """Yields a sentence for each state that the same command has left for this call, on why it is not used."""

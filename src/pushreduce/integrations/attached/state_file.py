@@ -13,6 +13,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
+from pushreduce.communication.interface.agent_messages import UsesStates
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
@@ -45,6 +46,8 @@ class StateChoice(NamedTuple):
 
     path: Path
     origin: Origin
+    superseded: tuple[Path, ...] = ()
+    """The same job's other files, which have fewer steps."""
     if_used: str = ""
     """The warning to print if the job resumes, or ""."""
     if_unused: str = ""
@@ -115,9 +118,10 @@ def _read(file: BinaryIO) -> Any:
 def fetch_newest(choice: StateChoice, ranks: Communicator) -> int:
     """Copies the file with the most steps to every host, and returns that number of steps, or 0 if none has a file.
 
-    It also prints the warning in `choice` that applies. It is collective.
+    It also claims the files in `choice` for this job, and prints the warning that applies. It is collective.
     """
     path = choice.path
+    client().tell(UsesStates([state.name for state in (path, *choice.superseded)]))
     # `agree` runs a function on every rank, and returns all results or raises any rank's error on all.
     # The files' names are exchanged too, because they depend on the hosts' libraries, which may differ.
     by_rank = agree(ranks, lambda: (step_of(path), path.name))

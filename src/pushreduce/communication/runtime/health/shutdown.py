@@ -135,6 +135,8 @@ def install_exception_hook(*, usage_errors_in_one_line: bool = False, is_own_com
         lines = "".join(traceback.format_exception(kind, value, trace)).rstrip().split("\n")
         if any(map(_BROKEN_CONNECTION.search, lines)):
             _end_if_cause_is_known()
+            if launch.has_agent() and agent.client().assignment.trusts_network:
+                agent.client().stop_after_broken_connection(lines[-1])
         abort("\n".join(name + line for line in lines), 1)
 
     def end_thread(arguments: threading.ExceptHookArgs) -> None:
