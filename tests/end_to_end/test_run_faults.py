@@ -3,6 +3,7 @@
 import re
 
 import pytest
+import test_run
 from test_run import await_text, finish, hosts  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -11,10 +12,9 @@ SCRIPT = """
 import os, sys, time
 from pathlib import Path
 from pushreduce.communication.interface.agent_messages import Ending, Failed, TimeLeft, UsesStates
-from pushreduce.communication.runtime import agent as module
+from pushreduce.communication.runtime.agent import client
 
-module._SECONDS_TO_LEARN_CAUSE = 0
-agent = module.client()
+agent = client()
 agent.resumption = os.environ.get("RESUMPTION", "on demand")
 state = Path(agent.assignment.folder, Path("version").read_text())
 
@@ -81,7 +81,9 @@ def test_a_hosts_own_error_shows_again_without_the_newcomer(hosts, disks):  # no
     assert output.splitlines()[-1] == "error: the disk is full"
 
 
-def test_a_broken_connection_restarts_the_job_until_it_breaks_too_often(hosts, disks):  # noqa: F811
+def test_a_broken_connection_restarts_the_job_until_it_breaks_too_often(hosts, disks, monkeypatch):  # noqa: F811
+    without_wait = "from pushreduce.cluster.run import script\nscript._SECONDS_TO_LEARN_CAUSE = 0"
+    monkeypatch.setattr(test_run, "WITHOUT_COST", without_wait + test_run.WITHOUT_COST)
     jobs = start_both(hosts)
     (disks[1] / "reset").touch()
     for job in jobs:

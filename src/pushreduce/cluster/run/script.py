@@ -71,6 +71,8 @@ _CPU_QUOTA_FILES = (
 """The files with a container's CPU time and the period that it is meant for, in both versions of cgroups."""
 _SECONDS_FOR_LAST_WORDS = 0.2
 """The time that a process's last message is given to arrive after the process has exited."""
+_SECONDS_TO_LEARN_CAUSE = 10.0
+"""The time in which the agent hears of another rank's error, or misses a host whose connections have been closed."""
 _SIGN_OF_TORCHRUN = re.compile(
     r"\b((LOCAL_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|torchrun|init_process_group|torch\.distributed\.(launch|run))\b"
 )
@@ -160,8 +162,8 @@ class Script:
         """The error that the processes' messages have shown, if any. Unlike `failure`, it ignores exit codes."""
         self.has_trained = False
         """Whether some process has reported its progress, and so has completed a step."""
-        self.broken_connection = ""
-        """The error with which a direct connection to another rank has broken, if one has."""
+        self._disconnections: list[tuple[float, str]] = []
+        """The times at which the agent has learnt of broken connections between ranks, with their errors."""
         self.state_names: set[str] = set()
         """The files in the job's folder that the script has claimed as its own states."""
         self._started_at = time.monotonic()
@@ -270,7 +272,7 @@ class Script:
                 rank.utilisation = message
                 self.has_trained = True
             case Disconnected():
-                self.broken_connection = self.broken_connection or message.cause
+                self._disconnections.append((time.monotonic(), message.cause))
             case UsesStates():
                 self.state_names.update(message.names)
             case Ending():
@@ -356,6 +358,12 @@ class Script:
     def has_crashed(self) -> bool:
         """Whether some process has crashed, or has been stopped by someone other than the agent."""
         return self._was_terminated or any(rank.has_crashed for rank in self._ranks)
+
+    @property
+    def broken_connection(self) -> str:
+        """The error of a broken connection to another rank, once a cause elsewhere has had time to show, or else ""."""
+        deadline = time.monotonic() - _SECONDS_TO_LEARN_CAUSE
+        return next((cause for learnt_at, cause in self._disconnections if learnt_at < deadline), "")
 
     @property
     def fatal_signal(self) -> int | None:

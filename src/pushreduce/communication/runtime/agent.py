@@ -38,8 +38,6 @@ _SECONDS_TO_BE_KILLED = 600.0
 """A rank that exited by itself would make a wrapper such as `accelerate launch` print a traceback."""
 _SECONDS_TO_NOTICE_LOSS = 30.0
 """The time in which the agent notices a host or a rank whose connections have been closed."""
-_SECONDS_TO_LEARN_CAUSE = 10.0
-"""The time in which the agent hears of another rank's error, or misses a host whose connections have been closed."""
 _POLL_SECONDS = 0.1
 
 
@@ -203,8 +201,7 @@ class AgentClient:
 
     def stop_after_broken_connection(self, cause: str) -> NoReturn:
         """Makes the worker group start again, because gloo and NCCL cannot mend a connection."""
-        if not self.was_interrupted.wait(_SECONDS_TO_LEARN_CAUSE):
-            self.tell(Disconnected(cause))
+        self.tell(Disconnected(cause))
         self._stop_when_interrupted()
 
     def stop_if_peer_is_lost(self, has_other_cause: Callable[[], bool] = lambda: False) -> None:
