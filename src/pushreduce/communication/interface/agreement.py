@@ -45,15 +45,15 @@ def agree[T](communicator: Communicator, action: Callable[[], T]) -> list[T]:
             raise
         outcome = AgreedError("there is not enough memory: choose something smaller")
     outcomes = communicator.allgather(outcome)
-    errors = {rank: str(of_rank) for rank, of_rank in enumerate(outcomes) if isinstance(of_rank, AgreedError)}
+    errors = {rank: of_rank for rank, of_rank in enumerate(outcomes) if isinstance(of_rank, AgreedError)}
     if not errors:
         return cast(list[T], outcomes)
     rank = min(errors)
-    is_everywhere = len(errors) == len(outcomes) and len(set(errors.values())) == 1
+    is_everywhere = len(errors) == len(outcomes) and len(set(map(str, errors.values()))) == 1
     if is_everywhere or not communicator.is_real or communicator.local_size == communicator.size:
-        raise AgreedError(errors[rank])
+        raise errors[rank]
     hosts = communicator.allgather(communicator.host_label or socket.gethostname())
-    raise AgreedError(f"{errors[rank]} (reported by {hosts[rank]})")
+    raise type(errors[rank])(f"{errors[rank]} (reported by {hosts[rank]})")
 
 
 def agree_with_root[T](communicator: Communicator, action: Callable[[], T]) -> T:
