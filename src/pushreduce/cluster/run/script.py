@@ -32,6 +32,7 @@ from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE
 from pushreduce.communication.encrypted.network import EncryptedNetwork
 from pushreduce.communication.encrypted.switchboard import Switchboard
 from pushreduce.communication.interface.agent_messages import (
+    Disconnected,
     Ending,
     Failed,
     FromRank,
@@ -41,8 +42,10 @@ from pushreduce.communication.interface.agent_messages import (
     RendezvousInfo,
     Stopped,
     TimeLeft,
+    UsesStates,
     Utilisation,
 )
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import UploadBan
 from pushreduce.communication.runtime.launch import AGENT_VARIABLE
 from pushreduce.communication.runtime.script_notes import ScriptNotes
@@ -68,6 +71,8 @@ _CPU_QUOTA_FILES = (
 """The files with a container's CPU time and the period that it is meant for, in both versions of cgroups."""
 _SECONDS_FOR_LAST_WORDS = 0.2
 """The time that a process's last message is given to arrive after the process has exited."""
+_SECONDS_TO_LEARN_CAUSE = 10.0
+"""The time in which the agent hears of another rank's error, or misses a host whose connections have been closed."""
 _SIGN_OF_TORCHRUN = re.compile(
     r"\b((LOCAL_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|torchrun|init_process_group|torch\.distributed\.(launch|run))\b"
 )
@@ -143,7 +148,11 @@ class Script:
     def __init__(
         self, options: Options, network: EncryptedNetwork, socket: str, start: Start, *, reports: bool
     ) -> None:
-        self.switchboard = Switchboard(network, socket)
+        try:
+            switchboard = Switchboard(network, socket)
+        except OSError as error:
+            raise UsageError(f"{socket} cannot be opened ({error}): set TMPDIR to a short path") from error
+        self.switchboard = switchboard
         """Carries the processes' messages, both to and from the agent and to the other ranks."""
         self.seconds_left = math.inf
         """The script's latest estimate of the remaining training time."""
@@ -151,6 +160,12 @@ class Script:
         """The time from the start until the latest process became ready, or 0 before any has."""
         self.reported_failure: Failed | None = None
         """The error that the processes' messages have shown, if any. Unlike `failure`, it ignores exit codes."""
+        self.has_trained = False
+        """Whether some process has reported its progress, and so has completed a step."""
+        self._disconnections: list[tuple[float, str]] = []
+        """The times at which the agent has learnt of broken connections between ranks, with their errors."""
+        self.state_names: set[str] = set()
+        """The files in the job's folder that the script has claimed as its own states."""
         self._started_at = time.monotonic()
         self._interruption: Interruption | None = None
         """The last request to stop that the processes have been sent, if any."""
@@ -209,14 +224,17 @@ class Script:
         """
         is_first = not self._ranks
         # A new session keeps the terminal's Ctrl-C from the process, so that the agent can let it save first.
-        process = subprocess.Popen(
-            self._options.words,
-            env=variables,
-            stdin=None if is_first else subprocess.DEVNULL,
-            stdout=self._outputs.stdout if is_first or self._options.is_ddp else subprocess.DEVNULL,
-            stderr=self._outputs.stderr,
-            start_new_session=True,
-        )
+        try:
+            process = subprocess.Popen(
+                self._options.words,
+                env=variables,
+                stdin=None if is_first else subprocess.DEVNULL,
+                stdout=self._outputs.stdout if is_first or self._options.is_ddp else subprocess.DEVNULL,
+                stderr=self._outputs.stderr,
+                start_new_session=True,
+            )
+        except OSError as error:
+            raise UsageError(f"the script cannot be started ({error}): check the command") from error
         self._ranks.append(_Rank(process))
 
     def update(self) -> None:
@@ -248,8 +266,15 @@ class Script:
                 self.start_up_seconds = time.monotonic() - self._started_at
             case TimeLeft():
                 self.seconds_left = message.seconds_left
+                # A call of `train()` that an earlier start has completed reports no time left, and takes no step.
+                self.has_trained |= message.seconds_left > 0
             case Utilisation():
                 rank.utilisation = message
+                self.has_trained = True
+            case Disconnected():
+                self._disconnections.append((time.monotonic(), message.cause))
+            case UsesStates():
+                self.state_names.update(message.names)
             case Ending():
                 rank.is_ending = True
             case Stopped():
@@ -333,6 +358,12 @@ class Script:
     def has_crashed(self) -> bool:
         """Whether some process has crashed, or has been stopped by someone other than the agent."""
         return self._was_terminated or any(rank.has_crashed for rank in self._ranks)
+
+    @property
+    def broken_connection(self) -> str:
+        """The error of a broken connection to another rank, once a cause elsewhere has had time to show, or else ""."""
+        deadline = time.monotonic() - _SECONDS_TO_LEARN_CAUSE
+        return next((cause for learnt_at, cause in self._disconnections if learnt_at < deadline), "")
 
     @property
     def fatal_signal(self) -> int | None:
