@@ -18,6 +18,7 @@ from typing import IO, Any, BinaryIO
 
 _FORMER = "old"
 """The name, within a workspace, of the directory that is being replaced."""
+_NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 @contextmanager
@@ -33,8 +34,10 @@ def atomic_file(path: Path) -> Iterator[BinaryIO]:
             file.flush()
             os.fsync(file.fileno())
         os.replace(temporary, path)
-    except BaseException:
+    except BaseException as error:
         temporary.unlink(missing_ok=True)
+        if isinstance(error, OSError) and error.errno in _NO_ROOM and error.filename is None:
+            error.filename = str(path)  # A failed write does not name its file.
         raise
     sync_directory(path.parent)
 
