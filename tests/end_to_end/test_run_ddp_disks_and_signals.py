@@ -40,19 +40,17 @@ def test_a_file_that_only_the_first_host_has_is_named(hosts, habit, exit_code, l
 
 @pytest.mark.slow
 def test_weights_to_resume_from_are_compared_before_the_first_step(hosts):  # noqa: F811
-    def outputs_with(snapshots):
+    def outputs_with(snapshots, *options, exit_code=0):
         for host, seed in enumerate(snapshots):
             torch.manual_seed(seed)
             torch.save(torch.nn.Linear(4, 1).state_dict(), hosts.disk(host) / "snapshot.pt")
-        return finish(hosts.start_both("--ddp", SCRIPT, "usual"))
+        return finish(hosts.start_both("--ddp", *options, SCRIPT, "usual"), exit_code)
 
-    for snapshots, text in [
-        ([1], "has loaded snapshot.pt"),
-        ([1, 2], "different files under the name snapshot.pt"),
-    ]:
-        for output in outputs_with(snapshots):
-            assert output.count(text) == 1
-            assert output.index(text) < output.index("step 0 done")
+    assert not warnings_in(*outputs_with([1]))  # DDP's constructor sends rank 0's weights.
+    for output in outputs_with([1, 2], exit_code=2):
+        assert "different weights under the name snapshot.pt" in output
+        assert "step 0 done" not in output
+    assert not warnings_in(*outputs_with([1, 2], "--allow-differences"))
     assert not warnings_in(*outputs_with([1, 1]))
 
 

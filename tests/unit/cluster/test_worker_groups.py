@@ -7,8 +7,6 @@ import pytest
 from msgspec.structs import replace
 
 from pushreduce.cluster.run import rendezvous
-from pushreduce.cluster.run.devices import Gpus
-from pushreduce.cluster.run.options import Options
 from pushreduce.cluster.run.rendezvous import GroupMember, HostStatus
 
 
@@ -126,27 +124,3 @@ def test_a_finished_job_is_not_resumed_from_a_late_hosts_state():
     assert rendezvous.finished_before([late, finished]).startswith("vm has finished this job without vm (2)")
     assert not rendezvous.finished_before([host("b", "waiting"), finished])
     assert not rendezvous.finished_before([late, finished, host("c", "training", num_rounds=1)])
-
-
-def with_options(name, text):
-    words = text.split()
-    options = Options("", ["python", "a.py", *words], words, "", Gpus(), 1, 2, False, 0, None, {})
-    return host(name, options=options.of_script)
-
-
-@pytest.mark.parametrize(
-    ("first", "second", "names"),
-    [
-        ("--a 1 --b=2", "--b 2 --a=1", ""),
-        ("--rate -1 --out x --same", "--rate -2 --out y --same --flag", "--rate, --out and --flag"),
-        ("--token -hush", "--token -shush", "--token"),
-        ("--token=hush", "", "--token"),
-        ("-phush -lr 1", "-pshush -lr 2", "-p and -lr"),
-        ("hush== model.depth=1", "shush== model.depth=2", "argument 1 and model.depth"),
-    ],
-)
-def test_differing_options_are_named_without_their_values(first, second, names):
-    hosts = [with_options("a", first), with_options("b", second)]
-    warning = rendezvous.differing_options(hosts)
-    assert warning.partition(". ")[0] == (names and f"warning: the hosts' commands differ in {names}")
-    assert "hush" not in repr(hosts)

@@ -5,13 +5,13 @@ import importlib.util
 import sys
 import time
 from argparse import Namespace
-from unittest import mock
 
 import pytest
 import torch
 from torch import nn
 
 from pushreduce.algorithms.auto.explanation import same_as
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.integrations.attached import facts
@@ -47,23 +47,27 @@ def code_of_host(folder, changes):
 @pytest.mark.parametrize(
     ("changes", "module"),
     [
-        ({"own_losses.py": "SMOOTHING = 0.5\nSCALE = 1\n"}, "own_losses.py"),
-        ({"own_package/inner/late.py": "x = 1"}, "own_package/inner/late.py"),
-        ({"own_package/relative.py": "x = 1"}, "own_package/relative.py"),
+        ({"own_losses.py": "SMOOTHING = 0.5\nSCALE = 1\n"}, "own_losses"),
+        ({"own_package/inner/late.py": "x = 1"}, "own_package.inner.late"),
+        ({"own_package/relative.py": "x = 1"}, "own_package.relative"),
         ({"own_losses.py": "SMOOTHING = 0.0\r\nSCALE = 1\r\n"}, None),
+        ({"own_losses.py": "SMOOTHING = 0.0\nSCALE = 1\nDATA = '/mnt/data'\n"}, None),
         ({"own_unused.py": "x = 1"}, None),
         ({"own_library.py": "VERSION = 2"}, None),
     ],
 )
-def test_only_a_change_of_the_users_own_code_is_named(changes, module, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(own_code, "differing_modules", [])
+def test_only_a_change_of_the_users_own_code_is_refused(changes, module, tmp_path):
     by_rank = [code_of_host(tmp_path / "a", {}), code_of_host(tmp_path / "b", changes)]
-    assert not difference(*by_rank)
-    own_code.note_differing_modules(by_rank, 0)
-    own_code.note_differing_modules(by_rank, 0)
-    assert capsys.readouterr().err.count(f"the hosts differ in {module}.") == bool(module)
-    line = same_as("DDP's")
-    assert ("the same model" in line) == (module is None)
+    assert difference(*by_rank).partition(" differs")[0] == (
+        f"the code in the module {module}" if module else ""
+    )
+    assert not difference(*(each | {job_facts.ALLOW: "True"} for each in by_rank))
+
+
+def test_hosts_that_may_differ_are_not_promised_the_same_model(monkeypatch):
+    assert "the same model" in same_as("DDP's")
+    monkeypatch.setenv(job_facts.ALLOW_VARIABLE, "1")
+    assert "the same model" not in same_as("DDP's")
 
 
 LAYERS = """
@@ -149,13 +153,19 @@ def test_models_may_differ_in_what_describes_their_hosts(name, values):
     assert not difference(*(facts.of_model(Model(**{name: each})) for each in values))
 
 
-def test_lightnings_hyperparameters_get_a_warning_like_options(capsys):
-    def compare(ranks):
-        facts.compare(facts.of_model(Model(_hparams={"run_id": ranks.rank, "margin": 1})), ranks, "fit()")
+def test_lightnings_hyperparameters_are_compared_like_options(monkeypatch):
+    def compare(name, *values):
+        def body(ranks):
+            facts.compare(facts.of_model(Model(_hparams={name: values[ranks.rank]})), ranks, "fit()")
 
-    with mock.patch.object(facts, "client", return_value=mock.Mock(rendezvous=None)):
-        SimulatedCluster(2).run(compare)
-    assert "hyperparameters differ in run_id. If" in capsys.readouterr().err
+        SimulatedCluster(2).run(body)
+
+    compare("run_id", "a", "b")
+    compare("out", "a", "b")
+    with pytest.raises(UsageError, match=r"hparams\.margin differs"):
+        compare("margin", 1, 2)
+    monkeypatch.setenv(job_facts.ALLOW_VARIABLE, "1")
+    compare("margin", 1, 2)
 
 
 def test_a_counter_that_training_has_changed_is_no_other_model():

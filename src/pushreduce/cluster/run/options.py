@@ -17,11 +17,9 @@ from pushreduce.cluster.run.devices import Gpus
 from pushreduce.communication.encrypted.addresses import Place
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.host_facts import digest
-from pushreduce.communication.runtime.job import job_facts
+from pushreduce.communication.runtime.job import config_files, fingerprints, job_facts
 
 CONFIG_SUFFIXES = (".yaml", ".yml", ".toml", ".json", ".sh")
-_MAX_CONFIG_BYTES = 1 << 20
-"""The size above which a file in the command is taken for data, and not for a configuration file."""
 _OPTION = re.compile(
     r"(?:(?P<long>--[A-Za-z][\w.-]*)(?:=|$)|(?P<short>-[A-Za-z]{1,3})(?:=|$)|(?P<letter>-[A-Za-z]))(?P<value>.*)",
     re.ASCII | re.DOTALL,
@@ -30,6 +28,8 @@ _OPTION = re.compile(
 _SECRET_OPTION = re.compile("token|key|secret|password", re.IGNORECASE)
 _ASSIGNMENT = re.compile(r"\+*(?P<name>[A-Za-z_][\w.]*)=[^=]", re.ASCII)
 """The pattern of an option in the form `name=value`, which Hydra and LLaMA-Factory use."""
+_SHELL_SYNTAX = re.compile(r"(?<!\S)#.*|[\"']|\\\r?\n")
+"""The pattern of a shell script's comments, quotes and continued lines."""
 _LAUNCHERS = ("torchrun", "mpirun", "mpiexec", "horovodrun", "deepspeed", "srun")
 
 
@@ -80,34 +80,47 @@ class Options:
     @property
     def command_facts(self) -> dict[str, str]:
         """The values that affect the name of `folder` but not `command_id`. Each key names its value in messages."""
-        files = {f"the file {name}": digest(content) for name, content in self._config_files}
+        files = {f"the file {_escaped(name)}": digest(content) for name, content in self._config_files}
         return {**files, "the path of the program": ascii(self.words[0]), job_facts.SEED: str(self.seed)}
 
     @property
     def of_script(self) -> dict[str, str]:
-        """A digest of the value of each of the script's options, and of each configuration file.
-
-        The keys name them in messages. The hosts exchange the result, and warn the user if it differs.
-        """
-        values = _values_by_option(self.arguments)
-        for name, content in self._config_files:
-            # Splitting the lines makes files equal that differ only in their line ends.
-            values[f"the content of {os.path.basename(name)}"] = [ascii(content.splitlines())]
-        # A weak password could be guessed from its digest.
-        compared = (name for name in values if "password" not in name.lower())
-        return {name: digest(ascii(values[name]).encode()) for name in compared}
+        """The facts of the script's options and of the configuration files that they name. They show no value."""
+        files = {name: _values_in(name, content) for name, content in self._config_files}
+        facts = {job_facts.ALLOW: str(job_facts.are_differences_allowed())}
+        for name, values in files.items():
+            facts[job_facts.FILE + _escaped(name)] = fingerprints.of_values(values)
+        for option, words in _values_by_option(self.arguments).items():
+            # The hosts may give their files different names, so an option stands for its file's content.
+            values = [pair for word in words for pair in files.get(str(Path(word)), [(option, word)])]
+            facts[job_facts.OPTION + option] = fingerprints.of_values(values if words else [(option, True)])
+        return facts
 
     @cached_property
     def _config_files(self) -> list[tuple[str, bytes]]:
         """The name and the content of each configuration file in the command, as it was at the start."""
-        return [(_escaped(str(path)), path.read_bytes()) for path in files_in(self.words)]
+        return [(str(path), path.read_bytes()) for path in files_in(self.words)]
 
 
 def files_in(words: Iterable[str]) -> list[Path]:
     """Returns the small configuration files that a command names."""
     names = (word.split("=")[-1] for word in words)  # A word may be `--config=a.yaml`.
     paths = [Path(name) for name in names if name.endswith(CONFIG_SUFFIXES) and os.path.isfile(name)]
-    return [path for path in paths if path.stat().st_size <= _MAX_CONFIG_BYTES]
+    return [path for path in paths if path.stat().st_size <= config_files.MAX_BYTES]
+
+
+def _values_in(name: str, content: bytes) -> list[tuple[str, object]]:
+    """Returns the named values in a configuration file. Each line of a shell script is read like a command."""
+    if not name.endswith(".sh"):
+        return config_files.values_in(name, content)
+    lines = _SHELL_SYNTAX.sub("", content.decode("latin-1")).splitlines()
+    commands = (_values_by_option(line.removeprefix("export ").split()) for line in lines)
+    return [
+        (option, word)
+        for command in commands
+        for option, words in command.items()
+        for word in words or ["true"]
+    ]
 
 
 def state_folder_of(words: Sequence[str], seed: int) -> str:
@@ -142,10 +155,10 @@ def _values_by_option(words: Sequence[str]) -> dict[str, list[str]]:
             values.setdefault(option, [])
             if found["value"]:
                 values[option].append(found["value"])
+        elif not is_awaited_secret and (found := _ASSIGNMENT.match(word)):
+            values.setdefault(found["name"], []).append(word.partition("=")[2])
         elif option:
             values[option].append(word)
-        elif found := _ASSIGNMENT.match(word):
-            values.setdefault(found["name"], []).append(word)
         else:
             values[f"argument {index + 1}"] = [word]
     return values

@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Callable, Mapping, Sized
-from functools import cache, partial
+from functools import partial
 from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -22,14 +22,12 @@ from pushreduce.algorithms.base.differing import is_plain
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
-from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.communication.runtime.host_facts import digest, release
 from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.membership.description import describe_samples, describe_split, short_hash
 from pushreduce.integrations.attached.model_settings import settings_of
-from pushreduce.settings.error_text import listed
 
 if TYPE_CHECKING:
     from transformers.trainer import Trainer
@@ -59,7 +57,7 @@ def of_model(model: nn.Module) -> dict[str, str]:
     """Returns the facts of any model: its settings, its layers' code, and the dtypes of its floating-point parameters.
 
     Compare two results with `compare` rather than `==`. Which settings exist depends on a host's libraries, so
-    `compare` ignores a setting that only one host has. It also only warns if Lightning's `hparams` differ.
+    `compare` ignores a setting that only one host has.
 
     The settings are those at the first call for this model, because training may leave counters in its attributes.
     """
@@ -78,14 +76,14 @@ def of_model(model: nn.Module) -> dict[str, str]:
 def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
     """Raises UsageError on all ranks if the facts of two differ. It is collective.
 
-    A model's setting or a module of the script is ignored if only one of the two ranks has it. A difference in such a
-    module, or in a model's `hparams`, where Lightning keeps the script's options, gives only a warning.
+    A model's setting or a module of the script is ignored if only one of the two ranks has it.
 
     Args:
         own: This rank's facts.
         call: The name of the script's call, such as "train()". An error quotes it if some rank makes another call.
     """
-    by_rank = coordinator_of(ranks).all_gather_object(call, dict(own))
+    allowance = {job_facts.ALLOW: str(job_facts.are_differences_allowed())}
+    by_rank = coordinator_of(ranks).all_gather_object(call, {**own, **allowance})
     # Of all ranks with identical facts, only the first needs to be compared.
     first_ranks: dict[tuple[object, ...], int] = {}
     for rank, facts in enumerate(by_rank):
@@ -94,24 +92,6 @@ def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
         labels = _labels_of((first, second), ranks)
         if error_message := job_facts.difference(by_rank[first], by_rank[second], labels):
             raise UsageError(error_message)
-    own_code.note_differing_modules(by_rank, ranks.rank)
-    hyperparameters = (name for name in own if name.startswith(job_facts.HYPERPARAMETER))
-    differing = [
-        name for name in hyperparameters if len({rank_facts.get(name) for rank_facts in by_rank}) > 1
-    ]
-    if differing and ranks.rank == 0:
-        _warn_of_hyperparameters(
-            listed((name.removeprefix(job_facts.HYPERPARAMETER) for name in differing), "and")
-        )
-
-
-@cache
-def _warn_of_hyperparameters(names: str) -> None:
-    """Warns that these hyperparameters differ. The cache keeps the warning from being repeated."""
-    say(
-        f"pushreduce: warning: the hosts' hyperparameters differ in {names}. If that changes the training, stop the "
-        "job and give all hosts the same value"
-    )
 
 
 def compare_code_and_model(model: object, ranks: Communicator) -> None:

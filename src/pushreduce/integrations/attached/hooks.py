@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from pushreduce import patches
 from pushreduce.communication.interface.agent_messages import Failed
 from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.job import config_files
 from pushreduce.communication.runtime.launch import has_agent, is_under_ddp
 from pushreduce.integrations.attached import UNATTACHED
 from pushreduce.settings.section import BAD_INPUT
@@ -54,6 +55,7 @@ the weights without an optimizer.
 
 def install() -> None:
     """Registers the patches for this process: those for a DDP program, or those for a script for one device."""
+    config_files.watch()
     if is_under_ddp():  # The command is `pushreduce run --ddp`.
         import_module("pushreduce.integrations.ddp.hooks").install()
     elif has_agent():

@@ -165,8 +165,8 @@ def _of_entries(entries: Mapping[Any, Any], depth: int) -> _Settings:
 def _entries_in(value: object) -> Mapping[Any, Any]:
     """Returns the entries of a mapping, a `SimpleNamespace` or an object of the script's own classes.
 
-    Any other object has none. That includes argparse's `Namespace`: a difference in the hosts' command-line
-    options gives only a warning, whereas one in the settings is an error.
+    Any other object has none. That includes argparse's `Namespace`: the hosts compare their command-line
+    options separately, and may be allowed to differ in those.
     """
     if isinstance(value, Mapping):
         return value

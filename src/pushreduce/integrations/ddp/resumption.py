@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import os
+import re
 import socket
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
 
+from pushreduce.algorithms.base.rank_local import kept_apart_by_script
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import local_files
 from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.speed.step_clock import steps_in_state
-from pushreduce.integrations.ddp.checkpoints import Checkpoints
+from pushreduce.integrations.attached import facts
+from pushreduce.integrations.ddp.checkpoints import Checkpoints, Content, digest_of_weights
 
 
 class ResumePoint(NamedTuple):
@@ -33,32 +38,101 @@ class ResumePoint(NamedTuple):
         return ResumePoint(self.num_loads + 1, steps_in_state(optimizer), file)
 
 
-def compare(coordinator: Coordinator, resume_point: ResumePoint, checkpoints: Checkpoints) -> None:
-    """Tells the user before the first step if the ranks start differently, or have restarted. It is collective.
+class Start(NamedTuple):
+    """What a rank has loaded before its first step."""
+
+    host: str
+    resume_point: ResumePoint
+    loaded: dict[str, Content]
+    """The checkpoints by their portable names."""
+    weights: str
+    """A digest of the weights that DDP keeps equal, as they are after any broadcast."""
+
+
+def compare(
+    coordinator: Coordinator,
+    resume_point: ResumePoint,
+    checkpoints: Checkpoints,
+    model: torch.nn.Module,
+    *,
+    keeps_weights_equal: bool,
+) -> None:
+    """Checks before the first step that the ranks start alike, and says from where they restart. It is collective.
+
+    Args:
+        model: The module inside DDP's wrappers.
+        keeps_weights_equal: Whether the job's algorithm does. Otherwise the ranks save different weights.
 
     Raises:
-        UsageError: If the ranks' optimizers have resumed from different steps.
+        UsageError: If the ranks have resumed from different steps, or the hosts have loaded different files.
     """
-    rank = coordinator.communicator.rank
+    ranks = coordinator.communicator
+    # The script may have imported modules and opened files since it has started its process group.
+    facts.compare(own_code.facts(), ranks, "the comparison of files")
     rendezvous = client().rendezvous if has_agent() else None
-    own_host = rendezvous.hosts[rank] if rendezvous else socket.gethostname()
-    own_loaded = local_files.still_there(checkpoints.loaded)
-    starts = coordinator.all_gather_object("the first step", (resume_point, own_host, own_loaded))
+    own_host = rendezvous.hosts[ranks.rank] if rendezvous else socket.gethostname()
+    loaded = {
+        local_files.portable_name(path): content
+        for path, content in checkpoints.loaded.items()
+        if os.path.exists(path)
+    }
+    apart = kept_apart_by_script(model)
+    weights = digest_of_weights(weight for weight in model.parameters() if weight not in apart)
+    own = Start(own_host, resume_point, loaded, weights)
+    starts = coordinator.all_gather_object("the first step", own)
     checkpoints.note_comparison()
-    _refuse_differing([point for point, _, _ in starts], [host for _, host, _ in starts])
-    warnings = (
-        local_files.differing_checkpoint(own_loaded, own_host, loaded, host)
-        for _, host, loaded in starts
-        if host != own_host
-    )
-    warnings_by_rank = coordinator.all_gather_object(
-        "the comparison of checkpoints", next(filter(None, warnings), "")
-    )
-    is_printing = client().assignment.local_rank == 0 if has_agent() else rank == 0
-    if is_printing and any(warnings_by_rank):
-        say_above_bars(f"pushreduce: {next(filter(None, warnings_by_rank))}")
-    if is_printing and has_agent() and client().assignment.is_restart:
-        say_above_bars(f"pushreduce: {_line_after_restart(resume_point, list(own_loaded))}")
+    _refuse_differing([start.resume_point for start in starts], [start.host for start in starts])
+    has_own_weights = bool(apart) or bool(resume_point.num_loads and not keeps_weights_equal)
+    is_exempt = has_own_weights or job_facts.are_differences_allowed()
+    own_problem = "" if is_exempt else differing_weights(own, starts)
+    problems = coordinator.all_gather_object("the comparison of checkpoints", own_problem)
+    if problem := next(filter(None, problems), ""):
+        raise UsageError(f"{problem}. {job_facts.OR_ALLOW}")
+    if has_agent() and client().assignment.local_rank == 0 and client().assignment.is_restart:
+        say_above_bars(f"pushreduce: {_line_after_restart(resume_point, list(loaded))}")
+
+
+def differing_weights(own: Start, starts: Sequence[Start]) -> str:
+    """Returns the error for a checkpoint of another host of which this one has another version or none, or "".
+
+    Ranks may each load a file of their own, or shards with different tensors. Rank 0 may also be the only one that has
+    a file of weights, if it has sent them to the others.
+
+    Args:
+        starts: Those of all ranks, in rank order.
+    """
+    here = [item for start in starts if start.host == own.host for item in start.loaded.items()]
+    for other in starts:
+        for name, content in other.loaded.items():
+            if other.host == own.host or any(content.weights == known.weights for _, known in here):
+                continue
+            if any(
+                _role_of(name) == _role_of(path) and content.layout == known.layout for path, known in here
+            ):
+                return (
+                    f"{own.host} and {other.host} have loaded different weights under the name {name}: copy the right "
+                    "file to all hosts"
+                )
+            is_sent = other is starts[0] and own.weights == other.weights and not content.has_more
+            has_own_file = len(dict(here)) >= len(other.loaded)
+            if not (is_sent or has_own_file or os.path.exists(name)):
+                return (
+                    f"{other.host} has loaded {name}, which {own.host} lacks, {local_files.NO_SHARED_DISK}: copy it "
+                    "to all hosts"
+                )
+    return ""
+
+
+def _role_of(name: str) -> str:
+    """Returns what the names of one checkpoint have in common on all hosts.
+
+    Outside the working directory, each host may keep it in another folder. A number in that folder's name may be a
+    rank's, as in `/checkpoints/rank1/model.pt`.
+    """
+    if not os.path.isabs(name):
+        return name
+    folder, file = os.path.split(name)
+    return os.path.join(re.sub(r"\D", "", os.path.basename(folder)), file)
 
 
 def _refuse_differing(resume_points: Sequence[ResumePoint], hosts: Sequence[str]) -> None:

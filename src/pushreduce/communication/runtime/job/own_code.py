@@ -7,7 +7,7 @@ import os
 import sys
 import sysconfig
 import warnings
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from functools import cache, partial
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.metadata import distributions
@@ -16,10 +16,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.communication.runtime.host_facts import digest
-from pushreduce.communication.runtime.job.job_facts import MODEL_CODE, MODULE, SCRIPT, Facts
-from pushreduce.settings.error_text import listed
+from pushreduce.communication.runtime.job import config_files, fingerprints
+from pushreduce.communication.runtime.job.job_facts import MODEL_CODE, MODULE, MODULE_CODE, SCRIPT
 
 _NEVER_OWN = (
     *"pushreduce torch numpy transformers accelerate peft trl datasets lightning pytorch_lightning".split(),
@@ -36,40 +35,23 @@ _LIBRARIES = (
 _FOLDERS_OF_LIBRARIES = ("site-packages", "dist-packages", "unsloth_compiled_cache")
 _MAIN = ("__main__", "__mp_main__")
 
-differing_modules: list[str] = []
-"""The names of the own modules in which the ranks have been found to differ. All ranks have the same list."""
-
 
 def facts() -> dict[str, str]:
-    """Returns a digest of the script and of each own module that is loaded, or that an `import` in those names."""
+    """Returns the facts of the script, its own modules, and the configuration files that it has opened.
+
+    A module counts if it is loaded, or if an `import` in one that counts names it.
+    """
     found = {SCRIPT: digest_of_script()}
     for name, path in sorted(_own_modules().items()):
         if name not in _MAIN:
             found[MODULE + name] = digest_of_text(path)
-    return found
+            found[MODULE_CODE + name] = _fingerprint_of(name, str(path))
+    return found | config_files.facts()
 
 
-def note_differing_modules(facts_by_rank: Sequence[Facts], rank: int) -> None:
-    """Extends `differing_modules`, and warns of the new ones on rank 0. A module that a rank lacks does not count."""
-    digests: dict[str, set[str]] = {}
-    for of_rank in facts_by_rank:
-        for subject, text in of_rank.items():
-            if subject.startswith(MODULE):
-                digests.setdefault(subject.removeprefix(MODULE), set()).add(text)
-    names = [name for name in sorted(digests) if len(digests[name]) > 1 and name not in differing_modules]
-    differing_modules.extend(names)
-    if names and rank == 0:
-        say(
-            f"pushreduce: warning: the hosts differ in {modules_in_words(names)}. That is harmless for a path. If it "
-            "changes the training, stop the job and copy one version to all hosts"
-        )
-
-
-def modules_in_words(names: Sequence[str]) -> str:
-    """Returns the files of these modules as a phrase, such as "data/__init__.py and paths.py"."""
-    packages = {name for name, path in _own_modules().items() if path.name == "__init__.py"}
-    files = [name.replace(".", "/") + ("/__init__.py" if name in packages else ".py") for name in names]
-    return listed(files, "and")
+@cache
+def _fingerprint_of(module_name: str, file: str) -> str:
+    return fingerprints.of_module(module_name, partial(_tree_of, file))
 
 
 def facts_of_classes(classes: Collection[type]) -> dict[str, str]:
