@@ -17,6 +17,7 @@ LINES = {
     "accumulated_negatives": [],
     "shrinking_accumulation": [f"{IDLE}, because micro-batches cannot be split"],
     "batch_norm": [f"{IDLE}, .* updates net.1.1.running_mean"],
+    "own_order": ["the first host sends its own"],
     "skipped_batches": [],
     "scaled_loss": [f"{IDLE}, .* a single row", "an overflow in float16"],
     "manual_optimization": [f"{IDLE}, because with manual optimization"],

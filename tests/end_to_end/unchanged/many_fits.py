@@ -126,6 +126,14 @@ def batch_norm():
 
 
 @job
+def own_order():
+    generator = torch.Generator().manual_seed(
+        int(Path.cwd().name == "1")
+    )  # That is the second host's folder.
+    return fit(Plain(), DataLoader(DATA, 8, shuffle=True, generator=generator), accumulate_grad_batches=2)
+
+
+@job
 def skipped_batches():
     class Module(Plain):
         def training_step(self, batch, batch_idx):

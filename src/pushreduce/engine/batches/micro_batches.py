@@ -10,11 +10,11 @@ algorithm if that can average the gradients before the step, as DDP does, and ot
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from operator import mul
+from typing import Any
 
 import torch
 from torch import nn
@@ -27,6 +27,7 @@ from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.batches.assignment import Assignment
 from pushreduce.engine.batches.divided_script import DividedScript
+from pushreduce.engine.batches.same_batches import NUM_COMPARED_FIRST, SameBatches
 from pushreduce.engine.batches.split_cost import SplitCost, has_room_for_whole, is_whole_step
 from pushreduce.engine.collectives.coordinator import call_site
 from pushreduce.engine.guards.unfreezing import follow_optimizer
@@ -35,8 +36,6 @@ from pushreduce.engine.speed.step_clock import StepClock
 
 _UNEVEN_RATIO = 1.5
 """The ratio of the largest to the smallest of the first micro-batches above which they count as uneven."""
-_NUM_FIRST_SIZES = 16
-"""The number of micro-batches that `_UNEVEN_RATIO` is applied to, rounded up to whole steps."""
 
 
 class DividedMicroBatches(DividedScript):
@@ -81,12 +80,10 @@ class DividedMicroBatches(DividedScript):
         self._seen_size = 0
         """The total size of the `_seen_rows`, for example in tokens."""
         self._split_cost = SplitCost(self.ranks.size)
-        self._checksum_of_sizes = 0
-        """A checksum of the sizes of all micro-batches since the ranks last compared them."""
-        self._have_batches_differed = False
-        """Whether a comparison has ever shown that the ranks draw different micro-batches."""
+        self.same_batches = SameBatches(worker.coordinator, self._say, self.note_difference)
+        """Gives this rank the micro-batches of rank 0, for a trainer whose ranks each draw all of them."""
         self._first_sizes: list[int] = []
-        """The sizes of the job's first micro-batches. See `_NUM_FIRST_SIZES`."""
+        """The sizes of the job's first micro-batches. The ranks have compared those."""
 
     def accumulate(self, count: int, run: Callable[[int], object], factor: float = 1.0) -> None:
         """Runs this rank's part of `count` micro-batches, and leaves the gradients as DDP's last pass would.
@@ -109,8 +106,8 @@ class DividedMicroBatches(DividedScript):
 
         Args:
             num_rows: The rows of each micro-batch. One that must stay whole counts as one row.
-            row_sizes: The size of a row of each micro-batch, with its padding. Both lists need positive entries. If the
-                sizes may differ between the ranks, call `note_sizes` and `have_same_batches`.
+            row_sizes: The size of a row of each micro-batch, with its padding. Both lists need positive entries. They
+                must be the same on all ranks, which `same_batches` ensures.
             steps_next: Whether no code of the script runs between the end of this context and the step. That saves
                 the ranks a comparison of what they have done to the gradients.
         """
@@ -135,47 +132,20 @@ class DividedMicroBatches(DividedScript):
         """
         return self.worker.sending(weight * self._factor)
 
+    def of_rank_0(self, drawn: list[Any], *, begins_epoch: bool) -> list[Any]:
+        """Returns the micro-batches to use in place of those that this rank has drawn. It is collective."""
+        return self.same_batches.of_rank_0(drawn, begins_epoch=begins_epoch)
+
     def note_sizes(self, sizes: Sequence[int]) -> None:
-        """Records the sizes of a step's micro-batches, for `have_same_batches` or `close` to compare between ranks."""
-        self._checksum_of_sizes = zlib.crc32(repr(sizes).encode(), self._checksum_of_sizes)
-        if len(self._first_sizes) < _NUM_FIRST_SIZES:
-            self._first_sizes += sizes
-
-    def have_same_batches(self, description: str) -> bool:
-        """Returns whether all ranks have the same noted sizes and the same description of a micro-batch.
-
-        It is collective, and tells the user if they differ. The next call compares only the sizes that are
-        noted after this one. Unless the ranks have ever differed, it also tells `auto` whether the first
-        micro-batches vary much in size.
-        """
-        own_summary = description, self._checksum_of_sizes
-        self._checksum_of_sizes = 0
-        summaries = self.worker.coordinator.all_gather_object("the comparison of batches", own_summary)
-        are_same = len(set(summaries)) == 1
-        if not are_same:
-            self._note_different_batches()
-        # All ranks must give `auto` the same facts, so only compared sizes count.
-        if self._automatic is not None and self._first_sizes and not self._have_batches_differed:
+        """Takes the sizes of a step's micro-batches, and tells `auto` whether the job's first ones vary much."""
+        if self._automatic is not None and (room := NUM_COMPARED_FIRST - len(self._first_sizes)):
+            self._first_sizes += sizes[:room]
             is_uneven = max(self._first_sizes) > _UNEVEN_RATIO * min(self._first_sizes)
             self._automatic.describe(has_uneven_steps=is_uneven)
-        return are_same
-
-    def _note_different_batches(self) -> None:
-        """Records that the ranks draw different micro-batches, and tells the user once."""
-        self._have_batches_differed = True
-        self.note_difference(
-            "each host draws its own batches, because the loaders have other workers or an unseeded generator"
-        )
 
     def close(self) -> None:
-        """Compares the sizes that have been noted since the last comparison, and then closes as the base class does."""
-        reports = self.worker.coordinator.all_gather_object(
-            "close()", (self.shares.num_steps, self._checksum_of_sizes)
-        )
-        num_steps, checksums = zip(*reports, strict=True)
-        # Ranks that have stopped at different steps have different checksums even if their batches were the same.
-        if len(set(num_steps)) == 1 and len(set(checksums)) > 1:
-            self._note_different_batches()
+        """Compares the last draws, and then closes as the base class does."""
+        self.same_batches.close()
         super().close()
 
     def count_rows(self, batch_size: int) -> None:
@@ -277,8 +247,8 @@ class DividedMicroBatches(DividedScript):
     ) -> Assignment:
         assignment = Assignment(num_rows, counts)
         # Balancing swaps long rows for short ones. It may change a rank's number of passes, and so of
-        # collective calls. It also gives the same result on all ranks only if they have the same sizes.
-        if not (self.communicates or self._have_batches_differed):
+        # collective calls.
+        if not self.communicates:
             assignment.balance(row_sizes)
         return assignment
 

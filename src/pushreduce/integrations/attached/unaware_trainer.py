@@ -116,6 +116,14 @@ class UnawareTrainer(DividedTrainer):
         self._wrap(get_batch_samples=self._get_batch_samples)
         return self._in_order(self._whole_loader)
 
+    def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
+        """Works like the inherited method, but returns the inputs of rank 0 if the ranks draw different ones."""
+        drawn, ends_epoch, may_end_short = super()._draw(iterator, num_wanted)
+        if not self._dispatches:  # Otherwise only rank 0 draws.
+            begins_epoch = float(self._trainer.state.epoch or 0).is_integer()
+            drawn = self._divider.of_rank_0(drawn, begins_epoch=begins_epoch)
+        return drawn, ends_epoch, may_end_short
+
     # -- a step ----------------------------------------------------------------------------------------------------
 
     def _compute(self, training_step: Callable[..., Any]) -> list[torch.Tensor]:

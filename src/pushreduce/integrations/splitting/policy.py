@@ -18,7 +18,6 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.runtime.job.own_code import is_library_code
 from pushreduce.engine.batches.micro_batches import DividedMicroBatches
-from pushreduce.engine.membership.description import describe_sample
 from pushreduce.integrations.splitting.equivalence_check import Verdict, check_equivalence, common_to
 from pushreduce.integrations.splitting.rows import Count, Layout, size_of
 from pushreduce.integrations.splitting.split import Split
@@ -110,22 +109,20 @@ class SplitPolicy:
             run: Takes the number of a micro-batch and some of its rows, runs their forward and backward pass, and
                 returns what that would have logged.
             global_step: The trainer's number for the step, counted from 1.
-            begins_epoch: Whether the step is the first of an epoch, which the ranks might have shuffled differently.
+            begins_epoch: Whether the step is the first of an epoch.
             is_last: Whether the step is known to be the last of the training.
         """
         self._num_steps += 1
         self._global_step = global_step
         self._divider.note_sizes([size_of(micro_batch) for micro_batch in micro_batches])
-        # The ranks compare their batches at the start of each epoch, and in steps 1, 2, 4, 8 and so on.
+        # The ranks compare their hooks at the start of each epoch, and in steps 1, 2, 4, 8 and so on.
         is_compared = begins_epoch or self._num_steps.bit_count() == 1
-        # The comparison covers the sizes noted since the last one, and a hash of the first micro-batch.
-        is_alike = not is_compared or self._divider.have_same_batches(describe_sample(micro_batches[0]))
         if self._is_whole:
             return
         # Ranks with different rows would not agree on when a check is due.
-        if not is_alike and self._known is None:
+        if self._divider.same_batches.have_own_values and self._known is None:
             self._has_split_unchecked = False  # No check has failed, so `_keep_whole` must not report one.
-            self._keep_whole("the hosts draw different ones")
+            self._keep_whole("the hosts augment them differently")
             return
         if hooked := self._hooked_weight(is_compared=is_compared):
             self._has_split_unchecked = False
@@ -158,7 +155,7 @@ class SplitPolicy:
     def _hooked_weight(self, *, is_compared: bool) -> str:
         """Returns the name of a trainable weight with a gradient hook of the script on any rank, or "".
 
-        A hook may exist on only some ranks, so they can act on it only in a step in which they compare their batches.
+        A hook may exist on only some ranks, so they can act on it only in a step in which they compare their hooks.
         It is collective in those steps. In the others, it reports the hook as a difference, and returns "".
         """
         worker = self._divider.worker

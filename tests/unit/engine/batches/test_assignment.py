@@ -79,6 +79,7 @@ def train(num_ranks, lengths_of, num_steps, repeats=False):
             tokens.append(0)
             values = torch.tensor([1.0, 2.0], dtype=torch.float64).view(2, 1, 1)
             batches = [values.expand(2, each, 1) for each in lengths_of(communicator.rank, step)]
+            batches = divider.of_rank_0(batches, begins_epoch=False)
             divided.policy.review(batches, None, global_step=step + 1, begins_epoch=False, is_last=False)
             with divided.accumulating(batches, step) as row_slices:
                 for row_slice in row_slices:
@@ -111,12 +112,13 @@ def test_ranks_that_repeat_a_step_compute_all_of_it():
     assert tokens == ([72] * 3,) * 2
 
 
-@pytest.mark.parametrize("num_steps", [3, 4])
-def test_sizes_that_differ_after_a_comparison_are_reported_and_end_the_swaps(capfd, num_steps):
-    def lengths_of(rank, step):
-        return [10] * 8 if (rank, step) == (1, 2) else [30, 10] * 4
+def test_ranks_that_draw_different_batches_compute_those_of_rank_0(capfd):
+    weights, _, _ = train(2, lambda rank, _: [10] * 8 if rank else [30, 10] * 4, 4)
+    assert weights == pytest.approx([-3 * 160 * 4] * 2)
+    assert capfd.readouterr().err.count("the first host sends its own") == 1
 
-    weights, tokens, _ = train(2, lengths_of, num_steps)
-    assert "each host draws its own batches" in capfd.readouterr().err
-    assert weights[0] == weights[1]
-    assert tokens[0] == [160, 160, 160, 240][:num_steps]
+
+@pytest.mark.parametrize("num_steps", [3, 4])
+def test_sizes_that_differ_between_two_comparisons_are_reported(capfd, num_steps):
+    train(2, lambda rank, step: [10] * 8 if (rank, step) == (1, 2) else [30, 10] * 4, num_steps)
+    assert "different batches in some steps" in capfd.readouterr().err

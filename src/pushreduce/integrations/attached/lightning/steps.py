@@ -54,6 +54,8 @@ class DividedSteps:
         """The micro-batches of the present step that Lightning has handed over, and that no rank has computed yet."""
         self._has_begun = False
         """Whether Lightning has handed over a micro-batch in this fit."""
+        self._is_drawing = False
+        """Whether the next batch that Lightning moves to the device is a training batch of its loop."""
         self._skips_batch_end = False
         """Whether Lightning's coming calls of `on_train_batch_end` are for a micro-batch that is held."""
 
@@ -68,6 +70,7 @@ class DividedSteps:
                 stack.enter_context(wrapping(call, _call_callback_hooks=self._call_hook))
                 stack.enter_context(wrapping(call, _call_lightning_module_hook=self._call_hook))
                 stack.enter_context(wrapping(self._loop, advance=self._advance))
+                stack.enter_context(wrapping(self._trainer.strategy, batch_to_device=self._batch_to_device))
                 stack.enter_context(wrapping(self._optimization, run=self._run))
                 stack.enter_context(wrapping(self._trainer.strategy, optimizer_step=self._optimizer_step))
             yield
@@ -106,7 +109,21 @@ class DividedSteps:
         # Lightning skips a batch that is None. If that was the last of a step, the earlier ones are still held.
         if self._held and self._loop._accumulated_batches_reached():
             self._run_held_everywhere()
-        original(fetcher)
+        with overriding(self, _is_drawing=True):
+            original(fetcher)
+
+    def _batch_to_device(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Wraps the last stage of loading a batch, so that training gets rank 0's if the ranks draw different ones."""
+        batch = original(*arguments, **keywords)
+        if not self._is_drawing:
+            return batch
+        self._is_drawing = False
+        self._trainer.strategy.follow_optimizers(self._trainer)  # A hook may have replaced the optimizer.
+        begins_epoch = self._loop.batch_progress.current.ready == 0
+        (batch,) = self._current_division().divider.of_rank_0([batch], begins_epoch=begins_epoch)
+        return self._package.module("utilities").move_data_to_device(
+            batch, self._trainer.strategy.root_device
+        )
 
     def _call_hook(
         self, original: Callable[..., Any], trainer: Trainer, hook: str, *rest: Any, **keywords: Any

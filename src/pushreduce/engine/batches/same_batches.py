@@ -1,0 +1,154 @@
+"""Makes all ranks of a trainer compute the batches of rank 0.
+
+Each rank draws the batches from its own loader. They are the same unless the loaders shuffle with an unseeded
+generator, or read a stream with different numbers of workers. If they are not, rank 0 sends its own to the others.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from pushreduce.algorithms.base.differing import is_plain
+from pushreduce.communication.interface.agreement import build_on_all
+from pushreduce.engine.collectives import objects
+from pushreduce.engine.collectives.coordinator import Coordinator
+
+NUM_COMPARED_FIRST = 16
+"""The number of a job's first micro-batches that are all compared. Loaders' workers take turns within about as many."""
+_NUM_SAMPLED_VALUES = 256
+_MIN_LABELS = 8
+"""The number of equal labels from which two batches are taken to hold the same samples."""
+
+
+class _Summary(NamedTuple):
+    """Checksums of the micro-batches that a rank has drawn."""
+
+    earlier_shapes: int
+    """That of the shapes since the last comparison, without the present ones."""
+    samples: int
+    """That of the shapes, integers and texts, which an augmentation of images or sounds leaves alone."""
+    values: int
+    """That of some floating-point values."""
+    has_labels: bool
+    """Whether the integers and texts tell the rows apart, so that `samples` shows their order."""
+
+
+class SameBatches:
+    """Compares the micro-batches that the ranks draw, and replaces them by rank 0's once their samples have differed.
+
+    A comparison costs a round trip. After the first micro-batches, the ranks therefore compare only at the start of
+    each epoch and in draws 32, 64, 128 and so on, where they also compare the shapes of all draws in between.
+
+    Args:
+        say: Prints a notice.
+        note_difference: Takes a clause about what differs from one machine.
+    """
+
+    def __init__(
+        self, coordinator: Coordinator, say: Callable[[str], None], note_difference: Callable[[str], None]
+    ) -> None:
+        self._coordinator = coordinator
+        self._say = say
+        self._note_difference = note_difference
+        self._num_draws = 0
+        self._num_micro_batches = 0
+        self._earlier_shapes = 0
+        self._is_sending = False
+        """Whether rank 0 sends its micro-batches, which lasts for the rest of the training."""
+        self.have_own_values = False
+        """Whether the ranks keep their own augmentations of the same samples, which are too large to send."""
+
+    def of_rank_0(self, drawn: list[Any], *, begins_epoch: bool) -> list[Any]:
+        """Returns the micro-batches that this rank must use in place of those that it has drawn. It is collective."""
+        self._num_draws += 1
+        is_early = self._num_micro_batches < NUM_COMPARED_FIRST
+        self._num_micro_batches += len(drawn)
+        if not self._is_sending:
+            if is_early or begins_epoch or self._num_draws.bit_count() == 1:
+                self._compare(drawn)
+            else:
+                self._earlier_shapes = _checksum(_shapes_in(drawn), self._earlier_shapes)
+        return self._sent_by_rank_0(drawn) if self._is_sending else drawn
+
+    def _compare(self, drawn: Sequence[Any]) -> None:
+        own = _summary_of(drawn, self._earlier_shapes)
+        self._earlier_shapes = 0
+        by_rank = self._coordinator.all_gather_object("the comparison of batches", tuple(own))
+        earlier_shapes, samples, values, have_labels = map(set, zip(*by_rank, strict=True))
+        if len(earlier_shapes) > 1:
+            self._note_missed_draws()
+        values_differ = len(values) > 1
+        if len(earlier_shapes) > 1 or len(samples) > 1 or (values_differ and not all(have_labels)):
+            self._is_sending = True
+            self.have_own_values = False
+            self._say(
+                "the hosts draw different batches, so the first host sends its own to the others. To save that time, "
+                "seed the loaders' generators and give all loaders the same number of workers"
+            )
+        elif values_differ:
+            self.have_own_values = True
+            self._note_difference("each host draws its own augmentations")
+
+    def _note_missed_draws(self) -> None:
+        self._note_difference("the hosts have drawn different batches in some steps between two comparisons")
+
+    def _sent_by_rank_0(self, drawn: list[Any]) -> list[Any]:
+        ranks = self._coordinator.communicator
+        # If a batch is not plain data, `build_on_all` raises that error on all ranks.
+        own = build_on_all(ranks, lambda: objects.encode(drawn) if ranks.rank == 0 else None)
+        data, *_ = self._coordinator.all_gather_object("the first host's batches", own)
+        return drawn if ranks.rank == 0 else list(objects.decode(data))
+
+    def close(self) -> None:
+        """Compares the shapes of the draws since the last comparison. It is collective."""
+        by_rank = self._coordinator.all_gather_object("close()", (self._num_draws, self._earlier_shapes))
+        num_draws, checksums = map(set, zip(*by_rank, strict=True))
+        # Ranks that have stopped at different steps have different checksums even if their batches were the same.
+        if len(num_draws) == 1 and len(checksums) > 1:
+            self._note_missed_draws()
+
+
+def _summary_of(drawn: Sequence[Any], earlier_shapes: int) -> _Summary:
+    samples = _checksum(_shapes_in(drawn))
+    values = 0
+    has_labels = False
+    for field in _fields_of(drawn):
+        if isinstance(field, torch.Tensor) and (field.is_floating_point() or field.is_complex()):
+            sample = field.detach().flatten()[:: field.numel() // _NUM_SAMPLED_VALUES + 1 | 1]
+            # The last digits of a computed value depend on the processor.
+            values = _checksum(sample.real.bfloat16().tolist(), values)
+            continue
+        if isinstance(field, torch.Tensor):
+            rows = [zlib.crc32(row.tobytes()) for row in torch.atleast_1d(field).cpu().numpy()]
+        else:  # The hosts may keep their files in other folders.
+            rows = [zlib.crc32(ascii(text.rpartition("/")[2]).encode()) for text in field]
+        samples = _checksum(rows, samples)
+        has_labels |= len(rows) >= _MIN_LABELS and len(set(rows)) > 1
+    return _Summary(earlier_shapes, samples, values, has_labels)
+
+
+def _shapes_in(drawn: Sequence[Any]) -> list[tuple[int, ...]]:
+    return [tuple(field.shape) for field in _fields_of(drawn) if isinstance(field, torch.Tensor)]
+
+
+def _fields_of(value: Any) -> Iterator[torch.Tensor | Sequence[str]]:
+    """Yields the tensors and the lists of texts in a micro-batch."""
+    if isinstance(value, torch.Tensor):
+        if is_plain(value):
+            yield value
+    elif isinstance(value, list | tuple) and all(isinstance(item, str) for item in value):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _fields_of(item)
+    elif isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
+        yield torch.from_numpy(value.copy())
+
+
+def _checksum(content: object, start: int = 0) -> int:
+    return zlib.crc32(repr(content).encode(), start)
