@@ -101,6 +101,10 @@ class AutomaticChoice:
         if self.job is not None:
             self.job = self.job._replace(**entries)
 
+    def keep_algorithm(self) -> None:
+        """Gives up any further choice, because every rank computes all of each step, so that none can save time."""
+        self.is_final = True
+
     def end_passes(self, num_rows: int = 1) -> None:
         """Is called after the passes of each step, which have computed so many rows on this rank."""
 

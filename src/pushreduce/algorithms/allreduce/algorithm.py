@@ -37,7 +37,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cached_property, partial
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Any
 
 import torch
@@ -66,11 +66,13 @@ from pushreduce.algorithms.base.early_average import EarlyAverage, Gathered
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.local_update import rate_of
 from pushreduce.algorithms.base.progress import Stats
+from pushreduce.algorithms.base.rank_local import shared_tensors
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.algorithms.components.optimizer_state import broadcast_state
+from pushreduce.communication.interface.broadcast import broadcast_differing
 from pushreduce.communication.interface.errors import RankEndedError, UsageError
 from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.communication.interface.remedies import remedy
@@ -110,6 +112,7 @@ class AllReduceSGD(Algorithm):
     replicas_are_identical = follows_shares = True
     gather_async: Callable[[str, bytes], Gathered] | None = None
     copies_buffers = True
+    works_alone = False
 
     def _set_up_worker(self, settings: AllReduceSettings | None, seed: int) -> None:
         self.settings = settings or AllReduceSettings()
@@ -179,8 +182,8 @@ class AllReduceSGD(Algorithm):
 
     @property
     def bit_chooser(self) -> BitChooser | None:
-        """What chooses the number of bits for `compression="auto"`. It is None otherwise, and with a single rank."""
-        return self._buckets.chooser
+        """What chooses the number of bits for `compression="auto"`. It is None otherwise, or if nothing is sent."""
+        return None if self.works_alone else self._buckets.chooser
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
@@ -282,6 +285,11 @@ class AllReduceSGD(Algorithm):
             self._mean_is_outdated = True  # The other ranks have taken a step without this one.
         if self.is_averaged:
             self._own = own
+        if self.works_alone:
+            buffers = [
+                tensor for tensor in shared_tensors(self.model) if not isinstance(tensor, torch.nn.Parameter)
+            ]
+            broadcast_differing(self.communicator, [*self._trainable, *buffers], self._name("alone"))
         if self._traced_format[
             1
         ]:  # A run that resumes from here names its format again, and must have this trace.
@@ -299,6 +307,8 @@ class AllReduceSGD(Algorithm):
         self._send_early(index, 1.0)
 
     def _send_early(self, index: int, weight: float) -> None:
+        if self.works_alone:
+            return
         # `_timed` is too slow for code that runs once per parameter and step.
         clock = self.communicator.clock
         start = clock.now()
@@ -356,15 +366,30 @@ class AllReduceSGD(Algorithm):
         self._buckets.reset_residuals()
 
     def _post_gradients(self) -> None:
+        if self.works_alone:
+            return
         with self._timed("communication_seconds"):
             self._sender.send_remaining(1.0)
 
     def _receive_means(self) -> list[torch.Tensor]:
+        if self.works_alone:
+            return self._own_as_means()
         name = self._buckets.compression.name  # With "auto", the end of the round may change it.
         with self._timed("blocked_seconds"):
             means = self._sender.receive(self._wait)
         self._format = name, sorted(self._buckets.compressed_indices)
         return means
+
+    @torch.no_grad()
+    def _own_as_means(self) -> list[torch.Tensor]:
+        """Returns this rank's gradients. If any rank's are not finite, neither are these, so that all skip the step."""
+        own = [torch.zeros_like(each) if each.grad is None else each.grad for each in self._trainable]
+        zero_if_finite = (0 * sum_of(own)).float().view(1)
+        with self._timed("blocked_seconds"):
+            mean = self._wait(self.communicator.average_async(zero_if_finite, self._name("finite")))
+        for gradient in islice((each for each in own if each.numel() and not each.is_sparse), 1):
+            gradient.add_(mean[0].to(gradient.device))
+        return own
 
     def _update(self, agreed: Round, num_samples: int) -> None:
         """Ends a round in which no rank only averages, with the same update on every rank.
@@ -679,7 +704,8 @@ class AllReduceSGD(Algorithm):
 
     def _sample(self) -> torch.Tensor:
         """Returns a few thousand elements of the gradients, which reveal edits by `GradScaler.unscale_` or `.data`."""
-        gradients = self._gradients()
+        # Ranks that work alone may have different gradients, which must not be taken for edits.
+        gradients = [] if self.works_alone else self._gradients()
         chosen = gradients[:: max(1, len(gradients) // _NUM_SAMPLED_TENSORS)]
         parts = [tensor.as_strided((min(tensor.numel(), _NUM_SAMPLED_ELEMENTS),), (1,)) for tensor in chosen]
         return (torch.cat(parts) if parts else torch.empty(0, device="cpu")).detach().double()

@@ -32,6 +32,13 @@ class EarlyAverage(ABC):
     copies_buffers = True
     """Whether a step gives all ranks the buffers of rank 0, like DDP's `broadcast_buffers`."""
 
+    works_alone = False
+    """Whether every rank computes the whole batch, so that its own gradient stands for the mean, and none is sent.
+
+    Set it on all ranks before the same step. Replicas that round differently then move apart, until a drain gives them
+    the model of rank 0, which is that of one machine.
+    """
+
     def leave_buffers(self, local: set[torch.Tensor]) -> None:
         """Stops copying buffers that the model has declared rank-local since the algorithm was created."""
 

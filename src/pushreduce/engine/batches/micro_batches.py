@@ -134,6 +134,10 @@ class DividedMicroBatches(DividedScript):
 
     def of_rank_0(self, drawn: list[Any], *, begins_epoch: bool) -> list[Any]:
         """Returns the micro-batches to use in place of those that this rank has drawn. It is collective."""
+        if self.is_repeated_everywhere:
+            self._stop_sending_gradients()  # Unfreezing a layer builds a new algorithm.
+        if self._works_alone:
+            return drawn
         return self.same_batches.of_rank_0(drawn, begins_epoch=begins_epoch)
 
     def note_sizes(self, sizes: Sequence[int]) -> None:
@@ -166,8 +170,25 @@ class DividedMicroBatches(DividedScript):
             self._say(f"a fast host cannot compute more of each batch than a slow one, because {cause}")
 
     def repeat_everywhere(self) -> None:
-        """Makes every rank compute all micro-batches from now on, so that its model's buffers are one machine's."""
+        """Makes every rank compute all micro-batches from now on, so that its model is one machine's."""
         self.is_repeated_everywhere = True
+        self._stop_sending_gradients()
+
+    def _stop_sending_gradients(self) -> None:
+        """Keeps all-reduce SGD from rounding and sending gradients that every rank has. Other algorithms go on."""
+        worker = self.worker
+        if worker.early_average is None or self._works_alone:
+            return
+        worker.early_average.works_alone = True
+        if worker.drift is not None:
+            worker.drift.stop()
+        if self._automatic is not None:
+            self._automatic.keep_algorithm()
+
+    @property
+    def _works_alone(self) -> bool:
+        """Whether each rank trains by itself, and the model of rank 0 counts."""
+        return self.worker.early_average is not None and self.worker.early_average.works_alone
 
     def note_idle_ranks(self, cause: str, remedy: str) -> None:
         """Warns that a step has too few micro-batches for all ranks.
@@ -180,10 +201,12 @@ class DividedMicroBatches(DividedScript):
         # This holds if `pushreduce run` has started the script and has given it its algorithm.
         if has_agent() and client().is_attached:
             remedy += ". For DDP's larger batch instead, add --ddp to the options of pushreduce run"
-        self._say(
-            f"warning: only {num_useful} of the {self.ranks.size} processes can do useful work, because {cause}. "
-            f"To use all, {remedy}"
-        )
+        line = f"only {num_useful} of the {self.ranks.size} processes can do useful work, because {cause}"
+        if num_useful == 1 and self.ranks.local_size < self.ranks.size:
+            line = f"the other hosts do not help: {line}"
+        if self._works_alone:
+            line += ". Each takes one machine's steps by itself"
+        self._say(f"warning: {line}. To use all, {remedy}")
 
     def note_repeated_first_pass(self, micro_batches_per_epoch: float) -> None:
         """Warns once if epochs are so short that it costs much to compute their first micro-batch on every rank."""

@@ -55,6 +55,13 @@ class DriftCheck:
         self._repairs = communicator.can_mix_devices
         """Hosts with other devices or versions round an update differently, which is no mistake of the script."""
         self._may_warn = not self._repairs
+        self._is_stopped = False
+
+    def stop(self) -> None:
+        """Ends the checks and the repairs, because the replicas may differ from now on. All ranks must call it."""
+        self.settle()
+        self._distance = 0.0
+        self._is_stopped = True
 
     def before_update(self) -> None:
         """Starts or evaluates a check if one is due. All ranks must call it equally often.
@@ -123,6 +130,8 @@ class DriftCheck:
             )
 
     def _post(self) -> None:
+        if self._is_stopped:
+            return
         self.settle()
         self._copy = HostCopy(self._sample.take())
         self._posted_at = self._num_updates

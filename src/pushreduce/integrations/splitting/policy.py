@@ -264,8 +264,8 @@ class SplitPolicy:
     def _keep_whole(self, obstacle: str, *, changes_buffers: bool = False) -> None:
         """Stops splitting for the rest of the training, and warns if that leaves ranks without work.
 
-        If ranks would be idle and the passes change the model, every rank computes all micro-batches from now on.
-        Earlier steps that were split without a check are reported as inexact.
+        If only one rank would have work, or idle ones would miss changes to the model, every rank computes all
+        micro-batches from now on. Earlier steps that were split without a check are reported as inexact.
 
         Args:
             obstacle: The clause that tells the user why micro-batches cannot be split.
@@ -284,7 +284,8 @@ class SplitPolicy:
         if has_work_for_all_ranks:
             return
         # An idle rank's buffers would be outdated, so it is better that it computes the same as the others.
-        if changes_buffers or has_batch_statistics(divider.worker.model):
+        # A single micro-batch is computed everywhere too, which spares the rounding and the sending of its gradient.
+        if self._num_micro_batches == 1 or changes_buffers or has_batch_statistics(divider.worker.model):
             divider.repeat_everywhere()
         divider.note_idle_ranks(
             f"micro-batches cannot be split by rows ({obstacle})",

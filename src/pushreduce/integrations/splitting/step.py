@@ -131,10 +131,12 @@ class DividedStep:
         logged: dict[str, Any] = {}
         worker = self.divider.worker
         sends = row_slice is self._sending_slice
+        seeded = self._side_effects.seeded(
+            worker.algorithm.parameters.device, *seed, row_slice.number, row_slice.rows.start
+        )
         with (
-            self._side_effects.seeded(
-                worker.algorithm.parameters.device, *seed, row_slice.number, row_slice.rows.start
-            ),
+            # A rank that computes all passes draws the random numbers of one machine.
+            nullcontext() if self.divider.is_repeated_everywhere else seeded,
             weighing_gradients(worker.model, row_slice.weight),
             self.divider.last_pass(row_slice.weight) if sends else nullcontext(),
         ):

@@ -154,11 +154,6 @@ class Division:
         begins_epoch = micro_batches[0].batch_idx < self._accumulation
         run = partial(self._run_check, micro_batches)
         self._policy.review(inputs, run, global_step=step, begins_epoch=begins_epoch, is_last=is_last)
-        # A single micro-batch that cannot be split would occupy only one rank. If all ranks compute it instead, all of
-        # them have whatever its pass stores in the module.
-        is_never_split = self._policy.is_whole
-        if is_never_split and self._accumulation == 1:
-            self.divider.repeat_everywhere()
 
     def compute(self, micro_batches: Sequence[MicroBatch]) -> list[Record | None]:
         """Computes the step's gradient, and returns each micro-batch's merged record. It is collective.
