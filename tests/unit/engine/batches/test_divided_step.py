@@ -159,7 +159,7 @@ def test_a_gradient_hook_keeps_the_micro_batches_of_a_known_loss_whole(hooked_ra
         )
 
     first, second = SimulatedCluster(2).run(body)
-    assert first + second == [6, 6, 6]
+    assert first == second == [6, 6, 6]
     assert "weight has a gradient hook" in capsys.readouterr().err
 
 
@@ -286,12 +286,12 @@ def gradients_of_one_machine(micro_batches, edit=lambda _: None):
 
 @pytest.mark.parametrize(
     ("sizes", "passes_by_rank"),
-    [([5], [1, 1]), ([6, 4, 5], [2, 2]), ([1], [1, 0])],
+    [([5], [1, 1]), ([6, 4, 5], [2, 2]), ([1, 1], [1, 1, 0])],
     ids=["unequal slices", "several passes", "an idle rank"],
 )
 def test_the_last_pass_sends_the_buckets_of_one_machines_gradient(sizes, passes_by_rank):
     micro_batches = [BATCH[:size].double() + size for size in sizes]
-    results = SimulatedCluster(2).run(lambda ranks: train_in_slices(ranks, micro_batches))
+    results = SimulatedCluster(len(passes_by_rank)).run(lambda ranks: train_in_slices(ranks, micro_batches))
     for (gradients, have_sent), num_passes in zip(results, passes_by_rank, strict=True):
         torch.testing.assert_close(gradients, gradients_of_one_machine(micro_batches), rtol=0, atol=1e-12)
         assert have_sent[:num_passes] == [number == num_passes for number in range(1, num_passes + 1)]
