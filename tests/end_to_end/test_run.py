@@ -375,7 +375,7 @@ def test_a_host_that_returns_after_the_end_does_not_start_the_job_again(hosts, t
 
 
 @pytest.mark.slow
-def test_a_loop_is_refused_for_a_setting_of_its_model_and_warned_of_its_options(hosts):
+def test_a_loop_is_refused_for_a_setting_of_its_model(hosts):
     for host in range(2):
         text = (
             (SCRIPTS / "loop.py")
@@ -386,5 +386,4 @@ def test_a_loop_is_refused_for_a_setting_of_its_model_and_warned_of_its_options(
     jobs = [hosts.start(host, "loop.py", "prepared", "--token", "hush" * (host + 1)) for host in range(2)]
     for output in finish(jobs, 2):
         assert re.search("error: the model's scale is 4 on .* but 8 on", output)
-        assert output.count("warning: the hosts' commands differ in --token.") == 1
         assert "hush" not in output

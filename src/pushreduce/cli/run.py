@@ -47,6 +47,7 @@ from pushreduce.communication.encrypted.addresses import DEFAULT_PORT, parse_hos
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.peer_messages import MAX_HOSTS
 from pushreduce.communication.runtime.health import outage
+from pushreduce.communication.runtime.job import job_facts
 from pushreduce.communication.runtime.launch import this_launch
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.error_text import in_one_line
@@ -86,6 +87,11 @@ def build_parser() -> Parser:
         "--trusted-network",
         action="store_true",
         help="Train over gloo and NCCL, which are faster on fast links, but neither encrypt nor authenticate.",
+    )
+    parser.add_argument(
+        "--allow-differences",
+        action="store_true",
+        help="Train although the hosts differ in the script's modules, configuration files, options or checkpoints.",
     )
     parser.add_argument(
         "--min-hosts",
@@ -181,6 +187,8 @@ def main() -> int:
         for name in ("python", "remote_dir", "env", "port", "max_copy_gb"):
             if getattr(arguments, name):
                 raise UsageError(f"{option(name)} needs --ssh: add that, or remove it")
+        if arguments.allow_differences:
+            os.environ[job_facts.ALLOW_VARIABLE] = "1"
         if arguments.hosts is None:
             _run_under_launcher(arguments)
         options = _options_of(arguments)
@@ -202,9 +210,8 @@ def _run_over_ssh(arguments: argparse.Namespace) -> int:
     if not max_gb > 0:
         raise UsageError(f"--max-copy-gb is {max_gb:g}: give a positive number")
     _check_numbers(arguments)
-    targets = parse_targets(
-        arguments.ssh, arguments.python, arguments.remote_dir, arguments.port, arguments.env
-    )
+    variables = arguments.env + [f"{job_facts.ALLOW_VARIABLE}=1"] * arguments.allow_differences
+    targets = parse_targets(arguments.ssh, arguments.python, arguments.remote_dir, arguments.port, variables)
     if (arguments.min_hosts or 0) > len(targets):
         raise UsageError(f"--min-hosts is {arguments.min_hosts}, but --ssh lists {len(targets)}: lower it")
     script, *options = words = _words_of(arguments)

@@ -14,7 +14,7 @@ from pushreduce.algorithms.auto.facts import Facts, Job, are_unequal
 from pushreduce.algorithms.auto.options import Option, gradient_seconds
 from pushreduce.algorithms.auto.speeds import EQUAL
 from pushreduce.algorithms.base.shares import StepTime
-from pushreduce.communication.runtime.job import own_code
+from pushreduce.communication.runtime.job import job_facts
 
 _MAX_TRIED_WORKERS = 8
 COMPARED_FEATURES = (
@@ -91,7 +91,7 @@ def reason_for_one_host(option: Option, step: StepTime, job: Job | None) -> str:
 
 def result_of(job: Job | None) -> str:
     """Describes the result of averaged gradients. It is the same model only if nothing is known to differ."""
-    if job is not None and job.differences and not own_code.differing_modules:
+    if job is not None and job.differences:
         return f"{reference_of(job)} steps with exceptions"
     return same_as(reference_of(job))
 
@@ -102,10 +102,9 @@ def reference_of(job: Job | None) -> str:
 
 
 def same_as(reference: str) -> str:
-    """Promises the result of `reference`, such as "DDP's", unless the hosts differ in their own modules."""
-    if own_code.differing_modules:
-        modules = own_code.modules_in_words(own_code.differing_modules)
-        return f"{reference} steps with exceptions, because the hosts differ in {modules}"
+    """Promises the result of `reference`, such as "DDP's", unless the user lets the hosts differ."""
+    if job_facts.are_differences_allowed():
+        return f"{reference} steps with exceptions, because of {job_facts.ALLOW}"
     return f"the same model as {reference}"
 
 

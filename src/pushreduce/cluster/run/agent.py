@@ -161,7 +161,6 @@ class Agent:
         self._own = HostStatus(
             GroupMember(network.name, attempt_id="0", label=network.label, num_ranks=options.num_ranks),
             identity,
-            options=options.of_script,
             devices=options.gpus.used_by(options.num_ranks),
             state_folder=os.path.relpath(folder.path) if folder.has_states else "",
             finished_note=os.path.relpath(folder.finished_note) if folder.finished_note.exists() else "",
@@ -181,7 +180,6 @@ class Agent:
         """The absent hosts because of which the worker group must not upload."""
         self._last_line = ""
         """The line that `_say` has shown last."""
-        self._last_options_warning = ""
         self._began_at = time.monotonic() - age_of_process()
         """The time of the user's command, or the last at which this host has waited for the user to start others."""
         self._last_devices: dict[str, str] = {}
@@ -430,7 +428,7 @@ class Agent:
         self._publish(refusals={**self._own.refusals, other.member.attempt_id: reason})
 
     def _facts(self) -> dict[str, str]:
-        """Returns the facts that do not come from the script: pushreduce's code and the options of `pushreduce run`."""
+        """Returns the facts that do not come from the script: pushreduce's code and the command's options."""
         options = self._options
         return {
             job_facts.PUSHREDUCE: host_facts.digest(ascii(sorted(host_facts.code().items())).encode()),
@@ -440,6 +438,7 @@ class Agent:
             job_facts.SEED: str(options.seed),
             "--script-resumes": str(options.script_resumes),
             "--trusted-network": str(options.trusts_network),
+            **options.of_script,
         }
 
     def _end_if_facts_differ(self, others: Statuses, *, has_begun: bool) -> None:
@@ -493,10 +492,6 @@ class Agent:
             electorate=electorate,
             is_apart=bool(self._missing_voters),
         )
-        warning = rendezvous.differing_options(members)
-        if warning and warning != self._last_options_warning:
-            self._last_options_warning = warning
-            self._say(warning)
         if self._options.is_ddp and (len(group) > 1 or record.PATH.exists()):
             script.share_directory(group, group.index(self._own.member))
         self._assign_ranks(script, group)

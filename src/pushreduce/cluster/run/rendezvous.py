@@ -21,7 +21,7 @@ from pushreduce.cluster.run.quorum import Electorate, Voter
 from pushreduce.communication.interface.agent_messages import Resumption
 from pushreduce.communication.interface.peer_messages import Count, Label, Name
 from pushreduce.communication.runtime.job import job_facts
-from pushreduce.settings.error_text import listed, numbered
+from pushreduce.settings.error_text import numbered
 
 MAX_RANKS = 64
 """The most processes that one host may have."""
@@ -98,8 +98,6 @@ class HostStatus(Struct, frozen=True):
     """Whether the host has said that it will not take part in another round, as after a signal."""
     facts: dict[str, str] = {}
     """The values that must be the same on all hosts. Each key names its value in messages. See `job_facts`."""
-    options: dict[str, str] = {}
-    """A digest of the value of each option of the script. A difference between hosts only causes a warning."""
     devices: Label = ""
     """What the host's processes compute on, as a phrase for the user."""
     resumption: Resumption = "none"
@@ -230,18 +228,6 @@ def election(group: WorkerGroup, known: Collection[HostStatus]) -> tuple[Elector
 def difference(first: HostStatus, second: HostStatus) -> str:
     """Returns a message about how the facts of two ready hosts differ, or "" if they can train together."""
     return job_facts.difference(first.facts, second.facts, labels_of([first.member, second.member]))
-
-
-def differing_options(members: Sequence[HostStatus]) -> str:
-    """Returns a warning that names the script's options in which the hosts differ, or "". It shows no value."""
-    names = dict.fromkeys(name for status in members for name in status.options)
-    differing = [name for name in names if len({status.options.get(name) for status in members}) > 1]
-    if not differing:
-        return ""
-    return (
-        f"warning: the hosts' commands differ in {listed(differing, 'and')}. That is usually harmless for a path or "
-        "the number of loader workers. If it changes the training, stop the job and give all hosts the same value"
-    )
 
 
 def finished_before(statuses: Collection[HostStatus]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 
 from pushreduce.algorithms.auto.explanation import same_as
-from pushreduce.communication.runtime.job import own_code
+from pushreduce.communication.runtime.job import job_facts
 from pushreduce.engine import process
 from pushreduce.engine.notices import say_above_bars
 
@@ -13,13 +13,15 @@ DDPS_MODEL = "the same model as DDP's"
 
 
 def with_exceptions(sentence: str) -> str:
-    """Returns a sentence that promises `DDPS_MODEL`, with the exception that applies if the hosts' modules differ."""
+    """Returns a sentence that promises `DDPS_MODEL`, with the exception that applies if the hosts may differ."""
     return sentence.replace(DDPS_MODEL, same_as("DDP's"))
 
 
 def say_ddp_averages(cause: str) -> None:
     """Says that the job is left as it would be under torchrun, and why."""
-    model = same_as("torchrun's") if own_code.differing_modules else "the same model as under torchrun"
+    model = (
+        same_as("torchrun's") if job_facts.are_differences_allowed() else "the same model as under torchrun"
+    )
     say_once(f"you get {model}, but no further communication is overlapped, because {cause}")
 
 

@@ -317,7 +317,7 @@ class Training:
         is_in_use = all(map(wrappers.has_averaged, ddp_wrappers))
         is_about_to_be_used = call.closure is not None
         if (is_in_use or is_about_to_be_used) and all(map(wrappers.spans_all_ranks, ddp_wrappers)):
-            self._compare_resume_points(optimizer)
+            self._compare_resume_points(optimizer, ddp_wrappers)
         if not is_in_use or process.size() == 1:
             return False
         self._has_stepped_wrapper = True
@@ -350,15 +350,23 @@ class Training:
             say_once(_what_you_get(self._request.algorithm, attached))
         return True
 
-    def _compare_resume_points(self, optimizer: Optimizer) -> None:
-        """Raises UsageError if the ranks have resumed from different steps.
+    def _compare_resume_points(
+        self, optimizer: Optimizer, ddp_wrappers: list[DistributedDataParallel]
+    ) -> None:
+        """Raises UsageError if the ranks have resumed from different steps, or have loaded different files.
 
         Only the first call compares them, and that call is collective.
         """
         if not self._have_compared_resume_points:
             self._have_compared_resume_points = True
             resume_point = self._resume_points.get(optimizer, ResumePoint())
-            resumption.compare(coordinator_of(process.own_communicator()), resume_point, self._checkpoints)
+            resumption.compare(
+                coordinator_of(process.own_communicator()),
+                resume_point,
+                self._checkpoints,
+                wrappers.model_in(ddp_wrappers),
+                keeps_weights_equal=self.default_hooks.are_wanted,
+            )
 
     # -- scripts whose communication no algorithm can hide ---------------------------------------------------------
 

@@ -22,7 +22,7 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.rank_local import IGNORED, shared_tensors
 from pushreduce.communication.interface.broadcast import broadcast_differing
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime.job import own_code
+from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards.conventions import copies_buffers
@@ -75,7 +75,7 @@ class Wrappers:
         if isinstance(wrapper, PassiveDDP):
             wrapper.reducer = _IdleReducer()  # type: ignore[assignment]
         # DDP lets the ranks' layers differ in their attributes, but a module that differs must not change the model.
-        if has_all_ranks and own_code.differing_modules:
+        if has_all_ranks and job_facts.are_differences_allowed():
             own_facts = own_code.facts() | facts.of_model(wrapper.module)
             facts.compare(own_facts, process.own_communicator(), "DistributedDataParallel()")
         if copies_from_rank_0 and has_all_ranks:
