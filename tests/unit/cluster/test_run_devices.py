@@ -39,6 +39,14 @@ def test_the_gpus_are_those_that_cuda_would_show(given, ids, gpus_with):
 
 
 @pytest.mark.parametrize(
+    ("given", "ids"),
+    [("0,1,2,3", ["0", "1"]), ("1,2,0", ["1"]), ("GPU-bb,GPU-cc,GPU-aa", ["GPU-bb"]), ("MIG-cc", ["MIG-cc"])],
+)
+def test_the_gpus_end_before_the_first_that_does_not_exist(given, ids, gpus_with):
+    assert gpus_with(EQUAL, given).ids == ids
+
+
+@pytest.mark.parametrize(
     ("code", "visible", "num_ranks", "phrase"),
     [
         (None, None, 1, "the CPU (no NVIDIA GPU was found)"),
@@ -47,7 +55,7 @@ def test_the_gpus_are_those_that_cuda_would_show(given, ids, gpus_with):
         (EQUAL, None, 4, "2 x L4"),
         (EQUAL, None, 1, "1 x L4"),
         (EQUAL, "1", 1, "1 x L4"),
-        (EQUAL, "7", 1, "1 GPU (according to CUDA_VISIBLE_DEVICES)"),
+        (EQUAL, "7", 1, "the CPU (CUDA_VISIBLE_DEVICES names no GPU)"),
         (MIXED, None, 2, "1 x T4 + 1 x A100"),
         (MIXED, None, 1, "1 GPU"),
         (MIXED, "GPU-bb", 1, "1 x A100"),

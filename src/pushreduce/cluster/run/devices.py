@@ -11,6 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import takewhile
 
 from pushreduce.communication.interface.errors import UsageError
@@ -92,6 +93,8 @@ def visible_gpus() -> Gpus:
         # CUDA ignores a negative number and all that follow it.
         ids = list(takewhile(lambda word: not word.startswith("-"), given.replace(",", " ").split()))
         listing, problem = _ask_nvidia_smi(_SECONDS_TO_NAME_GPUS) if ids else ([], "")
+        if listing and not problem:  # CUDA also stops at the first GPU that does not exist.
+            ids = list(takewhile(partial(_may_exist, listing), ids))
     models = [_model_of(gpu_id, listing) for gpu_id in ids]
     all_models = [line["model"] for line in listing]
     return Gpus(ids, models, all_models, is_chosen=given is not None, problem=problem)
@@ -119,6 +122,14 @@ def _ask_nvidia_smi(seconds: float) -> tuple[list[re.Match[str]], str]:
     if not has_failed:
         return listing, ""
     return listing, _as_label(complaints[0]) if complaints else f"exit code {process.returncode}"
+
+
+def _may_exist(listing: Sequence[re.Match[str]], gpu_id: str) -> bool:
+    """Returns False if an index or the beginning of a UUID selects none of the listed GPUs."""
+    if gpu_id.isdecimal():
+        return int(gpu_id) < len(listing)
+    # The listing holds only whole GPUs, and not the MIG devices into which they may be divided.
+    return gpu_id.startswith("MIG-") or any((line["uuid"] or gpu_id).startswith(gpu_id) for line in listing)
 
 
 def _model_of(gpu_id: str, listing: Sequence[re.Match[str]]) -> str:
