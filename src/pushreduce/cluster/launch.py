@@ -28,6 +28,7 @@ import psutil
 from pushreduce.cluster import ALLOW_ROOT, hostfile
 from pushreduce.cluster.horovod_build.toolchain import require_cache
 from pushreduce.cluster.hostfile import Host
+from pushreduce.cluster.ssh_config import SshConfig
 from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
 from pushreduce.settings.atomic_file import write_atomically
 
@@ -162,7 +163,13 @@ def unreachable(hosts: list[Host]) -> dict[Host, str]:
 
 def ssh_command(host: Host, command: str) -> list[str]:
     """Returns a command that runs a shell command on `host`, and fails instead of asking for a password."""
-    return ["ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=20", host.login, command]
+    timeout = f"ConnectTimeout={_ssh_config(host).connect_seconds}"
+    return ["ssh", "-o", "BatchMode=yes", "-o", timeout, host.login, command]
+
+
+def _ssh_config(host: Host) -> SshConfig:
+    """Returns ssh's settings for a host. A faulty file gives none, and ssh names the fault when it connects."""
+    return SshConfig.parse(subprocess.run(["ssh", "-G", host.login], capture_output=True, text=True).stdout)
 
 
 def is_this_machine(host: Host) -> bool:
@@ -192,13 +199,12 @@ def why_unreachable(host: Host) -> str | None:
     where = f"host {host.name} (line {host.line}):"
     try:
         # ssh's own configuration may give the host another name, port or a jump host.
-        lines = subprocess.run(["ssh", "-G", host.login], capture_output=True, text=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError) as error:
+        config = _ssh_config(host)
+    except OSError as error:
         return f"{where} ssh cannot be run on this machine ({error}); install an ssh client"
-    config = dict(line.split(" ", 1) for line in lines.splitlines() if " " in line)
-    name = config.get("hostname", host.name)
-    port = int(config.get("port", "22"))
-    if "proxyjump" not in config and "proxycommand" not in config:
+    name = config.values.get("hostname", host.name)
+    port = int(config.values.get("port", "22"))
+    if config.values and not config.has_proxy:
         try:
             socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
         except OSError as error:
@@ -209,13 +215,14 @@ def why_unreachable(host: Host) -> str | None:
             return f"{where} port {port} does not answer ({error}); start sshd there or open the firewall"
     test = f"test -d {shlex.quote(str(Path.cwd()))} && test -x {shlex.quote(sys.executable)}"
     command = ssh_command(host, test)
+    seconds = max(_ANSWERS_WITHIN_SECONDS, 2 * config.connect_seconds)
     try:
         ssh = subprocess.run(
-            command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=_ANSWERS_WITHIN_SECONDS
+            command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=seconds
         )
     except subprocess.TimeoutExpired:
         return (
-            f"{where} ssh timed out after {_ANSWERS_WITHIN_SECONDS:g} s; "
+            f"{where} ssh timed out after {seconds:g} s; "
             f"check whether the file system of {Path.cwd()} hangs there"
         )
     if ssh.returncode == 255:

@@ -165,7 +165,7 @@ def ssh_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_the_probe_and_the_cluster_check_log_in_as_the_user(ssh_calls: Path) -> None:
     ask([Host("far.invalid", 2, 1, "ann")])
-    configuration, probe, query = ssh_calls.read_text().splitlines()
+    configuration, probe, query = dict.fromkeys(ssh_calls.read_text().splitlines())
     assert configuration == "-G ann@far.invalid"
     assert " ann@far.invalid test -d " in probe
     assert " ann@far.invalid cd " in query

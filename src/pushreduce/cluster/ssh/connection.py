@@ -13,12 +13,14 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from pushreduce.cluster.ssh import helper
 from pushreduce.cluster.ssh.helper.wire import GREETING, Wire
 from pushreduce.cluster.ssh.targets import Target
+from pushreduce.cluster.ssh_config import SshConfig
 from pushreduce.communication.interface.errors import UsageError
 
 _OPTIONS = (
@@ -30,7 +32,6 @@ _OPTIONS = (
     "RemoteCommand=none",
     "RequestTTY=no",
     "LogLevel=ERROR",
-    "ConnectTimeout=15",
     "ServerAliveInterval=5",
     "ServerAliveCountMax=4",
 )
@@ -127,10 +128,9 @@ class Connection:
     def _await_python(self, stdout: int, *, may_ask: bool) -> None:
         """Reads the login's output until Python has started. It raises ConnectionError if the output ends."""
         self._login_output = b""
-        began_at = time.monotonic()
+        began_at = opened_at = time.monotonic()
         while _FIRST_WORDS.upper().encode() not in self._login_output:
-            # The user may take any time for a password. ssh creates its socket once it has been let in.
-            if self._target.is_local or (may_ask and not self._control.exists()):
+            if self._target.is_local or self._is_connecting(time.monotonic() - opened_at, may_ask=may_ask):
                 began_at = time.monotonic()
             if time.monotonic() > began_at + _SECONDS_TO_LOG_IN:
                 errors = self._errors.read_text(errors="replace")
@@ -146,6 +146,15 @@ class Connection:
                 self._login_output = self._login_output[-_KEPT_BYTES:] + data
         self._login_output = None
 
+    def _is_connecting(self, seconds: float, *, may_ask: bool) -> bool:
+        """Returns whether ssh, after so many seconds, has not been let in yet and may still take its time."""
+        # The user may take any time for a password. ssh creates its socket once it has been let in.
+        return not self._control.exists() and (may_ask or seconds < self._config.connect_seconds)
+
+    @cached_property
+    def _config(self) -> SshConfig:
+        return SshConfig.parse(self._run_ssh("-G", *self._target.ssh_words).stdout)
+
     def _command(self, program_bytes: int, *, may_ask: bool) -> list[str]:
         starter = (
             f'import sys; sys.stdout.write("{_FIRST_WORDS}".upper()); sys.stdout.flush(); '
@@ -158,6 +167,9 @@ class Connection:
         home = "~/" if self._target.python.startswith("~/") else ""
         python = home + shlex.quote(self._target.python.removeprefix(home))
         options = [*_OPTIONS] if may_ask else [*_OPTIONS, "BatchMode=yes"]
+        # The timeout includes the login to a jump host, which may ask for a password too.
+        if not (may_ask and self._config.has_proxy):
+            options.append(f"ConnectTimeout={self._config.connect_seconds}")
         ssh = [
             "ssh",
             "-S",
@@ -181,9 +193,7 @@ class Connection:
 
     def host_name(self) -> str:
         """Returns the name or address that the user's configuration of ssh gives the host."""
-        settings = self._run_ssh("-G", *self._target.ssh_words).stdout
-        found = re.search(r"^hostname (\S+)", settings, re.MULTILINE)
-        return found[1] if found else self._target.name
+        return self._config.values.get("hostname", self._target.name)
 
     def forward_to_host(self, port: int) -> None:
         """Leads `tunnel_entry` to a port of the host."""
