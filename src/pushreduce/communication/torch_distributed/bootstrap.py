@@ -167,26 +167,26 @@ def exchange_greetings(
 
 def choose_addresses(greetings: Sequence[Greeting]) -> list[str]:
     """Returns the address on which each rank listens. All ranks compute the same result, or the same StartupError."""
-    is_one_machine = len({greeting.machine for greeting in greetings}) == 1
+    if len({greeting.machine for greeting in greetings}) == 1:
+        return [LOOPBACK] * len(greetings)
     store_addresses = [
         greeting.route[1] for greeting in greetings if greeting.route and not _is_loopback(greeting.route[1])
     ]
-    return [_address_of(greeting, store_addresses, is_one_machine) for greeting in greetings]
+    return [_address_of(greeting, store_addresses) for greeting in greetings]
 
 
-def _address_of(rank: Greeting, store_addresses: Sequence[str], is_one_machine: bool) -> str:
+def _address_of(rank: Greeting, store_addresses: Sequence[str]) -> str:
+    # The store's own host may know itself only by a loopback address. It then uses the address that the others use.
+    candidates = [*store_addresses, *rank.route[:1]] if rank.route else []
     if rank.chosen_interface:
-        for address, name in rank.interfaces.items():
-            if name == rank.chosen_interface and (is_one_machine or not _is_loopback(address)):
+        # An interface may have several addresses, of which the job's own comes first.
+        for address in [*candidates, *rank.interfaces]:
+            if rank.interfaces.get(address) == rank.chosen_interface and not _is_loopback(address):
                 return address
         raise StartupError(
             f"{INTERFACE_VARIABLE} is {rank.chosen_interface} on {rank.host}, but no such interface leads to the "
             f"other ranks: unset it, or choose one of {_outward_interfaces(rank)}"
         )
-    if is_one_machine:
-        return LOOPBACK
-    # The store's own host may know itself only by a loopback address. It then uses the address that the others use.
-    candidates = [*store_addresses, *rank.route[:1]] if rank.route else []
     if not rank.route:
         candidates = [address for address, name in rank.interfaces.items() if not BRIDGE.match(name)]
     for address in candidates:
@@ -229,7 +229,11 @@ def open_store(job: Launch, timeout_seconds: float) -> tuple[dist.Store, str | N
     host, port = place
     is_served_by_torchrun = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     is_server = job.rank == 0 and not is_served_by_torchrun
+    if is_local := _stays_on_machine(job, os.environ):
+        host = LOOPBACK
     try:
+        # By itself, the store would listen on all interfaces.
+        listener = socket.create_server((host, port)).detach() if is_server and is_local else None
         store = dist.TCPStore(
             host,
             port,
@@ -237,8 +241,9 @@ def open_store(job: Launch, timeout_seconds: float) -> tuple[dist.Store, str | N
             timeout=timedelta(seconds=timeout_seconds),
             wait_for_workers=False,
             multi_tenant=True,  # The script's own init_process_group may use the same port.
+            master_listen_fd=listener,
         )
-    except RuntimeError as error:
+    except (RuntimeError, OSError) as error:
         if is_server:
             remedy = "set MASTER_ADDR to this host and MASTER_PORT to a free port"
         elif launch.is_torchrun():
@@ -254,6 +259,17 @@ def open_store(job: Launch, timeout_seconds: float) -> tuple[dist.Store, str | N
             f"rank {job.rank} cannot {action} at {host}:{port} ({one_line(error)}): {remedy}"
         ) from error
     return store, host
+
+
+def _stays_on_machine(job: Launch, environment: Mapping[str, str]) -> bool:
+    """Returns whether the launcher reports only this machine, and the user has named no outward address of it."""
+    if job.variable == launch.SIZE_OF_SRUN:
+        is_one_machine = environment.get("SLURM_STEP_NUM_NODES") == "1"
+    elif job.variable == launch.SIZE_OF_TORCHRUN:
+        is_one_machine = environment.get("LOCAL_WORLD_SIZE") == str(job.num_ranks)
+    else:
+        is_one_machine = job.has_local_size and job.num_local_ranks == job.num_ranks
+    return is_one_machine and environment.get("MASTER_ADDR", "") in ("", "localhost", LOOPBACK)
 
 
 def store_address(job: Launch, environment: Mapping[str, str]) -> tuple[str, int] | None:

@@ -78,9 +78,7 @@ def _start(job: Launch) -> Ranks:
     else:
         topics, greetings, addresses = bootstrap.meet(job)
         _machines.extend(greeting.machine for greeting in greetings)
-        if len(set(_machines)) > 1 and "NCCL_SOCKET_IFNAME" not in os.environ:
-            _settings_made["NCCL_SOCKET_IFNAME"] = "=" + greetings[job.rank].interfaces[addresses[job.rank]]
-            os.environ.update(_settings_made)
+        _settings_made.update(nccl.use_interface(greetings[job.rank].interfaces[addresses[job.rank]]))
     world = Ranks(topics, "world", range(job.num_ranks))
     _aborts = world.Dup()
     _aborts.listen(_follow_abort)

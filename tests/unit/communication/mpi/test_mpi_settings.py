@@ -45,6 +45,18 @@ def test_variables_of_the_user_are_never_overridden(
     assert rest == {name: value for name, value in wanted.items() if name not in of_user}
 
 
+@pytest.mark.parametrize("library", [MPICH, OPENMPI_4, OPENMPI_5])
+def test_ranks_stay_on_loopback_only_if_they_are_known_to_have_one_machine(library: str) -> None:
+    def made(launch: Launch) -> dict[str, str]:
+        return before_mpi(library, launch, 8, ["lo", "eth0"], False, {})
+
+    local = made(Launch(2, 2, 0, "PMI_SIZE"))
+    assert local["UCX_NET_DEVICES"] == local["NCCL_SOCKET_IFNAME"] == "lo"
+    assert library == MPICH or "tcp" not in local["OMPI_MCA_btl"]
+    for launch in (Launch(2, 1, 0, "PMI_SIZE"), read_launch(SRUN, on_terminal=False)):
+        assert not {"UCX_NET_DEVICES", "NCCL_SOCKET_IFNAME", "OMPI_MCA_btl"} & made(launch).keys()
+
+
 def test_each_mpi_gets_its_own_variables() -> None:
     alone, crowded = Launch(1, 1, 0, None), Launch(8, 8, 0, "PMI_SIZE")
     assert before_mpi(OPENMPI_4, alone, 2, [], False, {})["OMPI_MCA_osc"] == "ucx"
@@ -127,7 +139,7 @@ def test_bridges_are_left_out_between_hosts_only() -> None:
     ("interfaces", "num_local_ranks", "expected"),
     [
         ("lo eth0 docker0 br-17 cni0", 2, "^=lo,br-17,cni0,docker0"),
-        ("lo eth0 docker0", 4, None),
+        ("lo eth0 docker0", 4, "lo"),
         ("lo eth0", 2, None),
         ("lo docker0", 2, None),
         ("lo eth0 ib0 docker0", 2, None),

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
+import psutil
 import pytest
 import torch.distributed as dist
+from ports import reserve_port
 
 from pushreduce.communication.runtime.launch import Launch, StartupError, read_launch
 from pushreduce.communication.torch_distributed.bootstrap import (
@@ -14,6 +16,7 @@ from pushreduce.communication.torch_distributed.bootstrap import (
     exchange_greetings,
     first_slurm_host,
     is_elastic,
+    open_store,
     store_address,
 )
 
@@ -24,8 +27,28 @@ def greeting(host="a", route=None, chosen="", nonce="", **interfaces):
 
 
 def test_ranks_of_one_machine_listen_only_on_loopback():
-    rank = greeting(route=("10.0.0.1", "10.0.0.1"), eth0="10.0.0.1")
+    rank = greeting(route=("10.0.0.1", "10.0.0.1"), chosen="eth0", eth0="10.0.0.1")
     assert choose_addresses([rank, rank]) == ["127.0.0.1"] * 2
+
+
+def test_the_store_of_one_machine_listens_only_on_loopback(monkeypatch):
+    port = reserve_port()
+    for name, value in {"MASTER_ADDR": "localhost", "MASTER_PORT": port, "LOCAL_WORLD_SIZE": 2}.items():
+        monkeypatch.setenv(name, str(value))
+    server, _ = open_store(Launch(2, 2, 0, "WORLD_SIZE"), 60)
+    client, _ = open_store(Launch(2, 2, 1, "WORLD_SIZE"), 60)
+    server.set("key", "value")
+    assert client.get("key") == b"value"
+    listening = [each.laddr for each in psutil.Process().net_connections("tcp") if each.status == "LISTEN"]
+    assert [address.ip for address in listening if address.port == port] == ["127.0.0.1"]
+
+
+def test_the_jobs_address_wins_over_the_first_one_of_a_chosen_interface():
+    def host(number):
+        interfaces = {f"203.0.113.{number}": "eth0", f"10.0.0.{number}": "eth0"}
+        return Greeting("", str(number), str(number), interfaces, "eth0", (f"10.0.0.{number}", "10.0.0.1"))
+
+    assert choose_addresses([host(1), host(2)]) == ["10.0.0.1", "10.0.0.2"]
 
 
 def test_hosts_use_the_vpn_through_which_they_reach_a_first_host_whose_name_is_loopback_there():

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
+from pushreduce.communication.runtime.devices import nccl_conf
 from pushreduce.communication.runtime.launch import BRIDGE, Launch
 
 CYCLE_MILLISECONDS = 1.0
@@ -52,7 +53,13 @@ STALL_SHUTDOWN_SECONDS = 600
 TIME_LIMIT_VARIABLE = "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"
 """The variable that sets that time limit. A value of 0 disables the limit."""
 
-_NCCL_INTERFACES = "NCCL_SOCKET_IFNAME"
+_ON_ONE_MACHINE = {
+    "mpich": {"UCX_NET_DEVICES": "lo", "FI_TCP_IFACE": "lo", "FI_SOCKETS_IFACE": "lo"},
+    # Open MPI's own TCP transport listens on all addresses, whichever interface it is given.
+    "openmpi 4": {"UCX_NET_DEVICES": "lo", "OMPI_MCA_btl": "self,vader"},
+    "openmpi 5": {"UCX_NET_DEVICES": "lo", "OMPI_MCA_btl": "self,sm"},
+}
+"""The variables that keep the ranks on shared memory and loopback. Their ports do not authenticate."""
 
 
 def time_limit_seconds(environment: Mapping[str, str]) -> int:
@@ -188,6 +195,8 @@ def before_mpi(
         wanted["UCX_NET_DEVICES"] = ",".join(name for name in interfaces if name not in ("lo", *bridges))
     if several_hosts:
         wanted |= nccl_variables(interfaces, environment)
+    elif launch.has_local_size or launch.num_ranks == 1:
+        wanted |= _ON_ONE_MACHINE.get(library, {}) | {nccl_conf.INTERFACE_VARIABLE: "lo"}
     return {name: value for name, value in wanted.items() if value and name not in environment}
 
 
@@ -263,11 +272,12 @@ def nccl_variables(interfaces: Collection[str], environment: Mapping[str, str]) 
     others = set(interfaces) - {"lo", *bridges}
     # NCCL prefers interfaces named ib*, but only while the variable is not set.
     if (
-        _NCCL_INTERFACES in environment
+        nccl_conf.INTERFACE_VARIABLE in environment
+        or nccl_conf.names_interface()
         or not bridges
         or not others
         or any(name.startswith("ib") for name in others)
     ):
         return {}
     # "^" excludes, and "=" matches whole names.
-    return {_NCCL_INTERFACES: "^=" + ",".join(["lo", *sorted(bridges)])}
+    return {nccl_conf.INTERFACE_VARIABLE: "^=" + ",".join(["lo", *sorted(bridges)])}

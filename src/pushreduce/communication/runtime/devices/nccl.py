@@ -1,9 +1,9 @@
-"""When both backends must do without NCCL, and how they keep it inside a VPN."""
+"""When both backends must do without NCCL, and how they keep it on the right network."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -13,8 +13,9 @@ import torch
 import torch.distributed as dist
 
 from pushreduce import torch_private
+from pushreduce.communication.runtime.devices import nccl_conf
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.communication.runtime.launch import has_agent, is_under_ddp
+from pushreduce.communication.runtime.launch import StartupError, has_agent, is_under_ddp
 
 USED_BY_SCRIPT = (
     "the script has an NCCL group of its own, which could deadlock with a second one: use the process group that "
@@ -30,7 +31,7 @@ is_left_to_script = False
 _INTERFACES = Path("/sys/class/net")
 _TUNNEL_TYPES = {512, 768, 769, 776, 778, 65534}
 """Linux's hardware types for PPP, three kinds of IP in IP, GRE, and none, which WireGuard and TUN devices have."""
-_NCCL_INTERFACE = "NCCL_SOCKET_IFNAME"
+_NCCL_INTERFACE = nccl_conf.INTERFACE_VARIABLE
 _INTERFACE_VARIABLES = (_NCCL_INTERFACE, "OMPI_MCA_btl_tcp_if_include", "UCX_NET_DEVICES", "HYDRA_IFACE")
 _ONLY_SOCKETS = {"NCCL_NET": "Socket", "NCCL_IB_DISABLE": "1"}
 
@@ -83,6 +84,49 @@ def stay_on_host() -> None:
     """
     if has_agent():
         os.environ.setdefault(_NCCL_INTERFACE, "lo")
+
+
+def use_interface(name: str) -> dict[str, str]:
+    """Gives NCCL the job's interface unless another has been chosen, and returns the variables set.
+
+    A choice in NCCL's files is made for all jobs, so it does not lead this one out of its machine or its VPN.
+    """
+    is_private = name == "lo" or _is_tunnel(_INTERFACES / name)
+    is_chosen = _NCCL_INTERFACE in os.environ or (nccl_conf.names_interface() and not is_private)
+    made = {} if is_chosen else {_NCCL_INTERFACE: f"={name}"}
+    os.environ.update(made)
+    return made
+
+
+def use_address(
+    allgather: Callable[[Any], list[Any]], address: str, interfaces: Mapping[str, str]
+) -> dict[str, str]:
+    """Keeps NCCL on `address` unless the user has set its interface, and returns the variables set. It is collective.
+
+    Args:
+        interfaces: the interface of each of this host's addresses, in the system's order.
+
+    Raises:
+        StartupError: on all ranks, if NCCL would take another address on any. It takes the first of an interface.
+    """
+    name = interfaces[address]
+    is_ipv6 = ":" in address
+    first = next(other for other in interfaces if interfaces[other] == name and (":" in other) == is_ipv6)
+    made = {}
+    if _NCCL_INTERFACE not in os.environ:
+        made = {_NCCL_INTERFACE: f"={name}", "NCCL_SOCKET_FAMILY": "AF_INET6" if is_ipv6 else "AF_INET"}
+    problem = ""
+    if made and first != address:
+        problem = (
+            f"NCCL would send the gradients from {first} instead of {address}, because that is the first address of "
+            f"{name}: remove --trusted-network, or set {_NCCL_INTERFACE}={name} there if you trust that network too"
+        )
+    has_nccl = dist.is_nccl_available() and torch.cuda.device_count() > 0
+    have_nccl, problems = zip(*allgather((has_nccl, problem)), strict=True)
+    if all(have_nccl) and any(problems):
+        raise StartupError(next(filter(None, problems)))
+    os.environ.update(made)
+    return made
 
 
 def stay_in_vpn(allgather: Callable[[Any], list[Any]], made_before: Collection[str]) -> dict[str, str]:
