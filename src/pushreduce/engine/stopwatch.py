@@ -154,8 +154,7 @@ class Stopwatch:
     @contextmanager
     def waiting(self, cause: Literal["link", "calls", "arithmetic"], device: torch.device) -> Iterator[None]:
         """Books a collective call or its encoding. On a GPU, it counts only the time without other work."""
-        # The events in a CUDA graph cannot be timed.
-        if self._num_absorbing or (device.type == "cuda" and torch.cuda.is_current_stream_capturing()):
+        if self._num_absorbing:
             yield
             return
         self._totals.num_calls += cause == "calls"

@@ -325,6 +325,9 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
     def set_device(device) -> None:
         _is_cuda(f"cuda:{device}" if isinstance(device, int) else device)
 
+    def reset_peak(device=None) -> None:
+        mode.gpu.peak_bytes = mode.gpu.num_bytes
+
     def on_cpu(original):
         return lambda device="cuda", *arguments, **keywords: original("cpu", *arguments, **keywords)
 
@@ -348,7 +351,7 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
             super().set_result(result)
 
     patch(torch.futures, "Future", Future)
-    patch(torch.cuda, "reset_peak_memory_stats", lambda device=None: None)
+    patch(torch.cuda, "reset_peak_memory_stats", reset_peak)
     if shards := sys.modules.get("pushreduce.engine.sharding.shards"):
         patch(shards, "pin", pin)
     patch(torch.cuda, "Stream", lambda device=None, priority=0: Stream(mode.gpu))
@@ -364,6 +367,9 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
         "mem_get_info",
         lambda device=None: (mode.gpu.capacity - mode.gpu.num_bytes, mode.gpu.capacity),
     )
+    patch(torch.cuda, "get_per_process_memory_fraction", lambda device=None: 1.0)
+    patch(torch.cuda, "get_allocator_backend", lambda: "native")
+    patch(torch.cuda, "memory_snapshot", list)
     patch(torch.cuda, "memory_reserved", lambda device=None: mode.gpu.num_bytes)
     patch(torch.cuda, "memory_allocated", lambda device=None: mode.gpu.num_bytes)
     patch(

@@ -3,8 +3,6 @@
 Memory is counted in copies of the trained weights in float32. A step has two peaks. The forward and backward passes
 hold the activations. The update comes when those have been freed, so what an algorithm needs only then often fits into
 a GPU that the passes fill.
-
-The statistics of torch's allocator are only read, and never reset, because the script may use them too.
 """
 
 from __future__ import annotations
@@ -16,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, FORECAST
+from pushreduce.communication.runtime.devices import gpu_memory
 
 _FRAGMENTED_SHARE = 0.02
 """The share of a GPU's memory that is left for the gaps between the allocator's blocks, and for CUDA's libraries."""
@@ -79,6 +78,9 @@ class MemoryWatch:
         self._gpu = parameters[0].device if parameters and parameters[0].device.type == "cuda" else None
         self._bytes_per_copy = 4 * sum(parameter.numel() for parameter in parameters)
         self._peak_bytes = 0.0
+        self._is_first_step = True
+        self._peak_has_trials = False
+        """Whether `_peak_bytes` includes cuDNN's trials. It then counts only until the next passes have ended."""
         self._peak_has_state = False
         """Whether the optimizer had its state during some passes."""
         self._peaks: list[float] = []
@@ -98,6 +100,9 @@ class MemoryWatch:
         """
         if self._gpu is None:
             return
+        if self._peak_has_trials:
+            self._peak_bytes = 0.0
+            self._peak_has_trials = False
         self._read_peak(held)
         self._peak_has_state |= bool(self._optimizer.state)
         if self._volume_at_start is not None and num_rows > 0:
@@ -114,8 +119,12 @@ class MemoryWatch:
 
     def begin_passes(self) -> None:
         """Starts counting what the passes of a step allocate. `end_step` does so too."""
-        if self._gpu is not None:
-            self._volume_at_start = self._total_volume()
+        if self._gpu is None:
+            return
+        self._volume_at_start = self._total_volume()
+        if self._is_first_step:
+            self._is_first_step = False
+            self._peak_has_trials = gpu_memory.forget_trials(self._gpu)
 
     def room(self, held: float, *, has_trained: bool, are_uneven: bool | None) -> Copies:
         """Returns the memory that is free for an algorithm in the place of the running one, after all reserves.
@@ -128,7 +137,7 @@ class MemoryWatch:
             return UNLIMITED
         self._read_peak(held)
         allocated_bytes = torch.cuda.memory_allocated(self._gpu)
-        usable_bytes = (1 - _FRAGMENTED_SHARE) * (self._free_bytes() + allocated_bytes)
+        usable_bytes = (1 - _FRAGMENTED_SHARE) * (gpu_memory.free_bytes(self._gpu) + allocated_bytes)
         resting_bytes = allocated_bytes - held * self._bytes_per_copy
         in_passes = usable_bytes - self._peak_bytes
         in_update = usable_bytes - resting_bytes - self._update_bytes()
@@ -146,23 +155,18 @@ class MemoryWatch:
         num_elements = self._bytes_per_copy // 4
         if self._gpu is None:
             return num_elements
-        return min(num_elements, max(self._free_bytes() // (4 * _COPIES_OF_MEASURING), _MIN_TIMED_ELEMENTS))
+        fitting = gpu_memory.free_bytes(self._gpu) // (4 * _COPIES_OF_MEASURING)
+        return min(num_elements, max(fitting, _MIN_TIMED_ELEMENTS))
 
     def _read_peak(self, held: float) -> None:
+        assert self._gpu is not None
         # The running maximum outlasts a reset of the allocator's record.
-        own_bytes = torch.cuda.max_memory_allocated(self._gpu) - held * self._bytes_per_copy
+        own_bytes = gpu_memory.peak_bytes(self._gpu) - held * self._bytes_per_copy
         self._peak_bytes = max(self._peak_bytes, own_bytes)
 
     def _total_volume(self) -> int:
         # An allocator other than torch's own may not count this.
         return int(torch.cuda.memory_stats(self._gpu).get("allocated_bytes.all.allocated", 0))
-
-    def _free_bytes(self) -> int:
-        """Returns the bytes that this process could allocate now, which include those in its allocator's cache."""
-        unreserved_bytes, _ = torch.cuda.mem_get_info(self._gpu)
-        return (
-            unreserved_bytes + torch.cuda.memory_reserved(self._gpu) - torch.cuda.memory_allocated(self._gpu)
-        )
 
     def _reserve_bytes(self, activation_bytes: float, are_uneven: bool | None) -> float:
         """Returns the bytes by which the peak of a later step may exceed the highest so far."""

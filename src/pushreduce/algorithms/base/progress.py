@@ -131,6 +131,8 @@ def phase(name: str) -> AbstractContextManager[object]:
 class DeviceTimer:
     """Adds the duration of each phase to a counter, once the GPU has passed it. A nested phase pauses the outer one.
 
+    It stands still while a CUDA graph is captured: the graph's events cannot be timed, and a query would invalidate it.
+
     Args:
         stats: the object whose attributes are the counters. A phase without an attribute counts only in `take_lap`.
     """
@@ -166,12 +168,14 @@ class DeviceTimer:
             self._lap = defaultdict(float)
             use(lap)
 
+        if torch.cuda.is_current_stream_capturing():
+            return
         assert self._last is not None, "a lap needs at least one phase"
         self._pending.append((self._last, hand_over))
 
     def read(self, *, wait: bool = False) -> None:
         """Counts the phases that the GPU has passed. With `wait`, it waits for all that have ended on the CPU."""
-        while self._pending:
+        while self._pending and not torch.cuda.is_current_stream_capturing():
             event, count = self._pending[0]
             if wait:
                 event.synchronize()
@@ -181,10 +185,11 @@ class DeviceTimer:
             count()
 
     def _mark(self) -> None:
+        if torch.cuda.is_current_stream_capturing():
+            return
         event = torch.cuda.Event(enable_timing=True)
         event.record(torch.cuda.current_stream(self._device))
-        if self._phases:
-            assert self._last is not None
+        if self._phases and self._last is not None:
             self._pending.append((event, partial(self._count, self._phases[-1], self._last, event)))
         self._last = event
 

@@ -13,6 +13,7 @@ from typing import Any, Literal, NamedTuple
 
 import torch
 import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 
 from pushreduce import torch_private
 from pushreduce.communication.interface.averaging import Averaging
@@ -22,6 +23,7 @@ from pushreduce.compression.bit_chooser import BitChooser
 from pushreduce.compression.buckets import GradientBuckets
 from pushreduce.compression.error_feedback import shaped_like, views_of
 from pushreduce.compression.setting import Compression
+from pushreduce.engine.collectives.group_calls import GroupCalls
 from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.uncompiled import uncompiled
 
@@ -112,6 +114,8 @@ class BucketAverager:
     def average(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Starts averaging a bucket, and returns the future of its mean. It is collective."""
         buffer = bucket.buffer()
+        if buffer.is_cuda and torch.cuda.is_current_stream_capturing():
+            return self._average_in_graph(bucket)
         future: torch.futures.Future[torch.Tensor] = torch.futures.Future(
             devices=[] if buffer.is_cpu else [buffer.device]
         )
@@ -174,6 +178,15 @@ class BucketAverager:
             raise
 
     # -- sending ---------------------------------------------------------------------------------------------------
+
+    def _average_in_graph(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+        """Averages as DDP does, because a CUDA graph replays neither the timers nor the messages of the host."""
+        if isinstance(self._link.group, GroupCalls):
+            raise UsageError(
+                "a CUDA graph of backward() can average only through NCCL: give the script torch's own group with "
+                "--trusted-network, or do without that graph"
+            )
+        return allreduce_hook(self._link.group, bucket)
 
     def _add(
         self, buffer: torch.Tensor, parameters: list[torch.Tensor], future: torch.futures.Future[torch.Tensor]
