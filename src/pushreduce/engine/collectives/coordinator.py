@@ -226,6 +226,8 @@ class Coordinator:
         self.before_call: Callable[[], object] = lambda: None
         """Runs at the start of every call. It may raise if it knows that some rank will not make the call."""
         self.callers: list[Caller] = []
+        self.background_tasks: set[Callable[[], bool]] = set()
+        """The functions that the background thread calls until they return True. They must not wait."""
         self.num_vector_calls = 0
         """The reductions and gathers outside `consensus()` that had more than one number from a rank."""
         self.num_reduced_elements = 0
@@ -367,6 +369,11 @@ class Coordinator:
             yield
         finally:
             self._has_time_limit = True
+
+    def change_time_limit(self, variable: str, seconds: float) -> None:
+        """Gives later calls another time limit, if `variable` is the one that sets it on this backend."""
+        if variable == self._channel.time_limit_setting:
+            self._channel.time_limit_seconds = seconds
 
     @property
     def _remedy(self) -> str:
@@ -581,6 +588,7 @@ class Coordinator:
         few.
         """
         self._assist_if_idle()
+        self.background_tasks.difference_update([task for task in self.background_tasks.copy() if task()])
         if (activity := self._activity) is not None and activity.call:
             return _SHORTEST_PAUSE_SECONDS
         return min(max(self._usual_seconds / 4, _SHORTEST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS)

@@ -15,7 +15,9 @@ import functools
 import inspect
 import os
 import socket
+import threading
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any, NoReturn
 
 import torch
@@ -31,6 +33,29 @@ from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.collectives.group_calls import BACKEND, GroupCalls, Later, Tensors, fill
 from pushreduce.engine.uncompiled import uncompiled
 
+_WorkBase: Any = dist.Work
+
+
+class _CompletedWork(_WorkBase):
+    """The handle of a call that is complete. torch's own handle of a future refuses a wait with a timeout."""
+
+    def __init__(self, outputs: Tensors) -> None:
+        super().__init__()
+        self._future = torch_private.completed_future(outputs)
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        self._future.wait()  # The caller's stream must wait for the one that has written the outputs.
+        return True
+
+    def is_completed(self) -> bool:
+        return True
+
+    def result(self) -> list[torch.Tensor]:
+        return self._future.wait()
+
+    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
+        return self._future
+
 
 class ProcessGroupOverMPI(GroupCalls):
     """A group of all ranks, whose calls go through the coordinator."""
@@ -43,7 +68,7 @@ class ProcessGroupOverMPI(GroupCalls):
     def barrier(self, opts: Any = None) -> Any:
         with tensors.timed_call(self._coordinator):
             self._coordinator.barrier("dist.barrier()")
-        return torch_private.completed_work([])
+        return _CompletedWork([])
 
     @uncompiled
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
@@ -77,7 +102,7 @@ class ProcessGroupOverMPI(GroupCalls):
 
     def _work(self, outputs: Tensors, results: Later[Tensors]) -> Any:
         fill(outputs, results())
-        return torch_private.completed_work(outputs)
+        return _CompletedWork(outputs)
 
 
 def register(
@@ -169,6 +194,16 @@ def _not_supported(what: str) -> UsageError:
     )
 
 
+def may_use_coordinator() -> bool:
+    """Returns whether the caller's calls have one order on all ranks, unlike those of a thread such as `async_save`'s.
+
+    On a GPU, a backward pass runs in a thread of autograd's, for which the main thread waits.
+    """
+    return (
+        threading.current_thread() is threading.main_thread() or torch_private.current_backward_pass() != -1
+    )
+
+
 def coordinate_calls(coordinator: Coordinator, is_ours: Callable[[Any], bool]) -> None:
     """Wraps the collective functions of torch.distributed. `is_ours` recognises a group that coordinates itself."""
 
@@ -177,7 +212,7 @@ def coordinate_calls(coordinator: Coordinator, is_ours: Callable[[Any], bool]) -
             return original(*arguments, **keywords)
         group = arguments[position] if len(arguments) > position else keywords.get("group")
         group = dist.group.WORLD if group is None else group
-        if is_ours(group) or dist.get_world_size(group) <= 1:
+        if is_ours(group) or dist.get_world_size(group) <= 1 or not may_use_coordinator():
             return original(*arguments, **keywords)
         tensor = next(filter(torch.is_tensor, [*arguments, *keywords.values()]), None)
         with tensors.timed_call(coordinator, tensor):

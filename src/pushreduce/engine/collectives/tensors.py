@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import reduce as fold
 
 import torch
 
-from pushreduce.communication.interface.communicator import dtype_of_sum
+from pushreduce.communication.interface.communicator import Communicator, dtype_of_sum
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.torch_distributed.codec import pack_tensor, unpack_tensor
 from pushreduce.engine.collectives.coordinator import Coordinator, without_autograd
@@ -59,19 +60,37 @@ def reduce(
     if operation in ("sum", "mean") and tensor.is_floating_point() and tensor.nbytes >= _LARGE_BYTES:
         is_in_place = may_overwrite and tensor.is_contiguous() and not tensor.is_inference()
         with timed_call(coordinator, tensor), without_autograd():
-            coordinator.barrier(name)
+            may_underflow = operation == "sum" and tensor.dtype == torch.float16
+            peak = float(torch.linalg.vector_norm(tensor, math.inf)) if may_underflow else 0.0
+            peaks = coordinator.all_gather_object(name, peak)
             # Writing through `.data` hides the change from autograd.
             result = tensor.data if is_in_place else tensor.clone(memory_format=torch.contiguous_format)
             values = result.view(-1)
             # An average on a GPU would queue behind an algorithm's gradients.
             sent = values.cpu() if coordinator.members and tensor.nbytes <= _MAX_COPIED_BYTES else values
-            communicator.average(sent, "user.mean", out=sent)
+            if may_underflow:
+                _sum_float16(communicator, sent, peaks)
+            else:
+                communicator.average(sent, "user.mean", out=sent)
             if sent is not values:
                 values.copy_(sent)
-            return result.mul_(communicator.size) if operation == "sum" else result
+            return result.mul_(communicator.size) if operation == "sum" and not may_underflow else result
     with timed_call(coordinator, tensor):
         parts = [unpack_tensor(packed) for packed in coordinator.all_gather_object(name, pack_tensor(tensor))]
     return combine(parts, operation).to(tensor.device)
+
+
+def _sum_float16(communicator: Communicator, values: torch.Tensor, peaks: list[float]) -> None:
+    """Replaces `values` by their sum over all ranks, without losing the values whose mean is too small for float16.
+
+    The values are scaled up first, by a power of two so that this is exact. If that would overflow the largest
+    magnitude of any rank, which `peaks` lists, they travel in float32.
+    """
+    scale = 1 << (communicator.size - 1).bit_length()
+    fits = all(scale * peak <= torch.finfo(torch.float16).max for peak in peaks)
+    scaled = (values if fits else values.float()).mul_(scale)
+    communicator.average(scaled, "user.mean", out=scaled)
+    values.copy_(scaled.mul_(communicator.size / scale))
 
 
 def check_operation(name: str, operation: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
@@ -18,22 +17,20 @@ from pushreduce.algorithms import SELF_CHOOSING
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.remedies import note_unchanged_script
-from pushreduce.communication.mpi.startup import mpi_settings
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.job import own_code
 from pushreduce.communication.runtime.launch import has_agent
-from pushreduce.communication.torch_distributed import communicator
 from pushreduce.engine import process
 from pushreduce.engine.collectives import process_group
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.integrations.attached import facts
-from pushreduce.integrations.ddp import shared_files, torch_group
+from pushreduce.integrations.ddp import shared_files, time_limits, torch_group
+from pushreduce.integrations.ddp.message_store import MessageStore
 from pushreduce.integrations.ddp.messages import PeerMessages
 from pushreduce.integrations.ddp.own_groups import WorldGroup
 from pushreduce.integrations.ddp.request import RankRequest
 
-_LONGEST_LIMIT_SECONDS = 365 * 86400
 _has_made_calls = False
 _num_setup_calls: int | None = None
 """The number of collective calls that pushreduce has made to connect the ranks, or None until they are connected."""
@@ -53,36 +50,30 @@ def start(
     shutdown.install_exception_hook(usage_errors_in_one_line=True)
     arguments_by_name = inspect.signature(original).bind(*arguments, **keywords).arguments
     _check_position(request, arguments_by_name)
-    given_timeout = arguments_by_name.get("timeout")
+    given_timeout = arguments_by_name.get("timeout") or timedelta()
     shared_files.before_call_over_all_ranks()
     # The ranks stay connected if the script destroys its group and starts another.
     if _num_setup_calls is None:
-        _allow_waits_of(given_timeout or timedelta())
+        time_limits.allow_waits_of(given_timeout)
         _connect(request)
     ranks = process.own_communicator()
+    coordinator = coordinator_of(ranks)
+    time_limits.allow_waits_of(given_timeout, coordinator)
     if torch_group.is_possible(arguments_by_name.get("backend")):
         torch_group.start(original, arguments_by_name)
         return
     timeout = given_timeout or dist.constants.default_pg_timeout
-    process_group.register(
-        coordinator_of(ranks), partial(WorldGroup, messages=PeerMessages(ranks), timeout=timeout)
-    )
-    # This backend uses the existing connection. The store that torch asks for can thus be a local one.
-    original(process_group.BACKEND, store=dist.HashStore(), rank=ranks.rank, world_size=ranks.size)
+    messages = PeerMessages(ranks)
+    store = MessageStore(messages, ranks.rank, ranks.size, timeout)
+    if ranks.rank == 0:
+        coordinator.background_tasks.add(store.serve)
+    process_group.register(coordinator, partial(WorldGroup, messages=messages, timeout=timeout, store=store))
+    original(process_group.BACKEND, store=store, rank=ranks.rank, world_size=ranks.size)
     # Libraries decide by this name whether they wrap the model in DDP, and on which device they communicate.
     default_backend = "nccl" if torch.cuda.device_count() else "gloo"
     torch_private.rename_backend(
         dist.group.WORLD, str(arguments_by_name.get("backend") or default_backend).lower()
     )
-
-
-def _allow_waits_of(timeout: timedelta) -> None:
-    """Raises the time limits of both backends to the script's timeout, unless the user has set them."""
-    seconds = math.ceil(min(timeout.total_seconds(), _LONGEST_LIMIT_SECONDS))
-    if seconds > communicator.time_limit_seconds():
-        os.environ.setdefault(communicator.TIME_LIMIT_VARIABLE, str(seconds))
-    if seconds > mpi_settings.time_limit_seconds(os.environ):
-        os.environ.setdefault(mpi_settings.TIME_LIMIT_VARIABLE, str(seconds))
 
 
 def _check_position(request: RankRequest, given: Mapping[str, Any]) -> None:

@@ -18,7 +18,7 @@ from pushreduce import patches
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.engine import process, trainers
 from pushreduce.engine.automatic_choice import Takeover
-from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.collectives.coordinator import coordinator_of, without_autograd
 from pushreduce.engine.guards import final_consensus
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.speed.meter import SpeedMeter
@@ -111,6 +111,25 @@ class AttachedOptimizer(DistributedOptimizer):
                     if (parameter.device, parameter.dtype) != (buffer.device, buffer.dtype):
                         stack.enter_context(_moved_like(buffer, parameter))
             yield
+
+    def finish_keeping_edits(self) -> None:
+        """Drains the algorithm before a new wrapper copies rank 0's weights. It is collective.
+
+        Under a forecast, a drain would give all ranks the mean of what the script has written on each. Instead, every
+        parameter that it has written keeps this rank's values.
+        """
+        if not self.algorithm.forecasts:
+            self.finish()
+            return
+        flat = self.algorithm.parameters
+        with self.as_in_training(), self._worker.coordinator.lock, without_autograd():
+            flat.reclaim()  # The script may have assigned `parameter.data`.
+            own = {parameter: parameter.detach().to("cpu", copy=True) for parameter in flat.parameters}
+            for untouched in self.algorithm.discard_forecast():
+                del own[untouched]
+        self.finish()
+        for parameter, values in own.items():
+            parameter.data.copy_(values)
 
     def finish_and_measure(self, own: torch.Tensor) -> float:
         """Drains the algorithm, and returns how far `own`, an earlier `sample`, is from the shared weights.

@@ -22,15 +22,16 @@ from pushreduce.communication.torch_distributed import codec
 from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.collectives.group_calls import GroupCalls, Later, Tensors, fill
-from pushreduce.engine.collectives.process_group import ProcessGroupOverMPI
+from pushreduce.engine.collectives.process_group import ProcessGroupOverMPI, may_use_coordinator
 from pushreduce.engine.uncompiled import uncompiled
+from pushreduce.integrations.ddp import time_limits
 from pushreduce.integrations.ddp.messages import PeerMessages, Ticket
 
 _WorkBase: Any = dist.Work
 
 
 class _Work(_WorkBase):
-    """The handle of a call whose own messages have been sent. It writes the outputs when it is waited for.
+    """The handle of a call whose own messages have been sent. It writes the outputs once the others have arrived.
 
     Args:
         missing_ranks: Returns the ranks whose messages have yet to arrive.
@@ -49,6 +50,8 @@ class _Work(_WorkBase):
         self._results: Later[Tensors] | None = results
         self._missing_ranks = missing_ranks
         self._lock = threading.Lock()
+        self._error: Exception | None = None
+        """The call's error, which `wait` raises whichever thread has met it."""
         self.earlier: Sequence[_Work] = ()
         """The group's unfinished collective calls before this one, which are complete when this one is."""
         self.sender = -1
@@ -59,15 +62,32 @@ class _Work(_WorkBase):
         for work in self.earlier:
             work.wait(timeout)
         self.earlier = ()
-        with self._lock:
-            if self._results is not None:
-                self._group.wait_for(self._missing_ranks, timeout, self.outputs[0] if self.outputs else None)
-                fill(self.outputs, self._results())
-                self._results = None
+        if self._results is not None:
+            self._group.wait_for(self._missing_ranks, timeout, self.outputs[0] if self.outputs else None)
+            self._write_outputs()
+        if self._error is not None:
+            raise self._error
         return True
 
+    def advance(self) -> bool:
+        """Writes the outputs if that needs no waiting, and returns whether the call is over. It never raises."""
+        earlier_are_over = all(work._results is None for work in self.earlier)
+        if self._results is not None and earlier_are_over and not self._missing_ranks():
+            with torch.inference_mode():  # Only this mode may write to tensors that were created in it.
+                self._write_outputs()
+        return self._results is None
+
+    def _write_outputs(self) -> None:
+        with self._lock:
+            try:
+                if self._results is not None:
+                    fill(self.outputs, self._results())
+            except Exception as error:
+                self._error = error
+            self._results = None
+
     def is_completed(self) -> bool:
-        return self._results is None or (not self._missing_ranks() and self.wait())
+        return (self._results is None or not self._missing_ranks()) and self.wait()
 
     def result(self) -> list[torch.Tensor]:
         self.wait()
@@ -116,13 +136,24 @@ class Subgroup(GroupCalls):
     ) -> None:
         """Waits until no rank is missing. After the timeout it raises a RuntimeError, which a script may catch."""
         seconds = (timeout or self._timeout).total_seconds()
-        with tensors.timed_call(self._coordinator, output) if _is_in_main_thread() else nullcontext():
+        with tensors.timed_call(self._coordinator, output) if may_use_coordinator() else nullcontext():
             has_all = self._messages.wait_for(missing_ranks, seconds)
         if not has_all:
             raise dist.DistBackendError(
                 f"rank {self._members[self._rank]} has reached its timeout of {seconds:g} s, while it waited for the "
                 f"ranks {sorted(set(missing_ranks()))} in a call of the group of {list(self._members)}"
             )
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self._timeout = timeout
+        time_limits.allow_waits_of(timeout, self._coordinator)
+
+    def _advancing(self, work: _Work) -> _Work:
+        """Returns `work`, whose outputs arrive even if nobody waits. On a GPU, only a wait could order the streams."""
+        is_plain = all(output.is_cpu and not output.is_sparse for output in work.outputs)
+        if is_plain and not work.advance():
+            self._coordinator.background_tasks.add(work.advance)
+        return work
 
     # -- collective calls ------------------------------------------------------------------------------------------
 
@@ -165,7 +196,7 @@ class Subgroup(GroupCalls):
     def _exchange(self, name: str, value: Any) -> Later[list[Any]]:
         """Works like `_send_to_members`, but first lets a running algorithm serve a rank that has more steps."""
         coordinator = self._coordinator
-        if coordinator.members and self._size == coordinator.communicator.size and _is_in_main_thread():
+        if coordinator.members and self._size == coordinator.communicator.size and may_use_coordinator():
             coordinator.barrier(name)
         return self._send_to_members(name, value)
 
@@ -207,7 +238,7 @@ class Subgroup(GroupCalls):
         work = _Work(self, outputs, checked_results, lambda: self._senders_of_missing(tickets))
         work.earlier = [earlier for earlier in self._unfinished if not earlier.is_completed()]
         self._unfinished = [*work.earlier, work]
-        return work
+        return self._advancing(work)
 
     def _senders_of_missing(self, tickets: Sequence[Ticket]) -> list[int]:
         return [ticket.sender for ticket in tickets if not self._messages.has_arrived(ticket)]
@@ -223,9 +254,10 @@ class Subgroup(GroupCalls):
     @uncompiled
     def recv(self, outputs: Tensors, source: int, tag: int) -> _Work:
         ticket = self._messages.claim(self._members[source], f"{self._topic} {tag}")
-        return _Work(
+        work = _Work(
             self, outputs, lambda: [self._tensor_of(ticket)], lambda: self._senders_of_missing([ticket])
         )
+        return self._advancing(work)
 
     @uncompiled
     def recv_anysource(self, outputs: Tensors, tag: int) -> _Work:
@@ -248,12 +280,18 @@ class Subgroup(GroupCalls):
 
 
 class WorldGroup(ProcessGroupOverMPI):
-    """The default group, which also makes all others."""
+    """The default group, which also makes all others. It keeps `store` alive, which torch holds only in C++."""
 
-    def __init__(self, coordinator: Coordinator, messages: PeerMessages, timeout: timedelta) -> None:
+    def __init__(
+        self, coordinator: Coordinator, messages: PeerMessages, timeout: timedelta, store: dist.Store
+    ) -> None:
         super().__init__(coordinator)
+        self._store = store
         self.messages = messages
         self._pairs = Subgroup(coordinator, messages, range(self._size), "world", timeout)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self._pairs.set_timeout(timeout)
 
     def send(self, *arguments: Any) -> Any:
         return self._pairs.send(*arguments)
@@ -270,13 +308,9 @@ class WorldGroup(ProcessGroupOverMPI):
     def new_group(self, ranks: Sequence[int], **keywords: Any) -> Subgroup | None:
         if self._rank not in ranks:
             return None
+        time_limits.allow_waits_of(keywords["timeout"], self._coordinator)
         topic = f"group {keywords['group_name']} of {','.join(map(str, ranks))[:200]}"
         return Subgroup(self._coordinator, self.messages, list(ranks), topic, keywords["timeout"])
-
-
-def _is_in_main_thread() -> bool:
-    """Returns whether the caller may use the coordinator, which a thread such as that of `async_save` may not."""
-    return threading.current_thread() is threading.main_thread()
 
 
 def _share_memory(first: torch.Tensor, second: torch.Tensor) -> bool:

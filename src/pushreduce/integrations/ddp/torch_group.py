@@ -13,10 +13,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
-import psutil
 import torch
 import torch.distributed as dist
 
@@ -33,6 +33,7 @@ from pushreduce.engine import process
 from pushreduce.engine.collectives import process_group, tensors
 from pushreduce.engine.collectives.coordinator import Coordinator, coordinator_of
 from pushreduce.engine.uncompiled import uncompiled
+from pushreduce.integrations.ddp import time_limits
 
 _FUNCTIONAL = f"torch.distributed.{patches.FUNCTIONAL_MODULE}"
 _GATHERED_ARGUMENTS = {
@@ -86,8 +87,12 @@ def start(init_process_group: Callable[..., None], given: Mapping[str, Any]) -> 
     ranks = process.own_communicator()
     assert isinstance(ranks, TorchDistributed)
     groups = ranks.torch_groups or Groups(dist.HashStore(), ranks.rank, LOOPBACK)
-    # Otherwise gloo would listen on the address of the host's name, which may be on another network.
-    os.environ.setdefault(INTERFACE_VARIABLE, _interface_with(groups.address))
+    # With several interfaces, the user has asked gloo to spread its calls over them.
+    if "," not in os.environ.get(INTERFACE_VARIABLE, ""):
+        gloo = "torch.distributed:ProcessGroupGloo.__init__"
+        patches.install(gloo, partial(_create_gloo, groups.address), in_all_modules=False)
+    setter = "set_timeout" if hasattr(dist, "set_timeout") else "_set_pg_timeout"
+    patches.install(f"torch.distributed.distributed_c10d:{setter}", _set_timeout)
     store = dist.PrefixStore(f"script {next(_numbers)}", groups.store)
     store.set_timeout(given.get("timeout") or dist.constants.default_pg_timeout)
     creation = "torch.distributed.distributed_c10d:_new_process_group_helper"
@@ -100,22 +105,37 @@ def start(init_process_group: Callable[..., None], given: Mapping[str, Any]) -> 
     _watch_calls(coordinator_of(ranks))
 
 
-def _interface_with(address: str) -> str:
-    """Returns the name of the network interface that has one of this host's addresses."""
-    addresses_by_name = psutil.net_if_addrs()
-    return next(
-        name for name, entries in addresses_by_name.items() if address in (entry.address for entry in entries)
-    )
+def _create_gloo(
+    address: str, original: Callable[..., None], group: Any, *arguments: Any, **keywords: Any
+) -> None:
+    """Constructs a gloo group that listens on `address`, if torch creates it and thus gives it only a timeout.
+
+    By itself, gloo takes the address of the host's name or the first one of an interface, which may be on another
+    network. torch does not pass a script's `pg_options` on to it.
+    """
+    if "timeout" in keywords:
+        options = torch_private.gloo_options(address, keywords.pop("timeout"))
+        for name, value in keywords.items():
+            setattr(options, name, value)
+        keywords = {"options": options}
+    original(group, *arguments, **keywords)
 
 
 def _create_group(groups: Groups, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
     """Creates one of the script's groups. The connections of a gloo group then outlast an outage, and can be ended."""
-    backend = inspect.signature(original).bind(*arguments, **keywords).arguments["backend"]
+    given = inspect.signature(original).bind(*arguments, **keywords).arguments
+    if dist.is_initialized():
+        time_limits.allow_waits_of(given["timeout"], coordinator_of(process.own_communicator()))
     with keepalive.for_new_sockets(peers={groups.address, *groups.peers}, outlasts_outages=True) as names:
         result = original(*arguments, **keywords)
-    if "nccl" not in str(dist.BackendConfig(backend)):  # NCCL's watchdog would abort the process.
+    if "nccl" not in str(dist.BackendConfig(given["backend"])):  # NCCL's watchdog would abort the process.
         script_sockets.names.update(names)
     return result
+
+
+def _set_timeout(original: Callable[..., None], timeout: timedelta, *arguments: Any, **keywords: Any) -> None:
+    original(timeout, *arguments, **keywords)
+    time_limits.allow_waits_of(timeout, coordinator_of(process.own_communicator()))
 
 
 def _stop_after_interruption() -> None:

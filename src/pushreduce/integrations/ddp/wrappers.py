@@ -25,6 +25,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.job import own_code
 from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.collectives.group_calls import GroupCalls
 from pushreduce.engine.guards.conventions import copies_buffers
 from pushreduce.engine.guards.ddp import PassiveDDP
 from pushreduce.engine.guards.parameters import layout_of_tensors
@@ -82,6 +83,7 @@ class Wrappers:
             with coordinator_of(process.own_communicator()).stopwatch.setting_up():
                 drain()
                 _copy_from_rank_0(wrapper, _copies_initial_buffers(given.arguments))
+                _start_group(wrapper)
 
     @property
     def are_passive(self) -> bool:
@@ -207,6 +209,15 @@ def _copies_initial_buffers(given: dict[str, Any]) -> bool:
     Only `broadcast_buffers=False` prevents that, and DDP ignores it if `forward_sync_buffers` is also given.
     """
     return given.get("forward_sync_buffers") is not None or given.get("broadcast_buffers") is not False
+
+
+def _start_group(wrapper: DistributedDataParallel) -> None:
+    """Makes a call in torch's own group, as DDP's constructor would. It is collective.
+
+    NCCL allocates its memory in its first call, and cannot take any from torch's cache once a batch has filled the GPU.
+    """
+    if not isinstance(wrapper.process_group, GroupCalls):
+        wrapper.process_group.allreduce([torch.zeros(1, device=wrapper.device)]).wait()
 
 
 def _copy_from_rank_0(wrapper: DistributedDataParallel, with_buffers: bool) -> None:
