@@ -58,6 +58,7 @@ TARGETS = (
     "torch.distributed:init_process_group",
     "torch.distributed:destroy_process_group",
     "torch.distributed:new_group",
+    "torch.distributed:Work.wait",
     "torch.distributed:send",
     "torch.distributed:isend",
     "torch.distributed:_broadcast_coalesced",

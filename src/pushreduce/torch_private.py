@@ -322,6 +322,11 @@ def new_group_with_store(
     return group
 
 
+def completed_work(outputs: Sequence[torch.Tensor]) -> Any:
+    """Returns the handle of a collective call that has already completed."""
+    return torch._C._distributed_c10d._create_work_from_future(completed_future(outputs))
+
+
 def completed_future(outputs: Sequence[torch.Tensor]) -> torch.futures.Future[list[torch.Tensor]]:
     """Returns a future of these tensors. A stream that waits for it also waits for their GPU's queued work."""
     gpus = {output.device for output in outputs if output.is_cuda}

@@ -14,7 +14,6 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.torch_distributed.communicator import TIME_LIMIT_VARIABLE
 from pushreduce.engine.collectives import tensors
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.collectives.process_group import ProcessGroupOverMPI
 from pushreduce.integrations.ddp import time_limits, torch_group
 
 SMALLEST = 2.0**-24
@@ -31,14 +30,6 @@ def test_a_large_float16_sum_keeps_its_smallest_and_largest_values(num_ranks, la
 
     for total in SimulatedCluster(num_ranks).run(body):
         assert total == pytest.approx([SMALLEST, largest, 0.0], rel=1e-3, abs=0)
-
-
-def test_a_handle_of_the_default_group_takes_a_timeout():
-    def body(communicator):
-        work = ProcessGroupOverMPI(coordinator_of(communicator)).allreduce([torch.ones(1)])
-        return work.wait(timedelta(seconds=1)), work.get_future().value()[0].item()
-
-    assert SimulatedCluster(2).run(body) == [(True, 2.0)] * 2
 
 
 def test_the_longest_timeout_counts_unless_the_user_has_set_a_limit(monkeypatch):

@@ -33,29 +33,6 @@ from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.collectives.group_calls import BACKEND, GroupCalls, Later, Tensors, fill
 from pushreduce.engine.uncompiled import uncompiled
 
-_WorkBase: Any = dist.Work
-
-
-class _CompletedWork(_WorkBase):
-    """The handle of a call that is complete. torch's own handle of a future refuses a wait with a timeout."""
-
-    def __init__(self, outputs: Tensors) -> None:
-        super().__init__()
-        self._future = torch_private.completed_future(outputs)
-
-    def wait(self, timeout: timedelta | None = None) -> bool:
-        self._future.wait()  # The caller's stream must wait for the one that has written the outputs.
-        return True
-
-    def is_completed(self) -> bool:
-        return True
-
-    def result(self) -> list[torch.Tensor]:
-        return self._future.wait()
-
-    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
-        return self._future
-
 
 class ProcessGroupOverMPI(GroupCalls):
     """A group of all ranks, whose calls go through the coordinator."""
@@ -68,7 +45,7 @@ class ProcessGroupOverMPI(GroupCalls):
     def barrier(self, opts: Any = None) -> Any:
         with tensors.timed_call(self._coordinator):
             self._coordinator.barrier("dist.barrier()")
-        return _CompletedWork([])
+        return torch_private.completed_work([])
 
     @uncompiled
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
@@ -102,7 +79,7 @@ class ProcessGroupOverMPI(GroupCalls):
 
     def _work(self, outputs: Tensors, results: Later[Tensors]) -> Any:
         fill(outputs, results())
-        return _CompletedWork(outputs)
+        return torch_private.completed_work(outputs)
 
 
 def register(
@@ -110,6 +87,7 @@ def register(
 ) -> None:
     """Lets `init_process_group` start this group, or a subclass, under the name `BACKEND`."""
     dist.Backend.register_backend(BACKEND, lambda *_: new_default(coordinator), devices=["cpu", "cuda"])
+    patches.install("torch.distributed:Work.wait", _wait, in_all_modules=False)
     if torch.__version__ < "2.13":  # Torch compares this as a version, not as text.
         patches.install("torch.distributed:new_group", _new_group)
     if launch.has_agent():
@@ -169,6 +147,14 @@ def start(coordinator: Coordinator) -> None:
     if is_torch_backend and dist.is_initialized():
         coordinate_torchs_own()
     start_ours()
+
+
+def _wait(original: Callable[..., Any], work: Any, timeout: timedelta = timedelta()) -> Any:
+    """Drops the timeout of a wait for a complete call, because torch's handle of a future refuses any.
+
+    A subclass in Python cannot replace that handle: DDP's `join()` keeps only its part in C++, which would never end.
+    """
+    return original(work) if not timeout or work.is_completed() else original(work, timeout)
 
 
 def _new_group(original: Callable[..., Any], ranks: Any = None, *arguments: Any, **keywords: Any) -> Any:
