@@ -15,7 +15,9 @@ import functools
 import inspect
 import os
 import socket
+import threading
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any, NoReturn
 
 import torch
@@ -85,6 +87,7 @@ def register(
 ) -> None:
     """Lets `init_process_group` start this group, or a subclass, under the name `BACKEND`."""
     dist.Backend.register_backend(BACKEND, lambda *_: new_default(coordinator), devices=["cpu", "cuda"])
+    patches.install("torch.distributed:Work.wait", _wait, in_all_modules=False)
     if torch.__version__ < "2.13":  # Torch compares this as a version, not as text.
         patches.install("torch.distributed:new_group", _new_group)
     if launch.has_agent():
@@ -146,6 +149,14 @@ def start(coordinator: Coordinator) -> None:
     start_ours()
 
 
+def _wait(original: Callable[..., Any], work: Any, timeout: timedelta = timedelta()) -> Any:
+    """Drops the timeout of a wait for a complete call, because torch's handle of a future refuses any.
+
+    A subclass in Python cannot replace that handle: DDP's `join()` keeps only its part in C++, which would never end.
+    """
+    return original(work) if not timeout or work.is_completed() else original(work, timeout)
+
+
 def _new_group(original: Callable[..., Any], ranks: Any = None, *arguments: Any, **keywords: Any) -> Any:
     """Has the effect of `ProcessGroupOverMPI.new_group` in versions of torch that do not call that method."""
     if not isinstance(dist.group.WORLD, ProcessGroupOverMPI):
@@ -169,6 +180,16 @@ def _not_supported(what: str) -> UsageError:
     )
 
 
+def may_use_coordinator() -> bool:
+    """Returns whether the caller's calls have one order on all ranks, unlike those of a thread such as `async_save`'s.
+
+    On a GPU, a backward pass runs in a thread of autograd's, for which the main thread waits.
+    """
+    return (
+        threading.current_thread() is threading.main_thread() or torch_private.current_backward_pass() != -1
+    )
+
+
 def coordinate_calls(coordinator: Coordinator, is_ours: Callable[[Any], bool]) -> None:
     """Wraps the collective functions of torch.distributed. `is_ours` recognises a group that coordinates itself."""
 
@@ -177,7 +198,7 @@ def coordinate_calls(coordinator: Coordinator, is_ours: Callable[[Any], bool]) -
             return original(*arguments, **keywords)
         group = arguments[position] if len(arguments) > position else keywords.get("group")
         group = dist.group.WORLD if group is None else group
-        if is_ours(group) or dist.get_world_size(group) <= 1:
+        if is_ours(group) or dist.get_world_size(group) <= 1 or not may_use_coordinator():
             return original(*arguments, **keywords)
         tensor = next(filter(torch.is_tensor, [*arguments, *keywords.values()]), None)
         with tensors.timed_call(coordinator, tensor):
