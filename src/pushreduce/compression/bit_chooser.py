@@ -17,6 +17,7 @@ from typing import NamedTuple
 import torch
 
 from pushreduce.communication.interface.averaging import Averaging
+from pushreduce.communication.runtime.devices import gpu_memory
 from pushreduce.compression.bucket_messages import Wait
 from pushreduce.compression.link_probe import Link, gather, probe_link
 from pushreduce.compression.round_timer import RoundTimer, RoundTimes
@@ -285,11 +286,12 @@ class BitChooser:
         device = self._parameters[0].device
         if device.type != "cuda":
             return True
-        unreserved, _ = torch.cuda.mem_get_info(device)
         copy_bytes = 4 * self._num_elements
-        peak = torch.cuda.max_memory_allocated(device)
+        peak = gpu_memory.peak_bytes(device)
+        if self._num_rounds == 1:
+            gpu_memory.forget_trials(device)
         if self._num_rounds < 2:  # The peak includes the optimizer's state only from the second round on.
             peak += _COPIES_OF_OPTIMIZER * copy_bytes
-        free = unreserved + torch.cuda.memory_reserved(device) - peak
+        free = gpu_memory.free_bytes(device) + torch.cuda.memory_allocated(device) - peak
         room = max(free - _RISE_OF_PEAK * peak, _HARMLESS_SHARE * free)
         return bool(room >= _COPIES_OF_RESIDUALS * copy_bytes)

@@ -83,12 +83,7 @@ def _choose_addresses(ranks: Ranks, neighbour_ip: str) -> list[str]:
         addresses = bootstrap.choose_addresses(ranks.allgather(own))
     except StartupError as error:
         raise StartupError(f"{error}. Without --trusted-network, one port or ssh is enough") from error
-    made = (
-        {}
-        if _NCCL_INTERFACE in os.environ
-        else {_NCCL_INTERFACE: f"={own.interfaces[addresses[ranks.rank]]}"}
-    )
-    os.environ.update(made)
+    made = nccl.use_address(ranks.allgather, addresses[ranks.rank], own.interfaces)
     nccl.stay_in_vpn(ranks.allgather, made)
     return addresses
 

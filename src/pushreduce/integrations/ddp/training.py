@@ -149,7 +149,7 @@ class Training:
             parameters = set(wrapper.parameters())
             for optimizer, attached in self._attached.items():
                 if not (attached.is_closed or parameters.isdisjoint(parameters_of(optimizer))):
-                    attached.finish()
+                    attached.finish_keeping_edits()
 
         shared_files.before_call()
         self.wrappers.build(drain, original, wrapper, *arguments, **keywords)
