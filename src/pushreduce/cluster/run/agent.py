@@ -595,6 +595,7 @@ class Agent:
             return
         directory.end_script()
         num_signals = min(len(self._signals), 1)
+        awaits_all = has_finished and not self._signals  # Another host may go on saving for a long time.
         group = self._own.group
         peers = {position: member for position, member in enumerate(group) if member != self._own.member}
         for others in self._ticks(script):
@@ -607,7 +608,7 @@ class Agent:
                     if has_finished and status.phase == "failed" and not directory.has_delivered_to(position):
                         raise _failure_of(status)
                 else:
-                    is_ending = has_finished or status.phase == "stopping" or status.is_leaving
+                    is_ending = awaits_all or status.phase == "stopping" or status.is_leaving
                     is_awaited |= not directory.has_delivered_to(position)
                     is_awaited |= is_ending and not directory.has_all_of(position)
             if not is_awaited or len(self._signals) > num_signals:
