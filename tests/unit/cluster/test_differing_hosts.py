@@ -35,6 +35,10 @@ def subject_between(first, second):
         ("--data /a --num-workers 4 -j8", "", ""),
         ("--device cuda:1 --gpus 2 loader.numWorkers=1", "--device cpu --gpus 1 loader.numWorkers=2", ""),
         ("--token -hush", "--token -shush", ""),
+        ("--accelerator gpu --rank 0 --save a.pt", "--accelerator cpu --use_cpu --rank 1 --save b.pt", ""),
+        ("--to existing/a", "--to existing/b", ""),
+        ("--dataset org/a", "--dataset org/b", "--dataset"),
+        ("--batch-per-worker 2", "--batch-per-worker 4", "--batch-per-worker"),
         ("--rate -1", "--rate -2", "--rate"),
         ("--flag", "", "--flag"),
         ("--drop-path 0.1", "--drop-path 0.2", "--drop-path"),
@@ -85,6 +89,12 @@ def test_configuration_files_are_compared_by_content(name, first, second, is_ref
         by_host.append(of_command(f"--config {file}"))
     subject = "the script's --config" if prefix else f"the configuration file {name}"
     assert subject_between(*by_host) == (subject if is_refused else "")
+
+
+def test_the_result_of_an_earlier_job_is_no_configuration(tmp_path):
+    without = of_command("--output results.json")
+    (tmp_path / "results.json").write_text('{"seconds": 1}')
+    assert not subject_between(without, of_command("--output results.json"))
 
 
 def test_the_option_must_be_given_to_all_hosts(monkeypatch):

@@ -86,11 +86,19 @@ class Options:
     @property
     def of_script(self) -> dict[str, str]:
         """The facts of the script's options and of the configuration files that they name. They show no value."""
-        files = {name: _values_in(name, content) for name, content in self._config_files}
+        by_option = _values_by_option(self.arguments)
+        outputs = {
+            str(Path(word))
+            for option in filter(fingerprints.names_output, by_option)
+            for word in by_option[option]
+        }
+        files = {
+            name: _values_in(name, content) for name, content in self._config_files if name not in outputs
+        }
         facts = {job_facts.ALLOW: str(job_facts.are_differences_allowed())}
         for name, values in files.items():
             facts[job_facts.FILE + _escaped(name)] = fingerprints.of_values(values)
-        for option, words in _values_by_option(self.arguments).items():
+        for option, words in by_option.items():
             # The hosts may give their files different names, so an option stands for its file's content.
             values = [pair for word in words for pair in files.get(str(Path(word)), [(option, word)])]
             facts[job_facts.OPTION + option] = fingerprints.of_values(values if words else [(option, True)])

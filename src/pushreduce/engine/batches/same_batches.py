@@ -7,6 +7,7 @@ generator, or read a stream with different numbers of workers. If they are not, 
 from __future__ import annotations
 
 import zlib
+from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ import torch
 
 from pushreduce.algorithms.base.differing import is_plain
 from pushreduce.communication.interface.agreement import build_on_all
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.collectives import objects
 from pushreduce.engine.collectives.coordinator import Coordinator
 
@@ -100,7 +102,7 @@ class SameBatches:
     def _sent_by_rank_0(self, drawn: list[Any]) -> list[Any]:
         ranks = self._coordinator.communicator
         # If a batch is not plain data, `build_on_all` raises that error on all ranks.
-        own = build_on_all(ranks, lambda: objects.encode(drawn) if ranks.rank == 0 else None)
+        own = build_on_all(ranks, lambda: _encoded(drawn) if ranks.rank == 0 else None)
         data, *_ = self._coordinator.all_gather_object("the first host's batches", own)
         return drawn if ranks.rank == 0 else list(objects.decode(data))
 
@@ -111,6 +113,28 @@ class SameBatches:
         # Ranks that have stopped at different steps have different checksums even if their batches were the same.
         if len(num_draws) == 1 and len(checksums) > 1:
             self._note_missed_draws()
+
+
+def _encoded(drawn: list[Any]) -> Any:
+    """Returns the message with some batches, or raises UsageError."""
+    try:
+        return objects.encode(_without_encodings(drawn))
+    except UsageError as error:
+        raise UsageError(
+            f"the hosts draw different batches, and the first host's cannot be sent ({error}): seed the loaders' "
+            "generators, and give all loaders the same number of workers"
+        ) from error
+
+
+def _without_encodings(value: Any) -> Any:
+    """Returns batches without the compiled objects that a fast tokenizer leaves beside its tensors."""
+    if type(value) in (list, tuple):
+        return type(value)(map(_without_encodings, value))
+    if type(value) is dict:
+        return {key: _without_encodings(item) for key, item in value.items()}
+    if isinstance(value, UserDict) and vars(value).get("_encodings") is not None:
+        return type(value)(value.data)
+    return value
 
 
 def _summary_of(drawn: Sequence[Any], earlier_shapes: int) -> _Summary:

@@ -64,7 +64,7 @@ class Checkpoints:
         self.last_file = _path_of(arguments[0] if arguments else keywords.get("f", keywords.get("filename")))
         if os.path.isfile(self.last_file) and (states := list(_states_in(result, _MAX_DEPTH))):
             path = os.path.abspath(self.last_file)
-            self.loaded[path] = _content_of(states, has_more=not _is_model(result))
+            self.loaded[path] = _content_of(states, has_more=not _holds_only_models(result))
             with suppress(OSError):  # Another rank may just have removed it.
                 _tell_agent(Note("loaded", path, local_files.digest_of(path)))
             return other_paths.as_here(result)
@@ -83,6 +83,10 @@ def _is_model(value: Any) -> bool:
     return isinstance(value, Mapping) and (
         hasattr(value, "_metadata") or any(str(key).endswith(".weight") for key in islice(value, _MAX_ITEMS))
     )
+
+
+def _holds_only_models(value: Any) -> bool:
+    return _is_model(value) or (isinstance(value, Mapping) and all(map(_is_model, value.values())))
 
 
 def _states_in(value: Any, depth: int) -> Iterator[Mapping[Any, Any]]:

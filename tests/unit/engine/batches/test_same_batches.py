@@ -2,10 +2,13 @@
 
 import pytest
 import torch
+from tokenizers import Encoding
+from transformers import BatchEncoding
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.batches.same_batches import SameBatches
+from pushreduce.engine.batches.same_batches import SameBatches, _encoded
+from pushreduce.engine.collectives import objects
 from pushreduce.engine.collectives.coordinator import coordinator_of
 
 LABELS = torch.arange(8)
@@ -58,3 +61,10 @@ def test_files_may_be_in_other_folders():
 def test_a_batch_that_cannot_be_sent_is_an_error():
     with pytest.raises(UsageError):
         used_by_rank(lambda rank, _: (LABELS + rank, lambda: None))
+
+
+def test_a_fast_tokenizers_batch_can_be_sent():
+    batch = BatchEncoding({"input_ids": torch.tensor([[1, 2]])}, encoding=[Encoding()])
+    (received,) = objects.decode(_encoded([batch]))
+    assert type(received) is BatchEncoding
+    assert received["input_ids"].tolist() == [[1, 2]]

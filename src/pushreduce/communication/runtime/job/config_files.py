@@ -18,7 +18,9 @@ from pushreduce.communication.runtime.job.job_facts import FILE
 MAX_BYTES = 1 << 20
 """The size above which a file is taken for data, and not for a configuration file."""
 _SUFFIXES = (".yaml", ".yml", ".toml", ".json")
-_NOT_A_CONFIG = re.compile(r"(^|/)\.|-packages/|pyproject\.toml$|^(?!.*(conf|setting|param)).*\.json$")
+_NOT_A_CONFIG = re.compile(
+    r"(^|/)(\.|(mlruns|lightning_logs|wandb)/)|-packages/|pyproject\.toml$|^(?!.*(conf|setting|param)).*\.json$"
+)
 """Matches the relative paths of tools' files, and of JSON files whose names do not tell them from data or results."""
 _WEIGHT_SUFFIXES = (".safetensors", ".pt", ".pth", ".ckpt", ".bin")
 

@@ -15,14 +15,19 @@ from collections.abc import Callable, Iterable
 from pushreduce.communication.runtime.host_facts import digest
 
 _HOST_NAME = re.compile(
-    r"(?<!per)_(devices?|gpus?|cuda|(device|gpu)_(ids?|map|index)|host|hostname|addr|port)$"
-    r"|(workers?|threads)(_per_\w+)?$|_(j|num_procs?|n_jobs|nproc_per_node|(node|local|machine)_rank|run_(name|id))$"
+    r"(?<!per)_(devices?|gpus?|cuda|cpu|mps|accelerator|(device|gpu)_(ids?|map|index)|host|hostname|addr|port)$"
+    r"|^_rank$|(?<!per_)(workers?|threads)(_per_\w+)?$"
+    r"|_(j|num_procs?|n_jobs|nproc_per_node|(node|local|machine)_rank|run_(name|id))$"
     r"|_(secret|password)(_|$)|(^|_(hf|hub|auth|access|api|wandb))_(token|key)$"
 )
 """Matches the names, as `_in_snake_case` spells them, whose values never count."""
-_PATH_NAME = re.compile(r"(dirs?|directory|folders?|paths?|root)$|_(files?|filename|out|output)$")
+_PATH_NAME = re.compile(
+    r"(dirs?|directory|folders?|paths?|root)$|_(files?|filename|out|output|save|results|report|log)$"
+)
 """Matches the names whose values do not count if they are texts. A number such as `drop_path` is a setting."""
-_PATH_OR_DEVICE = re.compile(r"([~.]*[/\\]|[A-Za-z]:[/\\]).*|\S*/\S*|cpu|mps|(cuda|xpu)(:\d+)?")
+_OUTPUT_NAME = re.compile(r"_(out|output|save|results?|metrics|report|log)(_(file|path|json|yaml|to))?$")
+_PATH_OR_DEVICE = re.compile(r"([~.]*[/\\]|[A-Za-z]:[/\\]).*|\S*/\S*/\S*|\S*/|cpu|mps|(cuda|xpu)(:\d+)?")
+"""A word with one slash inside may be a name on the Hub, so it is a path only if its folder exists."""
 _LITERAL = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?|true|false", re.IGNORECASE)
 _MODULES_FOR_PATHS = ("os", "pathlib")
 
@@ -38,8 +43,13 @@ def describes_host(name: str, value: object) -> bool:
     return _is_text(value) and bool(_PATH_NAME.search(name) or _PATH_OR_DEVICE.fullmatch(str(value)))
 
 
+def names_output(name: str) -> bool:
+    """Returns whether an option's file is one that the script writes, and that an earlier job may have left."""
+    return _OUTPUT_NAME.search(_in_snake_case(name)) is not None
+
+
 def _describes_host_or_exists(name: str, value: object) -> bool:
-    return describes_host(name, value) or (_is_text(value) and os.path.exists(str(value)))
+    return describes_host(name, value) or (_is_text(value) and os.path.exists(str(value).partition("/")[0]))
 
 
 def _is_text(value: object) -> bool:
