@@ -614,7 +614,7 @@ class Agent:
                     if has_finished and status.phase == "failed" and not directory.has_delivered_to(position):
                         raise _failure_of(status)
                 else:
-                    is_ending = awaits_all or status.phase == "stopping" or status.is_leaving
+                    is_ending = awaits_all or status.is_leaving
                     is_awaited |= not directory.has_delivered_to(position)
                     is_awaited |= is_ending and not directory.has_all_of(position)
             if not is_awaited or len(self._signals) > num_signals:
