@@ -47,6 +47,7 @@ def test_a_slow_link_gives_nearly_one_machines_model(options, line, hosts, monke
     output, _ = finish(jobs)
     assert "you get nearly the same model as one machine's" in output
     assert line in output, output
+    assert "its newest weights are in out1" in output
     first, second, expected = (weights_in(hosts.disk(each) / "out1") for each in (0, 1, "alone"))
     reshuffled, untrained = (weights_in(hosts.disk("alone") / each) for each in ("out2", "first"))
     assert first.equal(second)

@@ -82,7 +82,7 @@ def test_a_line_names_each_difference_and_nothing_else(jobs, name):
     parts = [
         part for each in outputs for part in re.split(r"job (?=\w+:\n)", each) if part.startswith(f"{name}:")
     ]
-    routine = r"finished|training on|.* uses? the CPU \(|.* times the speed of the fastest host"
+    routine = r"the job has finished|training on|.* times the speed of the fastest host"
     lines = re.findall(f"pushreduce: (?!{routine}).*", "".join(parts))
     assert len(lines) == len(LINES[name]), lines
     for pattern, line in zip(LINES[name], lines, strict=True):

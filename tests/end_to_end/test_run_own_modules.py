@@ -26,7 +26,7 @@ class Layer(torch.nn.Linear):
     [
         ("relu", 0.1, [], 0, "the same model as DDP's"),
         ("relu", 0.2, [], 2, "the configuration file job.toml differs"),
-        ("relu", 0.2, ["--allow-differences"], 0, "with exceptions, because of --allow-differences"),
+        ("relu", 0.2, ["--allow-differences"], 0, "except that the hosts may differ"),
         ("tanh", 0.1, [], 2, "the code in the module layers differs"),
         ("tanh", 0.1, ["--allow-differences"], 2, "the model's code in layers differs"),
     ],

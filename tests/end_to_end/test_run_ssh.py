@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import sys
@@ -239,7 +240,7 @@ def test_train_resumes_by_the_same_command(terminal):
     output = terminal.run(*words.split())
     assert "resumed at epoch" in output
     assert "final model: run/model.pt" in output
-    assert "the job has finished. Its files also stay in a:" in output
+    assert re.search(r"the job has finished.*\. Its files also stay in a:", output)
     assert json.loads((terminal.work / "run/summary.json").read_text())["top1_percent"] > 90
     longer = "pushreduce train --run-dir run --resume --epochs"
     assert f" {longer} N" in output

@@ -83,6 +83,8 @@ class AutomaticChoice:
         """Whether no step has yet to be timed for the choice."""
         self.is_adopted = False
         """Whether the choice comes from measurements or from a loaded state, so that a saved state must hold it."""
+        self.has_named_model = False
+        """Whether the user has been told which model the job gives, and so of the `job`'s differences so far."""
         self.shares: Shares | None = None
         """The division of a script's batches."""
         self._is_new_to_meter = False
@@ -167,6 +169,7 @@ class AutomaticChoice:
         self, worker: GuardedWorker, chosen: Chosen, when: str = "", trained: Collection[str] = ()
     ) -> None:
         self.is_final = self.is_adopted = self._is_new_to_meter = True
+        self.has_named_model = True
         self._say(f"{when}{chosen.reason}")
         before = self.chosen
         self.chosen = chosen

@@ -36,8 +36,9 @@ class SynchronousChoice(AutomaticChoice):
             return
         if self._is_one_host and clock.num_steps == NUM_TIMED_STEPS:  # The first steps complete the `job`.
             size = self._communicator.size
+            self.has_named_model = True
             self._say(
-                f"you get {result_of(self.job)}, because the ranks of a single host average exactly"
+                f"the ranks of a single host average exactly, so you get {result_of(self.job)}"
                 f"{limits_of(self.job, size)}"
             )
         if self._watch is None or self.shares is None:

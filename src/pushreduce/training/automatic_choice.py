@@ -14,7 +14,7 @@ from torch import nn
 from pushreduce import algorithms
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import Choice, Chooser, synchronous
-from pushreduce.algorithms.auto.explanation import differences_of, result_of
+from pushreduce.algorithms.auto.explanation import result_of
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.auto.joining_choice import first_choice
 from pushreduce.communication.interface.agreement import build_on_all
@@ -84,7 +84,7 @@ def _synchronous_choice(settings: Settings, communicator: Communicator, job: Job
     else:
         cause = "a trace needs fixed bits" if settings.trace else "the ranks of a single host average exactly"
         reason = f"you get {result_of(job)}\nauto chose `{candidate.options}`, because {cause}"
-    return Choice(candidate, reason + differences_of(job))
+    return Choice(candidate, reason)
 
 
 def _trial_passes(

@@ -87,7 +87,7 @@ def test_the_slowest_rank_of_a_ddp_script_sets_the_pace():
 def test_a_known_difference_is_named_and_rules_out_the_same_model(reason):
     line = reason(facts(9, job=Job(16, differences=("this differs", "so does that"))))
     assert "the same" not in line
-    assert line.endswith(". Unlike on one machine, this differs; so does that")
+    assert line.count("this differs; so does that") == 1
 
 
 def test_it_says_if_hosts_must_idle():

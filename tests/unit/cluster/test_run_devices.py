@@ -111,7 +111,9 @@ def test_a_silent_nvidia_smi_ends_the_job_only_if_the_gpus_are_not_named(gpus_wi
 
 def test_equal_hosts_share_a_clause():
     many = {f"node{index}": "8 x L4" for index in range(16)}
-    assert devices_line({"a": "1 GPU"}) == "a uses 1 GPU"
-    assert devices_line({"a": "X", "b": "Y", "c": "X"}) == "a and c each use X, and b uses Y"
-    assert devices_line(many) == "the 16 hosts each use 8 x L4"
-    assert devices_line(many | {"node3": "X"}) == "node3 uses X, and the other 15 hosts each use 8 x L4"
+    assert devices_line({"a": "1 GPU"}) == "training on a alone, with 1 GPU"
+    assert devices_line({"a": "X", "b": "Y", "c": "X"}) == "training on a and c, each with X, and on b with Y"
+    assert devices_line(many) == "training on 16 hosts, each with 8 x L4"
+    assert (
+        devices_line(many | {"node3": "X"}) == "training on 15 hosts, each with 8 x L4, and on node3 with X"
+    )

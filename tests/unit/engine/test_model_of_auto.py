@@ -43,7 +43,7 @@ def test_the_ranks_of_a_single_host_average_exactly(capsys):
     job = Job("auto", lambda _: 1, num_steps=6)
     _, apart = job.compared_on(2, ranks_per_host=2)
     assert apart < 1e-4
-    assert "because the ranks of a single host average exactly" in capsys.readouterr().err
+    assert "the ranks of a single host average exactly, so you get" in capsys.readouterr().err
 
 
 def test_a_state_holds_no_choice_and_loads_without_a_word(capsys):

@@ -68,7 +68,8 @@ def reason_for_streaming(option: Option, facts: Facts) -> str:
         )
     return (
         f"you get {different_model(option.candidate, reference_of(facts.job))}\n"
-        f"streaming chose `{option.candidate.pasteable}`, because {because}{_conditions(facts)}"
+        f"streaming chose `{option.candidate.pasteable}`, because {because}"
+        f"{_differences_of(facts.job)}{_conditions(facts)}"
     )
 
 
@@ -92,7 +93,7 @@ def reason_for_one_host(option: Option, step: StepTime, job: Job | None) -> str:
 def result_of(job: Job | None) -> str:
     """Describes the result of averaged gradients. It is the same model only if nothing is known to differ."""
     if job is not None and job.differences:
-        return f"{reference_of(job)} steps with exceptions"
+        return f"{reference_of(job)} steps, except that {'; '.join(job.differences)}"
     return same_as(reference_of(job))
 
 
@@ -104,7 +105,7 @@ def reference_of(job: Job | None) -> str:
 def same_as(reference: str) -> str:
     """Promises the result of `reference`, such as "DDP's", unless the user lets the hosts differ."""
     if job_facts.are_differences_allowed():
-        return f"{reference} steps with exceptions, because of {job_facts.ALLOW}"
+        return f"{reference} steps, except that the hosts may differ ({job_facts.ALLOW})"
     return f"the same model as {reference}"
 
 
@@ -124,13 +125,13 @@ def _step_of(facts: Facts) -> str:
 
 
 def _conditions(facts: Facts) -> str:
-    """Returns further sentences about what differs from DDP or from one machine, if the ranks' weights differ."""
+    """Returns further sentences about what differs from DDP, or about the limits of divided batches."""
     if facts.job is not None and facts.job.follows_ddp:
         return f"{_pace_of_ddp(facts.seconds_by_rank)}. {unlike_ddp(has_equal_weights=False)}"
-    return differences_of(facts.job) + limits_of(facts.job, len(facts.seconds_by_rank))
+    return limits_of(facts.job, len(facts.seconds_by_rank))
 
 
-def differences_of(job: Job | None) -> str:
+def _differences_of(job: Job | None) -> str:
     """Returns a further sentence about what differs from one machine however the ranks average, or ""."""
     return f". Unlike on one machine, {'; '.join(job.differences)}" if job and job.differences else ""
 
@@ -139,7 +140,7 @@ def limits_of(job: Job | None, num_ranks: int) -> str:
     """Returns further sentences about what the result of divided batches rests on, and about idle ranks."""
     text = ""
     if job is not None and job.rests_on_checks:
-        text += ". The result holds if the loss treats each row by itself in all steps, as it has in the checks so far"
+        text += ". That needs a loss that goes on treating each row by itself"
     if job is not None and job.batch_size < num_ranks:
         text += f". A step has work for only {job.batch_size} of the {num_ranks} processes, so the others must idle"
     return text

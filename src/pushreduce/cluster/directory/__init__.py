@@ -7,6 +7,7 @@
 | `mistaken_lines` | The lines of ignore files that miss what they plainly mean |
 | `credentials` | The files that surely hold credentials |
 | `likely_credentials` | The files that may hold some, which `--ssh` asks about |
+| `newest_weights` | Where a finished job has saved its model |
 | `places` | Where another host's file may be written |
 | `user_code` | Which new files the user's scripts would import |
 """

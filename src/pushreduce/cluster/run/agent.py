@@ -22,7 +22,7 @@ import tempfile
 import time
 import uuid
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
@@ -30,6 +30,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from pushreduce.algorithms import AUTO
+from pushreduce.cluster.directory.newest_weights import finished_line
 from pushreduce.cluster.run import files, quorum, rendezvous, signal_relay
 from pushreduce.cluster.run.devices import devices_line
 from pushreduce.cluster.run.job_folder import JobFolder
@@ -182,8 +183,6 @@ class Agent:
         """The line that `_say` has shown last."""
         self._began_at = time.monotonic() - age_of_process()
         """The time of the user's command, or the last at which this host has waited for the user to start others."""
-        self._last_devices: dict[str, str] = {}
-        """The devices that the user was last told of, by the hosts' labels."""
 
     def run(self) -> int:
         """Starts the script as often as the job needs, and returns the exit code."""
@@ -495,21 +494,20 @@ class Agent:
         if self._options.is_ddp and (len(group) > 1 or record.PATH.exists()):
             script.share_directory(group, group.index(self._own.member))
         self._assign_ranks(script, group)
-        self._name_devices(members)
+        labels = rendezvous.labels_of(group)
+        line = devices_line({label: status.devices for label, status in zip(labels, members, strict=True)})
+        num_ranks = sum(member.num_ranks for member in group)
+        if self._options.is_ddp:
+            line += f", as torchrun would with {num_ranks} {'rank' if num_ranks == 1 else 'ranks'}"
+        elif num_ranks > len(group):
+            line += f", in {num_ranks} processes"
+        self._say(line)
         if self._missing_voters:
             self._say(f"the job may also be going on at {self._absent_hosts()}, so this side will not upload")
 
     def _last_statuses(self) -> list[HostStatus]:
         """Returns the other hosts' last statuses, even of those that have published one and gone between two ticks."""
         return [self._network.last_status(name) or status for name, status in self._seen.items()]
-
-    def _name_devices(self, members: Sequence[HostStatus]) -> None:
-        """Tells the user which devices the members use, unless the last group had the same hosts and devices."""
-        labels = rendezvous.labels_of([status.member for status in members])
-        devices = {label: status.devices for label, status in zip(labels, members, strict=True)}
-        if devices != self._last_devices:
-            self._last_devices = devices
-            self._say(devices_line(devices))
 
     def _absent_hosts(self) -> str:
         """Returns the hosts because of which this group must not upload, as a phrase such as "a and b"."""
@@ -537,12 +535,6 @@ class Agent:
         for rank, address in enumerate(addresses):
             if address.host == self._network.name:
                 script.assign(address.local_rank, RendezvousInfo(run_id, rank, hosts_by_rank, neighbour_ip))
-        line = f"training on {listed(labels_by_name.values(), 'and')}"
-        if len(group) == 1:
-            line += " alone"
-        if len(addresses) > len(group):
-            line += f", with {len(addresses)} processes"
-        self._say(line)
 
     # -- during training -------------------------------------------------------------------------------------------
 
@@ -882,8 +874,11 @@ class Agent:
         group = self._own.group
         if self._missing_voters:
             self._say(self._finished_apart(lacks_upload=lacks_upload))
-        elif not self._own.reports:
-            self._say(f"finished. Any uploads and online logs are left to {rendezvous.labels_of(group)[0]}")
+        elif not self._terminal.starts_all_hosts:  # Otherwise the terminal has yet to fetch the result.
+            line = finished_line(self._options.arguments, time.time() - age_of_process())
+            if not self._own.reports:
+                line += f". Any uploads are left to {rendezvous.labels_of(group)[0]}"
+            self._say(line)
         for others in self._ticks():
             # A host is active until it has finished, failed or announced its leaving.
             if self._signals or all(status.group != group for status in rendezvous.active(others.values())):

@@ -152,17 +152,15 @@ def _as_label(text: str) -> str:
 
 
 def devices_line(devices_by_host: Mapping[str, str]) -> str:
-    """Returns a line that says which devices each host uses, given their phrases. Equal hosts share a clause."""
+    """Returns the line that says on which hosts and devices a job trains. Equal hosts share a clause."""
     hosts_by_devices: defaultdict[str, list[str]] = defaultdict(list)
     for host, devices in devices_by_host.items():
         hosts_by_devices[devices].append(host)
-    clauses = {
-        devices: f"{listed(hosts, 'and')} {'uses' if len(hosts) == 1 else 'each use'} {devices}"
-        for devices, hosts in hosts_by_devices.items()
-    }
-    commonest, hosts = max(hosts_by_devices.items(), key=lambda entry: len(entry[1]))
-    if len(hosts) > _MAX_NAMED_HOSTS:
-        del clauses[commonest]  # Its clause must come last.
-        clauses[commonest] = f"the {'other ' if clauses else ''}{len(hosts)} hosts each use {commonest}"
-    *first, last = clauses.values()
-    return ", ".join([*first, f"and {last}"]) if first else last
+    clauses = []
+    for devices, hosts in hosts_by_devices.items():
+        names = listed(hosts, "and") if len(hosts) <= _MAX_NAMED_HOSTS else f"{len(hosts)} hosts"
+        if len(devices_by_host) == 1:
+            names += " alone,"
+        clauses.append(f"on {names}{', each' if len(hosts) > 1 else ''} with {devices}")
+    *first, last = clauses
+    return f"training {', '.join([*first, f'and {last}']) if first else last}"

@@ -17,6 +17,7 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
+from pushreduce.cluster.directory.newest_weights import finished_line
 from pushreduce.cluster.run.terminal import MAY_RESUME, printable
 from pushreduce.cluster.ssh import disclosure, installation, named_paths, outcome, states, supervisor
 from pushreduce.cluster.ssh.connection import HostError, LoginError
@@ -31,6 +32,7 @@ from pushreduce.cluster.ssh.routes import Routes
 from pushreduce.cluster.ssh.selection import Listing, Selection
 from pushreduce.cluster.ssh.targets import Target
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.accounting import age_of_process
 from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.settings.error_text import listed, listed_up_to
 from pushreduce.settings.section import BAD_INPUT
@@ -250,12 +252,12 @@ class _Job:
 
     def _say_finished(self) -> None:
         left_out = [host for host in self._hosts if host.report.error]
-        line = "the job has finished"
+        line = finished_line(self._command.words[1:], time.time() - age_of_process())
         if left_out:
-            line += f" without {listed((host.label for host in left_out), 'and')}"
+            line += f". It has ended without {listed((host.label for host in left_out), 'and')}"
         folders = [host.place_of(os.pardir) for host in self._remote if host not in left_out]
         if rest := self._results.about_rest():
-            line += f", but not all its files are here{rest}"
+            line += f". Not all its files are here{rest}"
         elif folders:
             line += f". Its files also stay in {listed(folders, 'and')}"
         prefix = "warning: " if left_out or rest else ""

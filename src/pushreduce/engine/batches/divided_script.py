@@ -62,15 +62,15 @@ class DividedScript(DividedBatches, BatchDivider):
     def note_difference(self, clause: str) -> None:
         """Tells the user of a difference from one machine, such as other dropout masks, unless it has been noted.
 
-        The clause completes "unlike on one machine, ...". If settings have yet to be chosen, it is printed later, with
-        that choice.
+        The clause completes "unlike on one machine, ...". If the line about the model has yet to come, the clause is
+        printed there.
         """
         if clause in self.differences:
             return
         self.differences.append(clause)
         if self._automatic is not None:
             self._automatic.describe(differences=tuple(self.differences))
-        if not self._awaits_choice:
+        if not self._awaits_line_about_model:
             self._say(f"unlike on one machine, {clause}")
 
     def rely_on_checks(self) -> None:
@@ -83,9 +83,9 @@ class DividedScript(DividedBatches, BatchDivider):
         self.note_difference("an overflow in float16 may skip other samples, or shift the schedule by a step")
 
     @property
-    def _awaits_choice(self) -> bool:
-        """Whether `forecast` or `streaming` has yet to choose its settings."""
-        return self._automatic is not None and not self._automatic.is_final
+    def _awaits_line_about_model(self) -> bool:
+        """Whether the line that says which model the job gives has yet to be printed."""
+        return self._automatic is not None and not self._automatic.has_named_model
 
     def note_inexact_value(self, name: str) -> None:
         """Warns of a logged value whose reduction over the slices of a micro-batch is not known."""
@@ -142,8 +142,8 @@ class DividedScript(DividedBatches, BatchDivider):
             self.shares.settle()  # This waits for the exchange in flight.
 
     def close(self) -> None:
-        """Completes all exchanges of speeds. If no choice has been made, it first prints the noted differences."""
-        if self._awaits_choice and self.differences:
+        """Completes all exchanges of speeds. It first prints the noted differences, if no line has done so."""
+        if self._awaits_line_about_model and self.differences:
             self._say(f"unlike on one machine, {'; '.join(self.differences)}")
         steps_by_rank = self.worker.coordinator.all_gather_object("close()", self.shares.num_steps)
         self.settle_at(max(steps_by_rank))

@@ -275,6 +275,8 @@ class ScriptBatches:
         is_new_width = (automatic is None or automatic.is_final) and report_width(
             self._worker.algorithm, self._job, lambda line: say_above_bars(f"pushreduce: {line}")
         )
+        if is_new_width and automatic is not None:
+            automatic.has_named_model = True
         if self._meter is None:
             return
         if is_new_width:

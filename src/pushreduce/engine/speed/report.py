@@ -1,4 +1,4 @@
-"""Tells the user the speed-up over the fastest host alone: after a choice, if it is too low, and at the end."""
+"""Tells the user the speed-up over the fastest host alone: if it is too low, during a long job, and at the end."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ from pushreduce.engine.speed.wording import EXCLUDING, describe, remedy_for, spe
 
 MIN_MEASURED_SECONDS = 3.0
 """The least training time from which a speed-up is reported."""
+_SECONDS_OF_LONG_JOB = 300.0
+"""The training time after which the user learns a useful speed-up without waiting for the last line."""
 _PASSING_SECONDS = 60.0
 """The time for which a job that was fast enough may be slow without using up the one warning."""
 
@@ -52,7 +54,7 @@ class SpeedReport:
         self._has_warned = False
         self._useful_at = 0.0
         """The last time at which the recent speed-up was high enough."""
-        self._shown_at = -MIN_MEASURED_SECONDS
+        self._has_shown_speed = False
         if self._speaks and ranks.is_real:
             shutdown.before_shut_down(self.conclude)
 
@@ -62,7 +64,7 @@ class SpeedReport:
         return Comparison(laps, self._ranks_on_host) if has_steps else None
 
     def show(self, recent: Comparison, *, is_new_choice: bool) -> None:
-        """Prints the recent speed if it is the first of a choice, and warns once if it is too low."""
+        """Prints the recent speed once if the job proves to be long, and warns once if it is too low."""
         now = self._ranks.clock.now()
         speed = speed_text(recent.speed_up, recent)
         if not is_low(recent.speed_up):
@@ -73,11 +75,13 @@ class SpeedReport:
             if is_low(recent.seconds_alone / (recent.seconds - delays[Delay.MEASURING])):
                 del delays[Delay.MEASURING]  # A longer job would not help, so the user needs another remedy.
             self._warn(f"the hosts train at only {speed}", recent, delays)
-            self._shown_at = now
-        # A second optimizer of the same loop would repeat the line.
-        elif is_new_choice and now >= self._shown_at + MIN_MEASURED_SECONDS:
-            self._say(f"by the clock, the hosts train at {speed}")
-            self._shown_at = now
+            self._has_shown_speed = True
+        elif not self._has_shown_speed and self._seconds_measured() >= _SECONDS_OF_LONG_JOB:
+            self._say(f"the hosts train at {speed}")
+            self._has_shown_speed = True
+
+    def _seconds_measured(self) -> float:
+        return max(measurement.laps[0].seconds for measurement in self.measurements)
 
     def conclude(self) -> None:
         """Prints the last line, with the job's time, its speed-up and its largest delay. It does not communicate."""
@@ -96,13 +100,10 @@ class SpeedReport:
         if is_low(speed_up) and not self._has_warned:
             effect = "made this job longer" if speed_up < 1 else "hardly shortened this job"
             self._warn(f"the other hosts have {effect}", longest, delays)
-        in_training = sum(part.seconds_alone for part, _ in phases) / sum(part.seconds for part, _ in phases)
         largest = max(delays, key=delays.__getitem__)
         advice = f". To avoid that, {EXCLUDING}" if largest is Delay.FILES else ""
-        self._say(
-            f"{line}, at {speed_text(speed_up, longest)} ({in_training:.2f} from its first step to its last). Its "
-            f"largest delay, {time_text(min(delays[largest], seconds))}, was {self._describe(largest, longest)}{advice}"
-        )
+        delay = f"{time_text(min(delays[largest], seconds))}, was {self._describe(largest, longest)}"
+        self._say(f"{line}, at {speed_text(speed_up, longest)}. Its largest delay, {delay}{advice}")
 
     def _compare_job(
         self, seconds: float, agent_seconds: float, phases: Sequence[tuple[Comparison, float]]

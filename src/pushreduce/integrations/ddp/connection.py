@@ -131,8 +131,3 @@ def _connect(request: RankRequest) -> None:
     facts.compare(own_code.facts(), ranks, "init_process_group()")
     _num_setup_calls = coordinator_of(ranks).num_calls
     shared_files.watch_calls(coordinator_of(ranks).stopwatch)
-    if ranks.rank == 0:
-        shutdown.say(
-            f"pushreduce: with --ddp, the job aims at the model that torchrun would train on {ranks.size} "
-            f"{'rank' if ranks.size == 1 else 'ranks'}. In most scripts, the batch grows with the number of ranks"
-        )

@@ -13,6 +13,7 @@ import pushreduce
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.batches import micro_batches
 from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.speed import report
 from pushreduce.engine.speed.report import report_of
 from pushreduce.engine.speed.wording import time_text
 from pushreduce.engine.stopwatch import Stopwatch
@@ -190,18 +191,21 @@ def test_the_last_line_is_within_a_tenth_of_the_clock_in_drawn_jobs(seed, capsys
     assert printed == pytest.approx(measured, rel=0.1), job
 
 
-def test_a_speed_up_is_printed_only_after_steps_of_the_choice(capsys):
+@pytest.mark.parametrize("is_long", [False, True])
+def test_only_a_long_job_gets_its_speed_up_before_the_end(is_long, monkeypatch, capsys):
+    monkeypatch.setattr(report, "_SECONDS_OF_LONG_JOB", 0 if is_long else 1e9)
     Job("forecast", bits=9).run()
-    lines = capsys.readouterr().err.splitlines()
-    assert [line.split()[1] for line in lines] == ["you", "forecast", "by", "the"]
-    assert [" times " in line for line in lines] == [False, False, True, True]
-    assert float(re.search(r"at ([\d.]+) times", lines[2])[1]) == pytest.approx(2, abs=0.02)
+    model, _, *early, last = capsys.readouterr().err.splitlines()
+    assert model.startswith("pushreduce: you get")
+    assert last.startswith("pushreduce: the job took")
+    speed_ups = [float(re.search(r"at ([\d.]+) times", line)[1]) for line in early]
+    assert speed_ups == pytest.approx([2] * is_long, abs=0.02)
 
 
 def test_the_lines_say_what_they_assume_if_no_whole_micro_batch_can_be_timed(monkeypatch, capsys):
     monkeypatch.setattr(micro_batches, "has_room_for_whole", lambda *_: False)
     Job(num_micro_batches=1, rows=8, num_steps=20).run()
-    assert capsys.readouterr().err.count("if a step's time is in proportion to its samples") == 2
+    assert capsys.readouterr().err.count("if a step's time is in proportion to its samples") == 1
 
 
 def test_a_short_job_gets_no_speed_up(capsys):

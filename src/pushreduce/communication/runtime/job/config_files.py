@@ -22,7 +22,7 @@ _NOT_A_CONFIG = re.compile(
     r"(^|/)(\.|(mlruns|lightning_logs|wandb)/)|-packages/|pyproject\.toml$|^(?!.*(conf|setting|param)).*\.json$"
 )
 """Matches the relative paths of tools' files, and of JSON files whose names do not tell them from data or results."""
-_WEIGHT_SUFFIXES = (".safetensors", ".pt", ".pth", ".ckpt", ".bin")
+WEIGHT_SUFFIXES = (".safetensors", ".pt", ".pth", ".ckpt", ".bin")
 
 _opened: set[str] = set()
 """The absolute paths of the files with one of the `_SUFFIXES` that this process has tried to open."""
@@ -58,7 +58,7 @@ def _is_config(path: Path) -> bool:
         return False
     status = path.stat()
     is_with_saved_model = path.parent != _directory and any(
-        name.endswith(_WEIGHT_SUFFIXES) for name in os.listdir(path.parent)
+        name.endswith(WEIGHT_SUFFIXES) for name in os.listdir(path.parent)
     )
     return not (
         _NOT_A_CONFIG.search(path.relative_to(_directory).as_posix())
