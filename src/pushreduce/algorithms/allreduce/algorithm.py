@@ -113,6 +113,8 @@ class AllReduceSGD(Algorithm):
     gather_async: Callable[[str, bytes], Gathered] | None = None
     copies_buffers = True
     works_alone = False
+    batch_checksum = 0
+    batches_differ = False
 
     def _set_up_worker(self, settings: AllReduceSettings | None, seed: int) -> None:
         self.settings = settings or AllReduceSettings()
@@ -329,6 +331,7 @@ class AllReduceSGD(Algorithm):
         self._own_vote = own._replace(
             learning_rates=sum(rate_of(group) for group in self.optimizer.param_groups),
             sent_too_early=self._sender.changed() is not None,
+            batch_checksum=self.batch_checksum,
         )
         return self._post_control(self._own_vote)
 
@@ -346,6 +349,7 @@ class AllReduceSGD(Algorithm):
         """Waits for all control messages, and discards gradients that were sent before they were final."""
         agreed = self._wait_for(messages)
         votes = agreed.votes
+        self.batches_differ = len({round(vote.batch_checksum) for vote in votes}) > 1
         own = self._own_vote
         cause = irregularity(votes)
         is_sure = is_regular(votes) and self._round >= _NUM_EXACT_ROUNDS

@@ -39,6 +39,11 @@ class EarlyAverage(ABC):
     the model of rank 0, which is that of one machine.
     """
 
+    batch_checksum = 0
+    """A checksum of the data, for ranks that should draw the same batches. It travels with the control messages."""
+    batches_differ = False
+    """Whether the ranks have sent different values of `batch_checksum` in the last round."""
+
     def leave_buffers(self, local: set[torch.Tensor]) -> None:
         """Stops copying buffers that the model has declared rank-local since the algorithm was created."""
 

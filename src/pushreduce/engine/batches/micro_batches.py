@@ -132,13 +132,20 @@ class DividedMicroBatches(DividedScript):
         """
         return self.worker.sending(weight * self._factor)
 
-    def of_rank_0(self, drawn: list[Any], *, begins_epoch: bool) -> list[Any]:
-        """Returns the micro-batches to use in place of those that this rank has drawn. It is collective."""
+    def of_rank_0(
+        self, drawn: list[Any], *, begins_epoch: bool, loaded: list[Any] | None = None
+    ) -> list[Any]:
+        """Returns the micro-batches to use in place of those that this rank has drawn. See `SameBatches.of_rank_0`."""
         if self.is_repeated_everywhere:
             self._stop_sending_gradients()  # Unfreezing a layer builds a new algorithm.
         if self._works_alone:
             return drawn
-        return self.same_batches.of_rank_0(drawn, begins_epoch=begins_epoch)
+        early = self.worker.early_average
+        is_due = begins_epoch or (early is not None and early.batches_differ)
+        used = self.same_batches.of_rank_0(drawn, is_due=is_due, loaded=loaded)
+        if early is not None:
+            early.batch_checksum = self.same_batches.checksum
+        return used
 
     def note_sizes(self, sizes: Sequence[int]) -> None:
         """Takes the sizes of a step's micro-batches, and tells `auto` whether the job's first ones vary much."""

@@ -23,6 +23,8 @@ from pushreduce.engine.collectives.coordinator import Coordinator
 NUM_COMPARED_FIRST = 16
 """The number of a job's first micro-batches that are all compared. Loaders' workers take turns within about as many."""
 _NUM_SAMPLED_VALUES = 256
+_NUM_SAMPLED_INTEGERS = 4096
+"""The most integers of a row that are read. That covers a usual text, and keeps images and their masks cheap."""
 _MIN_LABELS = 8
 """The number of equal labels from which two batches are taken to hold the same samples."""
 
@@ -30,8 +32,6 @@ _MIN_LABELS = 8
 class _Summary(NamedTuple):
     """Checksums of the micro-batches that a rank has drawn."""
 
-    earlier_shapes: int
-    """That of the shapes since the last comparison, without the present ones."""
     samples: int
     """That of the shapes, integers and texts, which an augmentation of images or sounds leaves alone."""
     values: int
@@ -44,7 +44,8 @@ class SameBatches:
     """Compares the micro-batches that the ranks draw, and replaces them by rank 0's once their samples have differed.
 
     A comparison costs a round trip. After the first micro-batches, the ranks therefore compare only at the start of
-    each epoch and in draws 32, 64, 128 and so on, where they also compare the shapes of all draws in between.
+    each epoch and in draws 32, 64, 128 and so on. The draws in between go into `checksum`. All-reduce SGD sends that
+    with the control message of each step, so that a difference brings about a comparison before the next step.
 
     Args:
         say: Prints a notice.
@@ -59,33 +60,41 @@ class SameBatches:
         self._note_difference = note_difference
         self._num_draws = 0
         self._num_micro_batches = 0
-        self._earlier_shapes = 0
+        self.checksum = 0
+        """The checksum of the draws since the last comparison."""
         self._is_sending = False
         """Whether rank 0 sends its micro-batches, which lasts for the rest of the training."""
         self.have_own_values = False
         """Whether the ranks keep their own augmentations of the same samples, which are too large to send."""
 
-    def of_rank_0(self, drawn: list[Any], *, begins_epoch: bool) -> list[Any]:
-        """Returns the micro-batches that this rank must use in place of those that it has drawn. It is collective."""
+    def of_rank_0(self, drawn: list[Any], *, is_due: bool, loaded: list[Any] | None = None) -> list[Any]:
+        """Returns the micro-batches that this rank must use in place of those that it has drawn. It is collective.
+
+        Args:
+            is_due: Whether an epoch begins, or the ranks' values of `checksum` are known to differ.
+            loaded: The micro-batches before their transfer to a GPU, whose checksum needs no wait for it.
+        """
         self._num_draws += 1
         is_early = self._num_micro_batches < NUM_COMPARED_FIRST
         self._num_micro_batches += len(drawn)
         if not self._is_sending:
-            if is_early or begins_epoch or self._num_draws.bit_count() == 1:
+            if is_early or is_due or self._num_draws.bit_count() == 1:
                 self._compare(drawn)
             else:
-                self._earlier_shapes = _checksum(_shapes_in(drawn), self._earlier_shapes)
+                own = _summary_of(loaded or drawn)
+                may_be_augmented = own.has_labels or self.have_own_values
+                self.checksum = _checksum((own.samples, 0 if may_be_augmented else own.values), self.checksum)
         return self._sent_by_rank_0(drawn) if self._is_sending else drawn
 
     def _compare(self, drawn: Sequence[Any]) -> None:
-        own = _summary_of(drawn, self._earlier_shapes)
-        self._earlier_shapes = 0
-        by_rank = self._coordinator.all_gather_object("the comparison of batches", tuple(own))
-        earlier_shapes, samples, values, have_labels = map(set, zip(*by_rank, strict=True))
-        if len(earlier_shapes) > 1:
+        own = self.checksum, *_summary_of(drawn)
+        self.checksum = 0
+        by_rank = self._coordinator.all_gather_object("the comparison of batches", own)
+        earlier, samples, values, have_labels = map(set, zip(*by_rank, strict=True))
+        if len(earlier) > 1:
             self._note_missed_draws()
         values_differ = len(values) > 1
-        if len(earlier_shapes) > 1 or len(samples) > 1 or (values_differ and not all(have_labels)):
+        if len(earlier) > 1 or len(samples) > 1 or (values_differ and not all(have_labels)):
             self._is_sending = True
             self.have_own_values = False
             self._say(
@@ -97,7 +106,7 @@ class SameBatches:
             self._note_difference("each host draws its own augmentations")
 
     def _note_missed_draws(self) -> None:
-        self._note_difference("the hosts have drawn different batches in some steps between two comparisons")
+        self._note_difference("the hosts have trained on different batches before that was noticed")
 
     def _sent_by_rank_0(self, drawn: list[Any]) -> list[Any]:
         ranks = self._coordinator.communicator
@@ -107,8 +116,8 @@ class SameBatches:
         return drawn if ranks.rank == 0 else list(objects.decode(data))
 
     def close(self) -> None:
-        """Compares the shapes of the draws since the last comparison. It is collective."""
-        by_rank = self._coordinator.all_gather_object("close()", (self._num_draws, self._earlier_shapes))
+        """Compares the draws since the last comparison. It is collective."""
+        by_rank = self._coordinator.all_gather_object("close()", (self._num_draws, self.checksum))
         num_draws, checksums = map(set, zip(*by_rank, strict=True))
         # Ranks that have stopped at different steps have different checksums even if their batches were the same.
         if len(num_draws) == 1 and len(checksums) > 1:
@@ -137,27 +146,26 @@ def _without_encodings(value: Any) -> Any:
     return value
 
 
-def _summary_of(drawn: Sequence[Any], earlier_shapes: int) -> _Summary:
-    samples = _checksum(_shapes_in(drawn))
+def _summary_of(drawn: Sequence[Any]) -> _Summary:
+    fields = list(_fields_of(drawn))
+    samples = _checksum([tuple(field.shape) for field in fields if isinstance(field, torch.Tensor)])
     values = 0
     has_labels = False
-    for field in _fields_of(drawn):
+    for field in fields:
         if isinstance(field, torch.Tensor) and (field.is_floating_point() or field.is_complex()):
             sample = field.detach().flatten()[:: field.numel() // _NUM_SAMPLED_VALUES + 1 | 1]
             # The last digits of a computed value depend on the processor.
             values = _checksum(sample.real.bfloat16().tolist(), values)
             continue
         if isinstance(field, torch.Tensor):
-            rows = [zlib.crc32(row.tobytes()) for row in torch.atleast_1d(field).cpu().numpy()]
+            table = torch.atleast_1d(field).unsqueeze(-1).flatten(1)
+            sample = table[:, :: table.shape[1] // (_NUM_SAMPLED_INTEGERS + 1) + 1 | 1]
+            rows = [zlib.crc32(row.tobytes()) for row in sample.cpu().numpy()]
         else:  # The hosts may keep their files in other folders.
             rows = [zlib.crc32(ascii(text.rpartition("/")[2]).encode()) for text in field]
         samples = _checksum(rows, samples)
         has_labels |= len(rows) >= _MIN_LABELS and len(set(rows)) > 1
-    return _Summary(earlier_shapes, samples, values, has_labels)
-
-
-def _shapes_in(drawn: Sequence[Any]) -> list[tuple[int, ...]]:
-    return [tuple(field.shape) for field in _fields_of(drawn) if isinstance(field, torch.Tensor)]
+    return _Summary(samples, values, has_labels)
 
 
 def _fields_of(value: Any) -> Iterator[torch.Tensor | Sequence[str]]:

@@ -118,7 +118,15 @@ def test_ranks_that_draw_different_batches_compute_those_of_rank_0(capfd):
     assert capfd.readouterr().err.count("the first host sends its own") == 1
 
 
+def test_batches_that_begin_to_differ_between_two_comparisons_are_replaced_from_the_next_step():
+    def lengths_of(rank, step):
+        return [10 + 10 * (rank == 1 and step >= 8)] * 8
+
+    shorter, longer = (next(train(2, lengths_of, num_steps)) for num_steps in (9, 14))
+    assert longer == pytest.approx([weight - 3 * 80 * 5 for weight in shorter])
+
+
 @pytest.mark.parametrize("num_steps", [3, 4])
 def test_sizes_that_differ_between_two_comparisons_are_reported(capfd, num_steps):
     train(2, lambda rank, step: [10] * 8 if (rank, step) == (1, 2) else [30, 10] * 4, num_steps)
-    assert "different batches in some steps" in capfd.readouterr().err
+    assert "different batches before that was noticed" in capfd.readouterr().err

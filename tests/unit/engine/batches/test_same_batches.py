@@ -22,7 +22,7 @@ def used_by_rank(batch_of, num_draws=1):
         lines = []
         batches = SameBatches(coordinator_of(ranks), lines.append, lines.append)
         for draw in range(num_draws):
-            (used,) = batches.of_rank_0([batch_of(ranks.rank, draw)], begins_epoch=draw % 20 == 0)
+            (used,) = batches.of_rank_0([batch_of(ranks.rank, draw)], is_due=draw % 20 == 0)
         batches.close()
         return used, " ".join(lines)
 
@@ -37,20 +37,30 @@ def used_by_rank(batch_of, num_draws=1):
         (lambda rank, _: IMAGES[rank:], 1),
         (lambda rank, draw: LABELS.roll(rank * (draw >= 6)), 7),
         (lambda rank, draw: LABELS.roll(rank * (draw >= 20)), 23),
+        (lambda rank, _: (torch.arange(20_000).view(2, -1) + rank, torch.tensor(1), LABELS[:0]), 1),
     ],
-    ids=["order", "no labels", "shape", "later worker", "later epoch"],
+    ids=["order", "no labels", "shape", "later worker", "later epoch", "long rows"],
 )
 def test_different_samples_are_replaced_by_those_of_rank_0(batch_of, num_draws):
     used, lines = used_by_rank(batch_of, num_draws)
     torch.testing.assert_close(used, (batch_of(0, num_draws - 1),) * 3)
     assert "the first host sends its own" in lines[0]
-    assert "some steps" not in lines[0]
+    assert "before that was noticed" not in lines[0]
 
 
 def test_each_rank_keeps_its_augmentations_of_the_same_samples():
     used, lines = used_by_rank(lambda rank, _: (IMAGES + rank, LABELS))
     assert torch.equal(used[2][0], IMAGES + 2)
     assert lines[0] == "each host draws its own augmentations"
+
+
+def test_a_short_batch_of_augmented_samples_is_no_difference():
+    def batch_of(rank, draw):
+        num_rows = 3 if draw == 18 else 8
+        return IMAGES[:num_rows] + rank, LABELS[:num_rows]
+
+    _, lines = used_by_rank(batch_of, 21)
+    assert "sends its own" not in lines[0]
 
 
 def test_files_may_be_in_other_folders():

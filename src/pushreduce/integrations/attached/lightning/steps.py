@@ -112,18 +112,19 @@ class DividedSteps:
         with overriding(self, _is_drawing=True):
             original(fetcher)
 
-    def _batch_to_device(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    def _batch_to_device(
+        self, original: Callable[..., Any], batch: Any, *arguments: Any, **keywords: Any
+    ) -> Any:
         """Wraps the last stage of loading a batch, so that training gets rank 0's if the ranks draw different ones."""
-        batch = original(*arguments, **keywords)
+        moved = original(batch, *arguments, **keywords)
         if not self._is_drawing:
-            return batch
+            return moved
         self._is_drawing = False
         self._trainer.strategy.follow_optimizers(self._trainer)  # A hook may have replaced the optimizer.
         begins_epoch = self._loop.batch_progress.current.ready == 0
-        (batch,) = self._current_division().divider.of_rank_0([batch], begins_epoch=begins_epoch)
-        return self._package.module("utilities").move_data_to_device(
-            batch, self._trainer.strategy.root_device
-        )
+        divider = self._current_division().divider
+        (used,) = divider.of_rank_0([moved], begins_epoch=begins_epoch, loaded=[batch])
+        return self._package.module("utilities").move_data_to_device(used, self._trainer.strategy.root_device)
 
     def _call_hook(
         self, original: Callable[..., Any], trainer: Trainer, hook: str, *rest: Any, **keywords: Any
