@@ -316,7 +316,8 @@ def test_clipping_a_part_gets_a_warning_and_a_loss_scale_does_not(edit, warns, r
         (model, optimizer), scaler = wrap(communicator), torch.amp.GradScaler("cpu")
         for rows in islice(DividedBatchSampler(DATA, 16, optimizer), 4):
             optimizer.zero_grad()
-            scaler.scale(model(DATA[rows]).square().mean()).backward()
+            with optimizer.no_sync():
+                scaler.scale(model(DATA[rows]).square().mean()).backward()
             edit(list(model.parameters()))
             scaler.step(optimizer, num_samples=len(rows))
             scaler.update(2 * scaler.get_scale())

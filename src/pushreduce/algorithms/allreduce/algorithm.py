@@ -46,6 +46,7 @@ from torch.utils.hooks import RemovableHandle
 from pushreduce import torch_private
 from pushreduce.algorithms.allreduce.buffers import WatchedBuffers, versions_of
 from pushreduce.algorithms.allreduce.control_messages import (
+    SOME_LEFT_STEP,
     ControlMessages,
     Round,
     Vote,
@@ -358,7 +359,8 @@ class AllReduceSGD(Algorithm):
             agreed = self._wait_for(
                 self._post_control(self._with_current_sample(own) if own.holds_mean else own)
             )
-        if cause := irregularity(agreed.votes) or cause:
+        cause = irregularity(agreed.votes) or cause
+        if cause and cause != SOME_LEFT_STEP:
             self._stop_averaging_early(cause)
         if any(vote.sent_too_early for vote in votes):
             self._discard_round()
@@ -651,12 +653,12 @@ class AllReduceSGD(Algorithm):
     def _stop_averaging_early(self, cause: str) -> None:
         if self.averages_early and self.communicator.rank == 0:
             logger.warning(
-                "%s, so gradients are averaged in step() from now on: code before step(), such as clipping, sees "
-                "each rank's own gradients; %s",
+                "%s, so gradients are averaged in step() from now on: code before step() sees each rank's own "
+                "gradients; %s",
                 cause,
                 remedy(
-                    "put an extra backward pass inside optimizer.no_sync(), or give DistributedOptimizer "
-                    "max_grad_norm to clip the mean",
+                    "put an extra backward pass inside optimizer.no_sync(), and clip only with clip_grad_norm_ over "
+                    "all parameters",
                     if_unchanged="clip only with clip_grad_norm_ over all parameters",
                 ),
             )

@@ -18,6 +18,8 @@ from pushreduce.algorithms.base.early_average import Gathered
 from pushreduce.communication.interface.communicator import Communicator, Handle
 
 _NUM_COUNTS = 5
+SOME_LEFT_STEP = "only some ranks skipped a step after backward(), or ran a further backward pass"
+"""The irregularity of a divided loop. Its ranks agree before each pass whether to average, so they can go on so."""
 _NOT_FINITE = 1e100
 """Stands for NaN or infinity in a sample. It must differ from any value with which a script might replace those."""
 
@@ -128,7 +130,7 @@ def irregularity(votes: list[Vote]) -> str:
     if any(vote.holds_mean and vote.is_weighted for vote in votes) and not all(
         vote.holds_mean for vote in votes
     ):
-        return "only some ranks skipped a step after backward(), or ran a further backward pass"
+        return SOME_LEFT_STEP
     if samples_differ(votes):
         return "ranks scaled or changed their gradients in different ways before step()"
     return ""

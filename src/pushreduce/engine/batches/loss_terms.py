@@ -99,6 +99,8 @@ class Term:
     multiplier: float = 1.0
     operation: str = ""
     """The name of the operation that has made the term `UNKNOWN`."""
+    is_hidden: bool = False
+    """Whether that operation is a compiled or custom function, which may hold any reduction."""
     parent: Any = None
     """The autograd node that has the term as an input, or None if the term is the root of the graph."""
     index: int = 0
@@ -204,7 +206,8 @@ def _read_node(node: Any, above: Term) -> tuple[Term, bool]:
     # What remains readable is a loss function such as `mse_loss`, whose node saves its `reduction`.
     reduction = torch_private.saved_by(node, "reduction")
     if reduction not in (_MEAN, _SUM):
-        return replace(above, kind=DivisorKind.UNKNOWN, operation=operation), True
+        is_hidden = isinstance(node, torch.autograd.function.BackwardCFunction)
+        return replace(above, kind=DivisorKind.UNKNOWN, operation=operation, is_hidden=is_hidden), True
     # This node, which `cross_entropy` also makes, saves its divisor: the number of labels or their total class weight.
     if reduction == _MEAN and operation.startswith("NllLoss"):
         total_weight = torch_private.saved_by(node, "total_weight")

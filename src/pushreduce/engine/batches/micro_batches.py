@@ -30,6 +30,7 @@ from pushreduce.engine.batches.divided_script import DividedScript
 from pushreduce.engine.batches.same_batches import NUM_COMPARED_FIRST, SameBatches
 from pushreduce.engine.batches.split_cost import SplitCost, has_room_for_whole, is_whole_step
 from pushreduce.engine.collectives.coordinator import call_site
+from pushreduce.engine.guards.rank_local import refuse_outside
 from pushreduce.engine.guards.unfreezing import follow_optimizer
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.speed.step_clock import StepClock
@@ -112,6 +113,7 @@ class DividedMicroBatches(DividedScript):
                 the ranks a comparison of what they have done to the gradients.
         """
         if not self.is_repeated_everywhere:
+            refuse_outside(self.worker.model)
             with self._accumulating(num_rows, row_sizes, factor, steps_next=steps_next) as own_rows:
                 yield own_rows
             return

@@ -215,7 +215,7 @@ class ScriptBatches:
             self._optimizer,
             batch_size,
             has_loader=has_loader,
-            # A strict loop raises an error, and not a warning, for a loss that is an unmarked sum.
+            # A strict loop raises an error, and not a warning, for a loss that it cannot weigh.
             is_strict=not self.is_announced,
         )
         self._worker.has_sampler = True

@@ -314,7 +314,7 @@ def _is_normalised(term: Term, earlier: Term) -> bool:
     proportion to the size, because a schedule may change a multiplier too.
     """
     if term.kind in (DivisorKind.SUM, DivisorKind.UNKNOWN):
-        return True  # The first kind is marked, and the second has a warning of its own.
+        return True  # The first kind is marked, and the second has a report of its own.
     if _are_equal([term.net_divisor, earlier.net_divisor]):
         return False
     # This compares the two ratios of net divisor to size, without dividing by a size that may be 0.
@@ -354,7 +354,7 @@ class UnclearLoss:
        passes are not checked.
 
     Args:
-        is_strict: Whether such a sum is an error. Scripts with `divide_batches=True` only get a warning.
+        is_strict: Whether such a loss is an error. Scripts with `divide_batches=True` only get a warning.
     """
 
     def __init__(self, *, is_strict: bool) -> None:
@@ -385,8 +385,12 @@ class UnclearLoss:
         if local_batch.num_rows != self._first_rows:
             self._deciding_pass = min(self._deciding_pass, self._num_local_batches)
 
-    def add_pass(self, terms: Sequence[Term]) -> None:
-        """Compares the terms of a backward pass with those of the first, and reports a sum in the deciding pass."""
+    def add_pass(self, terms: Sequence[Term], *, is_exact: bool) -> None:
+        """Compares the terms of a backward pass with those of the first, and reports a sum in the deciding pass.
+
+        Args:
+            is_exact: Whether the step is to have one machine's gradient. A local step needs no divisors.
+        """
         self._num_passes += 1
         if not self._first_terms:
             # Without their parents, the terms do not keep the graph alive.
@@ -395,7 +399,7 @@ class UnclearLoss:
             self._shaped_like_sums = {
                 index for index, term in enumerate(terms) if _looks_like_sum(term, rows)
             }
-            self._warn_of_unknown(terms)
+            self._report_unknown(terms, is_exact=is_exact)
         # A count of tokens may be equal in two passes by chance, so a divisor that is a tensor gets more backward
         # passes.
         divides_by_tensor = any(term.kind is DivisorKind.DIVIDED for term in self._first_terms)
@@ -423,23 +427,27 @@ class UnclearLoss:
             self._shaped_like_sums.clear()  # This prevents a second warning.
             self._report_sum(is_certain=False)
 
-    def _warn_of_unknown(self, terms: Sequence[Term]) -> None:
-        """Warns if a term comes from an operation that does not show how it was reduced."""
-        if operations := [term.operation for term in terms if term.kind is DivisorKind.UNKNOWN]:
-            warnings.warn(
-                f"the loss comes from {operations[0]}, which does not show what it is a mean over, so each rank's "
-                f"part counts by its samples: to confirm or change that, add {_MARK_AS_MEAN}",
-                stacklevel=1,
+    def _report_unknown(self, terms: Sequence[Term], *, is_exact: bool) -> None:
+        """Reports a term that does not show how it was reduced. Unless it is hidden, it may be a harmless penalty."""
+        if unknown := [term for term in terms if term.kind is DivisorKind.UNKNOWN]:
+            self.report(
+                f"the loss comes from {unknown[0].operation}, which does not show what it is a mean over, and each "
+                f"rank has only a part of the batch: add {_MARK_AS_MEAN}",
+                is_certain=is_exact and any(term.is_hidden for term in unknown),
             )
 
     def _report_sum(self, *, is_certain: bool) -> None:
-        """Warns of an unmarked sum, or raises UsageError if the check is strict and the finding is certain."""
+        """Reports an unmarked sum."""
         message = (
             "the loss, or a term of it, adds up the samples without dividing by their number, but each rank has only "
             'a part of the batch: add loss = pushreduce.mark_loss(loss, "sum") for that term, and divide it later '
             f"only by a count of all ranks. If it is a mean after all, or does not depend on the samples, "
             f"add {_MARK_AS_MEAN}"
         )
+        self.report(message, is_certain=is_certain)
+
+    def report(self, message: str, *, is_certain: bool = True) -> None:
+        """Raises UsageError if the check is strict and the weights could only be guessed, and otherwise warns."""
         if self._is_strict and is_certain:
             raise UsageError(message)
         warnings.warn(message, stacklevel=1)

@@ -69,12 +69,25 @@ def keep_outside_local(model: nn.Module, optimizer: torch.optim.Optimizer, *, ha
         warnings.warn(
             f"the optimizer trains a tensor of shape {tuple(unfrozen[0].shape)} that is not a parameter of the model "
             f"({len(unfrozen)} in all), so each rank keeps its own, as under DDP: to share such weights, "
-            + remedy(
-                "pass DistributedOptimizer a module that has them too, such as nn.ModuleList([model, loss])",
-                if_unchanged="make them a part of the model",
-            ),
+            + _how_to_share(),
             stacklevel=1,
         )
+
+
+def refuse_outside(model: nn.Module) -> None:
+    """Raises UsageError if weights outside the model are trained, each of which would see only a part of a batch."""
+    if any(tensor.requires_grad for tensor in trained_outside.get(unwrapped(model), ())):
+        raise UsageError(
+            "the optimizer trains weights outside the model, which would learn from only one rank's part of each "
+            f"batch: {_how_to_share()}"
+        )
+
+
+def _how_to_share() -> str:
+    return remedy(
+        "pass DistributedOptimizer a module that has them too, such as nn.ModuleList([model, loss])",
+        if_unchanged="make them a part of the model",
+    )
 
 
 def refuse_only_local(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:

@@ -218,6 +218,9 @@ class GuardedWorker(ScriptWorker):
                 super().step(num_samples, loss_divisor=loss_divisor, weight=weight)
             for guard in reversed(self._guards):
                 guard.after_step()
+            if self._clipping is None and self.drift is not None and not self.can_average:
+                # The ranks have given up averaging in `backward()`, so only the step can clip their mean.
+                self._clipping = DeferredClipping(self.algorithm)
             if num_samples is not None and (self.algorithm.progress.size > 1 or self.live is not None):
                 final_consensus.note_step(self.model, self.algorithm)
 

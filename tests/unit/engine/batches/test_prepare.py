@@ -189,9 +189,15 @@ def test_a_sum_gets_its_remedy_if_the_parts_never_differ(divisor):
         run(with_loss(LOSSES[name]), **equal_parts)
 
 
-def test_a_loss_that_hides_its_reduction_counts_by_samples_and_says_so():
+def test_a_loss_that_hides_its_reduction_is_refused():
     loop = with_loss(lambda out, rows, _: checkpoint(cross_entropy, out, LABELS[rows], use_reentrant=True))
-    with pytest.warns(UserWarning, match="CheckpointFunction.*mark_loss"):
+    with pytest.raises(UsageError, match=r"CheckpointFunction.*mark_loss"):
+        run(loop)
+
+
+def test_a_squared_norm_of_the_weights_is_not_refused():
+    loop = with_loss(lambda out, _, model: out.mean() + model[0].weight.norm() ** 2)
+    with pytest.warns(UserWarning, match="Pow.*mark_loss"):
         assert_like_one_process(loop)
 
 
@@ -205,17 +211,18 @@ def test_micro_batches_that_the_script_cuts_itself_keep_their_weights():
     assert_like_one_process(loop)
 
 
-def test_gradients_that_the_script_sets_itself_count_by_samples():
-    def loop(script):
+def test_gradients_that_the_script_sets_itself_need_their_samples():
+    def loop(script, *, counts=True):
         weights = list(script.model.parameters())
         for rows in script.loader:
             loss = cross_entropy(script.forward(rows), LABELS[rows])
             for weight, gradient in zip(weights, torch.autograd.grad(loss, weights), strict=True):
                 weight.grad = gradient
-            script.step()
+            script.optimizer.step(**({"num_samples": len(rows)} if counts and script.ranks else {}))
 
-    with pytest.warns(UserWarning, match="do not come from backward"):
-        assert_like_one_process(loop)
+    assert_like_one_process(loop)
+    with pytest.raises(UsageError, match=r"do not come from backward.*num_samples"):
+        run(lambda script: loop(script, counts=False))
 
 
 def test_a_rank_that_skips_the_end_of_a_scaled_step_keeps_its_earlier_gradients():
@@ -252,6 +259,58 @@ def test_the_last_pass_gives_the_gradient_of_the_whole_batch(accumulation):
     loop(alone := Script(None))
     for script in assert_like_one_process(loop):
         assert script.norms == pytest.approx(alone.norms, abs=1e-10)
+
+
+def test_the_first_step_of_a_regression_clips_the_gradient_of_the_whole_batch():
+    def loop(script):
+        for rows in script.loader:
+            mse_loss(script.forward(rows), INPUTS[rows, :3]).backward()
+            nn.utils.clip_grad_value_(script.model.parameters(), 0.05)
+            script.step()
+
+    assert_like_one_process(loop)
+
+
+def test_a_loop_that_marks_its_passes_clips_the_whole_gradient_in_its_first_and_in_short_steps():
+    def loop(script):
+        for index, rows in enumerate(script.loader):
+            is_last = index in (2, 4, 5)
+            with nullcontext() if is_last or script.ranks is None else script.optimizer.no_sync():
+                cross_entropy(script.forward(rows), MASKED[rows]).backward()
+            if is_last:
+                nn.utils.clip_grad_value_(script.model.parameters(), 0.05)
+                script.step()
+
+    assert_like_one_process(loop)
+
+
+def test_the_ranks_get_the_whole_gradient_again_after_one_has_skipped_a_step():
+    def loop(script):
+        script.norms = []
+        for index, rows in enumerate(script.loader):
+            script.optimizer.zero_grad()
+            cross_entropy(script.forward(rows), LABELS[rows]).backward()
+            script.norms.append(script.model[0].weight.grad.norm().item())
+            if (script.rank, index) != (1, 2):
+                script.step()
+
+    first, second = run(loop)
+    assert first.norms == second.norms
+
+
+@pytest.mark.parametrize("context", [nullcontext, "no_sync"])
+def test_a_saliency_map_on_rank_0_changes_nothing(context):
+    def loop(script):
+        for index, rows in enumerate(script.loader):
+            script.optimizer.zero_grad()
+            cross_entropy(script.forward(rows), MASKED[rows]).backward()
+            nn.utils.clip_grad_norm_(script.model.parameters(), 0.1)
+            script.step()
+            if script.rank == 0 and index == 2:
+                with script.optimizer.no_sync() if context == "no_sync" and script.ranks else nullcontext():
+                    script.model(INPUTS[:1].clone().requires_grad_()).max().backward()
+
+    assert_like_one_process(loop)
 
 
 def test_gradients_leave_before_the_last_pass_ends():
@@ -327,7 +386,7 @@ def test_reading_ahead_with_a_loss_that_hides_its_rows_gets_a_remedy():
             LOSSES["weighted features"](script.forward(rows), rows, None).backward()
             script.step()
 
-    with pytest.warns(UserWarning, match="reading batches ahead.*mark_loss"):
+    with pytest.raises(UsageError, match=r"reading batches ahead.*mark_loss"):
         run(loop)
 
 
@@ -595,6 +654,47 @@ def test_batch_norm_gets_no_tiny_part(batch_size, parts):
         return len(inputs)
 
     assert SimulatedCluster(2).run(body) == parts
+
+
+@pytest.mark.filterwarnings("ignore:the optimizer trains a tensor")
+@pytest.mark.parametrize("is_trainer", [False, True])
+def test_weights_outside_the_model_are_refused(is_trainer):
+    def body(ranks):
+        model, temperature = nn.Linear(1, 1), nn.Parameter(torch.ones(()))
+        plain = torch.optim.SGD([*model.parameters(), temperature])
+        optimizer = DistributedOptimizer(
+            plain, model, "allreduce", divide_batches=is_trainer, communicator=ranks
+        )
+
+        def begin():
+            if is_trainer:
+                optimizer.batches.divide_micro_batches(2).accumulate(2, print)
+            else:
+                optimizer.prepare(DataLoader(ROWS, 16))
+
+        with pytest.raises(UsageError, match=r"outside the model.*ModuleList"):
+            begin()
+
+    SimulatedCluster(2).run(body)
+
+
+def test_unequal_shards_keep_clipping_the_mean_gradient():
+    def train(ranks):
+        torch.manual_seed(0)
+        model = nn.Linear(4, 3).double()
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        if ranks is not None:
+            optimizer = DistributedOptimizer(optimizer, model, "allreduce", communicator=ranks)
+        for index, batch in enumerate(torch.arange(48).split(16)):
+            rows = batch if ranks is None else batch.split([12, 4])[ranks.rank]
+            optimizer.zero_grad()
+            cross_entropy(model(INPUTS[rows]), LABELS[rows]).backward()
+            if index:  # The first step shows that the ranks' sizes differ.
+                nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            optimizer.step(**({} if ranks is None else {"num_samples": len(rows)}))
+        return model.state_dict()
+
+    torch.testing.assert_close(SimulatedCluster(2).run(train), [train(None)] * 2)
 
 
 def test_a_sampler_in_place_of_the_data_set_draws_the_indices():

@@ -15,7 +15,6 @@ every few steps and sizes the local batches by them.
 from __future__ import annotations
 
 import sys
-import warnings
 from collections import deque
 from statistics import median_low
 from typing import Any, TypeVar
@@ -42,6 +41,7 @@ from pushreduce.engine.batches.weighing import (
     send_passes_to,
     stop_sending_passes_to,
 )
+from pushreduce.engine.guards.rank_local import refuse_outside
 from pushreduce.engine.guards.worker import GuardedWorker, workers_of
 from pushreduce.engine.speed.step_clock import StepClock
 
@@ -81,11 +81,12 @@ class DividedLoop(DividedScript):
         has_loader: Whether the local batches come from a prepared loader. Otherwise they come from a sampler, which
             cannot see which of them the script holds.
         automatic: The object that chooses the algorithm, or None if the script has named one.
-        is_strict: Whether it is an error if the loss adds up its samples and `mark_loss` has not said so.
-            Otherwise that gives a warning. See `UnclearLoss`.
+        is_strict: Whether it is an error if the ranks' gradients cannot be weighed. Otherwise that gives a
+            warning. See `UnclearLoss`.
 
     Raises:
-        UsageError: If the batch is too small to give every rank a local batch.
+        UsageError: If the batch is too small to give every rank a local batch, or if weights outside the model are
+            trained.
     """
 
     def __init__(
@@ -100,6 +101,8 @@ class DividedLoop(DividedScript):
         is_strict: bool,
     ) -> None:
         super().__init__(worker, clock, automatic, batch_size)
+        if self.ranks.size > 1:
+            refuse_outside(worker.model)
         # BatchNorm cannot always compute its statistics from a single row.
         self._min_local_rows = 2 if has_batch_statistics(worker.model) else 1
         """The rows of the smallest local batch that the script can compute at all."""
@@ -359,10 +362,10 @@ class DividedLoop(DividedScript):
             return 0, 0.0, told  # This rank's gradients are those of an earlier step.
         begins_without_pass = epoch is not None and passes.count == 0 and self._events.num_steps == 0
         if own.num_samples and begins_without_pass and given is None and len(told) > 1:
-            warnings.warn(
-                "the gradients do not come from backward(), so they are taken for a mean over this rank's samples: "
-                "make them a mean, and pass step() the num_samples that it is over",
-                stacklevel=1,
+            passes.unclear.report(
+                "the gradients do not come from backward(), and each rank has only a part of the batch: make them a "
+                "mean, and pass step() the num_samples that it is over",
+                is_certain=self.is_exact,
             )
         # A weight that was guessed from the rows is right after all if every rank counts just its rows.
         are_samples_rows = all(announcement.num_samples == announcement.num_rows for announcement in told)

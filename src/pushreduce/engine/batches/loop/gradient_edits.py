@@ -65,8 +65,9 @@ class GradientEdits:
         if any(_is_fractional(exponent - self._first_exponent) for exponent in exponents):
             warnings.warn(
                 "the gradients were changed before step(), when they still belong to this rank's part of the batch. "
-                "Masks and factors that all ranks share are fine: clip only with clip_grad_norm_ over all parameters, "
-                "in its default norm, and divide a sum only by pushreduce.size() * pushreduce.mean(count)",
+                "Masks and factors that all ranks share are fine: put all but a step's last backward() inside "
+                "optimizer.no_sync(), or clip only with clip_grad_norm_ over all parameters, in its default norm, and "
+                "divide a sum only by pushreduce.size() * pushreduce.mean(count)",
                 stacklevel=1,
             )
 

@@ -10,7 +10,6 @@ that pass starts, or None if the script has passed a sequence.
 from __future__ import annotations
 
 import math
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -22,7 +21,7 @@ from torch import nn
 from pushreduce import torch_private
 from pushreduce.algorithms.base.differing import is_plain
 from pushreduce.engine.batches.loop.loop_events import Event, LoopEvents, LoopPosition
-from pushreduce.engine.batches.loss_terms import Term, read_loss
+from pushreduce.engine.batches.loss_terms import DivisorKind, Term, read_loss
 from pushreduce.engine.batches.weighing import (
     Divisors,
     ExactWeights,
@@ -59,7 +58,7 @@ class BackwardPasses:
     `count`, and calls `count_local_batch`. It calls `clear` once for each step.
 
     Args:
-        is_strict: Whether a loss that is an unmarked sum is an error. See `UnclearLoss`.
+        is_strict: Whether a loss that cannot be weighed is an error. See `UnclearLoss`.
     """
 
     def __init__(self, worker: Worker, *, is_strict: bool) -> None:
@@ -116,14 +115,14 @@ class BackwardPasses:
 
         A mean keeps the weight 1. A sum over 8 rows of a batch of 32 gets the weight 4.
         """
-        terms = self._read(loss)
+        terms = self._read(loss, is_exact=False)
         self._run_with(local_weights(terms, self.local_batch), terms, loss, run)
 
-    def _read(self, loss: torch.Tensor | None) -> list[Term]:
+    def _read(self, loss: torch.Tensor | None, *, is_exact: bool) -> list[Term]:
         """Returns the terms of a loss. It also records the loss scale, and checks for an unmarked sum."""
         terms, self.loss_scale = read_loss(loss)
         if self._is_divided:
-            self.unclear.add_pass(terms)
+            self.unclear.add_pass(terms, is_exact=is_exact)
         return terms
 
     def _run_with(
@@ -148,9 +147,9 @@ class DividedBackwardPasses(BackwardPasses):
     sets `weight` to 0.5 and leaves its gradient as it is. The second adds its gradient times 0.25 / 0.5. The step then
     multiplies the sum by 0.5.
 
-    A script does not announce a step's last pass, but its recent steps predict it. If all ranks expect a pass to be the
-    last, all-reduce SGD averages the gradients during that pass, and `.grad` then holds the gradient of the whole
-    batch. Should another pass follow, each rank returns to its own gradient.
+    Unless a script marks the earlier passes with `no_sync()`, its recent steps predict a step's last pass. If all ranks
+    expect a pass to be the last, all-reduce SGD averages the gradients during that pass, and `.grad` then holds the
+    gradient of the whole batch. Should another pass follow, each rank returns to its own gradient.
     """
 
     _worker: GuardedWorker
@@ -161,6 +160,8 @@ class DividedBackwardPasses(BackwardPasses):
         """The number of backward passes in each of the script's recent steps."""
         self._were_weights_final = False
         """Whether the script's last step has kept the weights of its passes, instead of counting its own samples."""
+        self._marks_passes = False
+        """Whether the script's last step has had several passes, and all but one of them inside `no_sync()`."""
         self._is_last_everywhere = False
         """Whether all ranks run the present pass at the same loss scale, and expect it to be their step's last."""
         self._events = events
@@ -190,6 +191,8 @@ class DividedBackwardPasses(BackwardPasses):
         """The factor by which the step must multiply `.grad`. It is 0 until a backward pass has been weighed."""
         self.has_divisors = False
         """Whether the weights have come from the loss itself."""
+        self._num_unmarked = 0
+        """The number of this step's backward passes outside `no_sync()`."""
         self.was_averaged = False
         """Whether the ranks have averaged the gradients in a pass of this step, which has made its weights final."""
 
@@ -198,6 +201,7 @@ class DividedBackwardPasses(BackwardPasses):
         if self.count:
             self._recent_counts.append(self.count)
             self._were_weights_final = weight == self.weight
+            self._marks_passes = self.count > self._num_unmarked == 1
 
     def run_exactly(self, loss: torch.Tensor | None, run: RunBackward, catch_up: Callable[[], None]) -> None:
         """Runs a backward pass with the weights that this rank's local batch has in the whole batch.
@@ -210,9 +214,10 @@ class DividedBackwardPasses(BackwardPasses):
         """
         if (early := self._worker.early_average) is not None:
             early.before_accumulating()  # Autograd's hook would come too late, when the gradients are set aside.
-        terms = self._read(loss)
+        terms = self._read(loss, is_exact=True)
         divisors = self._exact.describe(terms, self.local_batch.num_rows)
-        may_average = loss is not None and self._may_average(divisors)
+        may_average = loss is not None and self._may_average(terms, divisors)
+        self._num_unmarked += self._worker.syncs_after_backward
         divisors = divisors._replace(last_pass_scale=self.loss_scale if may_average else 0.0)
         place = self._events.tell(Event.BACKWARD, list(divisors))
         is_large = (
@@ -241,16 +246,21 @@ class DividedBackwardPasses(BackwardPasses):
                 stack.enter_context(earlier_model.in_place())
             self._run_with(weights, terms, loss, run)
 
-    def _may_average(self, own: Divisors) -> bool:
+    def _may_average(self, terms: Sequence[Term], own: Divisors) -> bool:
         """Returns whether the coming pass is expected to be the step's last, and to have its final weights."""
         worker = self._worker
         # A loaded state restarts the algorithm in the step.
         if not (worker.can_average and worker.syncs_after_backward) or worker.loaded is not None:
             return False
         if not self._recent_counts:
-            return self.count == 0 and all(own.are_counts)
+            # A term that shows no count may get its weight from the script's `num_samples`, which comes too late.
+            return not self._num_unmarked and all(
+                is_of_rows or term.kind not in (DivisorKind.REDUCED, DivisorKind.UNKNOWN)
+                for term, is_of_rows in zip(terms, own.are_rows, strict=True)
+            )
         # The count runs on if all ranks skip a step, as they do after an overflow.
-        return self._were_weights_final and (self.count + 1) % median_high(self._recent_counts) == 0
+        is_usually_last = (self.count + 1) % median_high(self._recent_counts) == 0
+        return self._were_weights_final and (self._marks_passes or is_usually_last)
 
     @contextmanager
     def _averaging(self) -> Iterator[None]:
@@ -308,10 +318,9 @@ class DividedBackwardPasses(BackwardPasses):
         known = [weight for weight in weights if weight is not None]
         self.has_divisors |= bool(known)
         if self.may_read_ahead and not known and any(other.num_rows != own.num_rows for other in others):
-            warnings.warn(
+            self.unclear.report(
                 "the script may be reading batches ahead, and its loss does not show which one it belongs to: add "
-                "loss = pushreduce.mark_loss(loss, len(inputs))",
-                stacklevel=1,
+                "loss = pushreduce.mark_loss(loss, len(inputs))"
             )
         # A term without a weight gets a default.
         if self.knows_local_batch:
