@@ -113,7 +113,6 @@ class DividedMicroBatches(DividedScript):
                 the ranks a comparison of what they have done to the gradients.
         """
         if not self.is_repeated_everywhere:
-            refuse_outside(self.worker.model)
             with self._accumulating(num_rows, row_sizes, factor, steps_next=steps_next) as own_rows:
                 yield own_rows
             return
@@ -376,6 +375,8 @@ class DividedMicroBatches(DividedScript):
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """Takes the step that `accumulate` or `accumulating` has prepared. It ignores `num_samples`."""
+        if not self.is_repeated_everywhere:
+            refuse_outside(self.worker.model)
         count = self._num_samples if is_usable else 0  # With 0, this rank takes part without a gradient.
         early = self.worker.early_average
         # With a divisor, all-reduce SGD sends the gradients without first comparing the ranks' batch sizes.

@@ -75,8 +75,11 @@ def keep_outside_local(model: nn.Module, optimizer: torch.optim.Optimizer, *, ha
 
 
 def refuse_outside(model: nn.Module) -> None:
-    """Raises UsageError if weights outside the model are trained, each of which would see only a part of a batch."""
-    if any(tensor.requires_grad for tensor in trained_outside.get(unwrapped(model), ())):
+    """Raises UsageError if a part of a batch has given weights outside the model a gradient.
+
+    Those without one are harmless, such as a replaced head that the optimizer still holds.
+    """
+    if any(tensor.grad is not None for tensor in trained_outside.get(unwrapped(model), ())):
         raise UsageError(
             "the optimizer trains weights outside the model, which would learn from only one rank's part of each "
             f"batch: {_how_to_share()}"

@@ -666,14 +666,21 @@ def test_weights_outside_the_model_are_refused(is_trainer):
             plain, model, "allreduce", divide_batches=is_trainer, communicator=ranks
         )
 
-        def begin():
-            if is_trainer:
-                optimizer.batches.divide_micro_batches(2).accumulate(2, print)
-            else:
-                optimizer.prepare(DataLoader(ROWS, 16))
+        if is_trainer:
+            divider = optimizer.batches.divide_micro_batches(2)
+        else:
+            batches = iter(optimizer.prepare(DataLoader(ROWS, 16)))
 
+        def step(factor):
+            if is_trainer:
+                divider.accumulate(2, lambda _: (model(torch.ones(1)) * factor).mean().backward())
+            else:
+                (model(next(batches)[:, None].float()) * factor).mean().backward()
+            optimizer.step()
+
+        step(1.0)  # Weights without a gradient are harmless.
         with pytest.raises(UsageError, match=r"outside the model.*ModuleList"):
-            begin()
+            step(temperature)
 
     SimulatedCluster(2).run(body)
 

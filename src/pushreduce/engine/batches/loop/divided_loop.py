@@ -85,8 +85,7 @@ class DividedLoop(DividedScript):
             warning. See `UnclearLoss`.
 
     Raises:
-        UsageError: If the batch is too small to give every rank a local batch, or if weights outside the model are
-            trained.
+        UsageError: If the batch is too small to give every rank a local batch.
     """
 
     def __init__(
@@ -101,8 +100,6 @@ class DividedLoop(DividedScript):
         is_strict: bool,
     ) -> None:
         super().__init__(worker, clock, automatic, batch_size)
-        if self.ranks.size > 1:
-            refuse_outside(worker.model)
         # BatchNorm cannot always compute its statistics from a single row.
         self._min_local_rows = 2 if has_batch_statistics(worker.model) else 1
         """The rows of the smallest local batch that the script can compute at all."""
@@ -279,6 +276,8 @@ class DividedLoop(DividedScript):
             num_samples: The number that the script has passed to `step`, if any.
             is_usable: Whether the gradients can be used, which they cannot after an overflow.
         """
+        if self.ranks.size > 1:
+            refuse_outside(self.worker.model)
         self._is_stepping = True
         self.iterations.note_training()  # A step shows that the script trains on this loader's iteration.
         if self.skipped.missed is None:
