@@ -46,6 +46,7 @@ from torch.utils.hooks import RemovableHandle
 from pushreduce import torch_private
 from pushreduce.algorithms.allreduce.buffers import WatchedBuffers, versions_of
 from pushreduce.algorithms.allreduce.control_messages import (
+    SOME_LEFT_STEP,
     ControlMessages,
     Round,
     Vote,
@@ -113,6 +114,8 @@ class AllReduceSGD(Algorithm):
     gather_async: Callable[[str, bytes], Gathered] | None = None
     copies_buffers = True
     works_alone = False
+    batch_checksum = 0
+    batches_differ = False
 
     def _set_up_worker(self, settings: AllReduceSettings | None, seed: int) -> None:
         self.settings = settings or AllReduceSettings()
@@ -329,6 +332,7 @@ class AllReduceSGD(Algorithm):
         self._own_vote = own._replace(
             learning_rates=sum(rate_of(group) for group in self.optimizer.param_groups),
             sent_too_early=self._sender.changed() is not None,
+            batch_checksum=self.batch_checksum,
         )
         return self._post_control(self._own_vote)
 
@@ -346,6 +350,7 @@ class AllReduceSGD(Algorithm):
         """Waits for all control messages, and discards gradients that were sent before they were final."""
         agreed = self._wait_for(messages)
         votes = agreed.votes
+        self.batches_differ = len({round(vote.batch_checksum) for vote in votes}) > 1
         own = self._own_vote
         cause = irregularity(votes)
         is_sure = is_regular(votes) and self._round >= _NUM_EXACT_ROUNDS
@@ -354,7 +359,8 @@ class AllReduceSGD(Algorithm):
             agreed = self._wait_for(
                 self._post_control(self._with_current_sample(own) if own.holds_mean else own)
             )
-        if cause := irregularity(agreed.votes) or cause:
+        cause = irregularity(agreed.votes) or cause
+        if cause and cause != SOME_LEFT_STEP:
             self._stop_averaging_early(cause)
         if any(vote.sent_too_early for vote in votes):
             self._discard_round()
@@ -647,12 +653,12 @@ class AllReduceSGD(Algorithm):
     def _stop_averaging_early(self, cause: str) -> None:
         if self.averages_early and self.communicator.rank == 0:
             logger.warning(
-                "%s, so gradients are averaged in step() from now on: code before step(), such as clipping, sees "
-                "each rank's own gradients; %s",
+                "%s, so gradients are averaged in step() from now on: code before step() sees each rank's own "
+                "gradients; %s",
                 cause,
                 remedy(
-                    "put an extra backward pass inside optimizer.no_sync(), or give DistributedOptimizer "
-                    "max_grad_norm to clip the mean",
+                    "put an extra backward pass inside optimizer.no_sync(), and clip only with clip_grad_norm_ over "
+                    "all parameters",
                     if_unchanged="clip only with clip_grad_norm_ over all parameters",
                 ),
             )

@@ -30,6 +30,7 @@ from pushreduce.engine.batches.divided_script import DividedScript
 from pushreduce.engine.batches.same_batches import NUM_COMPARED_FIRST, SameBatches
 from pushreduce.engine.batches.split_cost import SplitCost, has_room_for_whole, is_whole_step
 from pushreduce.engine.collectives.coordinator import call_site
+from pushreduce.engine.guards.rank_local import refuse_outside
 from pushreduce.engine.guards.unfreezing import follow_optimizer
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.speed.step_clock import StepClock
@@ -132,13 +133,20 @@ class DividedMicroBatches(DividedScript):
         """
         return self.worker.sending(weight * self._factor)
 
-    def of_rank_0(self, drawn: list[Any], *, begins_epoch: bool) -> list[Any]:
-        """Returns the micro-batches to use in place of those that this rank has drawn. It is collective."""
+    def of_rank_0(
+        self, drawn: list[Any], *, begins_epoch: bool, loaded: list[Any] | None = None
+    ) -> list[Any]:
+        """Returns the micro-batches to use in place of those that this rank has drawn. See `SameBatches.of_rank_0`."""
         if self.is_repeated_everywhere:
             self._stop_sending_gradients()  # Unfreezing a layer builds a new algorithm.
         if self._works_alone:
             return drawn
-        return self.same_batches.of_rank_0(drawn, begins_epoch=begins_epoch)
+        early = self.worker.early_average
+        is_due = begins_epoch or (early is not None and early.batches_differ)
+        used = self.same_batches.of_rank_0(drawn, is_due=is_due, loaded=loaded)
+        if early is not None:
+            early.batch_checksum = self.same_batches.checksum
+        return used
 
     def note_sizes(self, sizes: Sequence[int]) -> None:
         """Takes the sizes of a step's micro-batches, and tells `auto` whether the job's first ones vary much."""
@@ -367,6 +375,8 @@ class DividedMicroBatches(DividedScript):
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """Takes the step that `accumulate` or `accumulating` has prepared. It ignores `num_samples`."""
+        if not self.is_repeated_everywhere:
+            refuse_outside(self.worker.model)
         count = self._num_samples if is_usable else 0  # With 0, this rank takes part without a gradient.
         early = self.worker.early_average
         # With a divisor, all-reduce SGD sends the gradients without first comparing the ranks' batch sizes.
