@@ -59,6 +59,7 @@ TARGETS = (
     "torch.distributed:destroy_process_group",
     "torch.distributed:new_group",
     "torch.distributed:Work.wait",
+    "torch.distributed:Reducer._set_forward_pass_work_handle",
     "torch.distributed:send",
     "torch.distributed:isend",
     "torch.distributed:_broadcast_coalesced",

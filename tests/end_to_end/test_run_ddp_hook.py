@@ -69,6 +69,14 @@ def test_a_compiled_wrapper_gets_the_hook_and_small_buckets(hosts, tmp_path):  #
 
 
 @pytest.mark.slow
+def test_ranks_may_join_in_a_further_group(hosts, tmp_path):  # noqa: F811
+    habit = "uneven_in_further_group"
+    expected = under_torchrun(tmp_path, [habit], **FEW_STEPS)[habit]
+    finish(hosts.start_both("--ddp", *EXACT, SCRIPT, habit))
+    assert [distance(results[habit], expected) for results in results_of(hosts)] == [0, 0]
+
+
+@pytest.mark.slow
 def test_a_single_host_leaves_all_to_ddp(hosts, reference):  # noqa: F811
     words = ["--min-hosts", "1", "--processes", "2", "--ddp", SCRIPT, "validating_first"]
     (output,) = finish([hosts.start(0, *words)])

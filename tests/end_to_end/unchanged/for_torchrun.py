@@ -381,6 +381,20 @@ def uneven_by_active_ranks():
     return {"start": start, "end": weights_of(model)}
 
 
+def uneven_in_further_group():
+    """DDP waits in C++ for the count of the active ranks, and a forward pass makes further calls before that."""
+    model = DistributedDataParallel(new_model(), process_group=dist.new_group())
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    start = weights_of(model)
+    for divides_by_all in (True, False):
+        with model.join(divide_by_initial_world_size=divides_by_all):
+            for batch in batches(5 + NUM_STEPS * RANK):
+                optimizer.zero_grad()
+                loss_of(model, batch).backward()
+                optimizer.step()
+    return {"start": start, "end": weights_of(model)}
+
+
 def contrastive(sent=lambda features: features):
     model = DistributedDataParallel(new_model())
     optimizer = adamw(model)

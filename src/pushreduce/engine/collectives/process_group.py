@@ -88,6 +88,9 @@ def register(
     """Lets `init_process_group` start this group, or a subclass, under the name `BACKEND`."""
     dist.Backend.register_backend(BACKEND, lambda *_: new_default(coordinator), devices=["cpu", "cuda"])
     patches.install("torch.distributed:Work.wait", _wait, in_all_modules=False)
+    patches.install(
+        "torch.distributed:Reducer._set_forward_pass_work_handle", _keep_work, in_all_modules=False
+    )
     if torch.__version__ < "2.13":  # Torch compares this as a version, not as text.
         patches.install("torch.distributed:new_group", _new_group)
     if launch.has_agent():
@@ -150,11 +153,15 @@ def start(coordinator: Coordinator) -> None:
 
 
 def _wait(original: Callable[..., Any], work: Any, timeout: timedelta = timedelta()) -> Any:
-    """Drops the timeout of a wait for a complete call, because torch's handle of a future refuses any.
-
-    A subclass in Python cannot replace that handle: DDP's `join()` keeps only its part in C++, which would never end.
-    """
+    """Drops the timeout of a wait for a complete call, because torch's handle of a future refuses any."""
     return original(work) if not timeout or work.is_completed() else original(work, timeout)
+
+
+def _keep_work(original: Callable[..., None], reducer: Any, work: Any, *arguments: Any) -> None:
+    """Gives DDP's `join()` a handle of torch's own. Of a subclass it would keep the part in C++, which never ends."""
+    if type(work) is not dist.Work:
+        work = torch_private.completed_work(work.result())
+    original(reducer, work, *arguments)
 
 
 def _new_group(original: Callable[..., Any], ranks: Any = None, *arguments: Any, **keywords: Any) -> Any:
