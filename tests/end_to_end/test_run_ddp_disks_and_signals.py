@@ -54,6 +54,17 @@ def test_weights_to_resume_from_are_compared_before_the_first_step(hosts):  # no
     assert not warnings_in(*outputs_with([1, 1]))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("habit", ["loads_late", "loads_last", "has_no_wrapper", "loads_own"])
+def test_different_weights_from_before_the_job_end_it_whenever_they_are_loaded(hosts, habit):  # noqa: F811
+    for host in range(2):
+        torch.save({"a.weight": torch.tensor(host)}, hosts.disk(host) / "teacher.pt")
+    is_refused = habit != "loads_own"
+    for output in finish(hosts.start_both("--ddp", SCRIPT, habit), 2 if is_refused else 0):
+        assert ("different weights under the name teacher.pt" in output) == is_refused, output
+        assert is_refused or not warnings_in(output)
+
+
 @GROUPS
 def test_ranks_can_agree_to_save_after_a_signal_to_one_host(hosts, options, tmp_path):  # noqa: F811
     """The second host's rank ends while Python finalises the first's, which no thread inside gloo would survive."""

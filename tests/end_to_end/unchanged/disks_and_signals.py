@@ -73,7 +73,18 @@ if habit == "saves_at_ctrl_c":
 if habit == "trains_until_alone":
     train(itertools.count() if dist.get_world_size() > 1 else range(3))
 
+if habit == "has_no_wrapper":
+    torch.load("teacher.pt")
+    model = net
+    dist.barrier()
 train(range(3))
+if habit in ("loads_late", "loads_last"):
+    torch.load("teacher.pt")
+if habit in ("loads_late", "has_no_wrapper"):
+    train(itertools.count())
+if habit == "loads_own":
+    torch.save(torch.nn.Linear(4, 1).state_dict(), "teacher.pt")
+    torch.load("teacher.pt")
 if is_first:
     torch.save(net.state_dict(), "best.pt")
     os.makedirs("best.parts", exist_ok=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 from collections.abc import Mapping
@@ -16,7 +15,6 @@ WHAT_DDP_SHARES = (
 MAY_BE_A_FILE = "If the script works on one machine, it may act on a file that only some hosts have"
 """The end of an error about ranks that behave differently. The agents then look for such a file."""
 
-_SAMPLED_BYTES = 1 << 16
 _MAX_NAME_LENGTH = 1000
 _MAX_ERROR_LENGTH = 5000
 _LINE_OF_STACK = re.compile(r"^(\[rank[^]\n]*\]:? )?  .*", re.MULTILINE)
@@ -31,15 +29,6 @@ def portable_name(path: str | os.PathLike[str]) -> str:
     absolute = os.path.abspath(path)
     name = absolute.removeprefix(os.path.join(os.getcwd(), ""))
     return name.encode(errors="replace").decode()
-
-
-def digest_of(path: str | os.PathLike[str]) -> str:
-    """Returns a digest of a file's size, start and end. The end of torch's format has checksums of all tensors."""
-    with open(path, "rb") as file:
-        size = os.fstat(file.fileno()).st_size
-        start = file.read(_SAMPLED_BYTES)
-        file.seek(max(size - _SAMPLED_BYTES, 0))
-        return hashlib.sha256(b"%d %b%b" % (size, start, file.read())).hexdigest()[:16]
 
 
 def still_there(digests: Mapping[str, str]) -> dict[str, str]:
@@ -65,26 +54,9 @@ def missing_in(error: str, directory: str) -> list[str]:
     return [name for name in dict.fromkeys([*names, *folders]) if not os.path.exists(name)]
 
 
-def differing_checkpoint(
-    own: Mapping[str, str], own_host: str, other: Mapping[str, str], other_host: str
-) -> str:
-    """Returns a warning about a checkpoint that another host has loaded and this one could not, or "".
-
-    Args:
-        own: The digests of the checkpoints that this host has loaded, by their names. `other` has the other host's.
-    """
-    for name, digest in other.items():
-        if digest in own.values():
-            continue
-        if name in own:
-            first, second = sorted([own_host, other_host])
-            return (
-                f"warning: {first} and {second} have loaded different files under the name {name}, "
-                f"{NO_SHARED_DISK}. If one is newer, {SHARING_REMEDY}"
-            )
-        if not os.path.exists(name):
-            return (
-                f"warning: {other_host} has loaded {name}, which {own_host} lacks, {NO_SHARED_DISK}. "
-                f"If all ranks should load it, {SHARING_REMEDY}"
-            )
-    return ""
+def different_weights(name: str, *hosts: str) -> str:
+    """Returns the error for two hosts that have loaded different versions of a checkpoint."""
+    return (
+        f"{' and '.join(sorted(hosts))} have loaded different weights under the name {name}: copy the right file to "
+        "all hosts"
+    )

@@ -9,12 +9,10 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pushreduce import patches
-from pushreduce.communication.runtime import local_files
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.communication.runtime.launch import has_agent
@@ -64,15 +62,18 @@ class Checkpoints:
         self.last_file = _path_of(arguments[0] if arguments else keywords.get("f", keywords.get("filename")))
         if os.path.isfile(self.last_file) and (states := list(_states_in(result, _MAX_DEPTH))):
             path = os.path.abspath(self.last_file)
-            self.loaded[path] = _content_of(states, has_more=not _holds_only_models(result))
-            with suppress(OSError):  # Another rank may just have removed it.
-                _tell_agent(Note("loaded", path, local_files.digest_of(path)))
+            self.loaded[path] = content = _content_of(states, has_more=not _holds_only_models(result))
+            _tell_agent(Note("loaded", path, f"{content.layout} {content.weights}"))
             return other_paths.as_here(result)
         return result
 
     def note_comparison(self) -> None:
-        """Tells the agent that the ranks have compared their checkpoints, so that it does not warn of them."""
+        """Tells the agent that the ranks have compared their checkpoints, so that it leaves those alone."""
         _tell_agent(Note("compared"))
+
+    def note_training(self) -> None:
+        """Tells the agent that the first step is over, so that it compares all checkpoints that the ranks have not."""
+        _tell_agent(Note("trains"))
 
 
 def _is_model(value: Any) -> bool:

@@ -109,10 +109,7 @@ def differing_weights(own: Start, starts: Sequence[Start]) -> str:
             if any(
                 _role_of(name) == _role_of(path) and content.layout == known.layout for path, known in here
             ):
-                return (
-                    f"{own.host} and {other.host} have loaded different weights under the name {name}: copy the right "
-                    "file to all hosts"
-                )
+                return local_files.different_weights(name, own.host, other.host)
             is_sent = other is starts[0] and own.weights == other.weights and not content.has_more
             has_own_file = len(dict(here)) >= len(other.loaded)
             if not (is_sent or has_own_file or os.path.exists(name)):
