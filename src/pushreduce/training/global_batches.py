@@ -254,10 +254,11 @@ class DividedOrder(PartsOrder):
         """Continues from a result of `gather_state`, before any batch is drawn. Returns the samples that will repeat.
 
         Args:
-            state: it is None if the run has divided the data in another way. The stream then starts anew.
+            state: it is None if the run has divided the data in another way. The stream then skips `samples`.
             samples: the number of samples that the run has used.
         """
         if state is None:
+            self._origin = round(samples / self._samples_per_batch * self._order.stride)
             self._samples_at_origin = samples
             return 0
         places = state["places"]

@@ -429,21 +429,28 @@ class Run:
             restore(self.algorithm, LoadedState(facts["samples"]), is_exact=False)
             if self.moving_average is not None:
                 self.moving_average.begin()
-            if not self._restore_common_optimizer(loaded) and self.communicator.rank == 0:
-                logger.warning(
-                    "%s was saved by %s, so the run resumes with %s from its consensus model and resets the "
-                    "optimizer state%s%s",
+            lost = [] if self._share_optimizer(loaded) else ["the optimizer state"]
+            if lost and self.moving_average is not None:
+                lost.append("the moving average")
+            if self.algorithm.common_state():
+                lost.append("the outer momentum")
+            if self.communicator.rank == 0:
+                logger.log(
+                    logging.WARNING if lost else logging.INFO,
+                    "%s was saved by %s, so the run resumes with %s from its consensus model and %s",
                     loaded.path,
                     describe_workers(facts["num_workers"], facts["num_ranks"]),
                     describe_workers(self.algorithm.progress.size, self.communicator.size),
-                    " and the outer momentum" if self.algorithm.common_state() else "",
-                    " and the moving average" if self.moving_average else "",
+                    f"resets {listed(lost, 'and')}" if lost else "keeps the optimizer state",
                 )
         return int(facts["samples"])
 
-    def _restore_common_optimizer(self, loaded: LoadedCheckpoint) -> bool:
-        """Keeps one machine's job on other ranks, if all had the same optimizer state. Returns whether that worked."""
-        if self.divided_order is None or not self.divided_order.divider.is_exact:
+    def _share_optimizer(self, loaded: LoadedCheckpoint) -> bool:
+        """Gives all ranks the optimizer state of one earlier rank, and returns whether rank 0's disk had one.
+
+        Under all-reduce SGD, all ranks had that state. Otherwise it is still a far better estimate than none.
+        """
+        if self._sharded or loaded.facts.get("fsdp"):  # A shard's state cannot stand in for another's.
             return False
 
         def load() -> bool:
@@ -512,8 +519,6 @@ class Run:
         facts = loaded.facts
         rank = self.communicator.rank
         state = loaded.own_state or loaded.surviving_state
-        had_shared = "shared_batches" in facts
-        had_divided = "global_batches" in facts
         if self._worker.live is not None:
             return
         if (order := self.divided_order or self.shared_order) is not None:
@@ -525,16 +530,25 @@ class Run:
                     num_repeated,
                     self.workload.sample_noun,
                 )
-        elif state is not None and not had_shared and state["batches"]:  # It is empty after --join.
-            is_lost = loaded.own_state is None and rank in loaded.lost_ranks
-            position = (
-                dict(enumerate(facts.get("batches_by_rank", ()))).get(rank) if is_lost else state["batches"]
+            is_kept = saved is not None
+        else:
+            position = None
+            if state is not None and rank not in loaded.lost_ranks:
+                position = state["batches"]
+            elif facts["num_ranks"] == self.communicator.size:
+                position = dict(enumerate(facts.get("batches_by_rank", ()))).get(rank)
+            is_kept = bool(position)  # It is empty if the ranks had no shards of their own.
+            self.batches.load_state_dict(position or self._position_after(facts["samples"]))
+        if not is_kept and rank == 0:
+            logger.warning(
+                "the ranks divide the data in another way than before, so the rest of this epoch is drawn anew"
             )
-            if position is not None:
-                self.batches.load_state_dict(position)
-        is_same = (had_shared, had_divided) == (self.shared_order is not None, self.divided_order is not None)
-        if not is_same and rank == 0:
-            logger.warning("the ranks divide the data in another way than before, so its order starts anew")
+
+    def _position_after(self, samples: int) -> dict[str, Any]:
+        """Returns the place that this rank would have reached in its shard, so that a restart does not go back to 0."""
+        order = self.workload.train_batches().order
+        num_batches = samples / self.communicator.size / self.workload.batch_size_per_rank
+        return order.state_at(round(num_batches * order.stride))
 
     def _restore_generators(self, state: dict[str, Any]) -> None:
         torch.set_rng_state(state["torch_rng"])

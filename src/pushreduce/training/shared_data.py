@@ -98,10 +98,11 @@ class SharedOrder:
         """Continues from a result of `gather_state`, before any batch is drawn. Returns the samples that will repeat.
 
         Args:
-            state: it is None if the ranks had their own shards. The stream then starts anew.
+            state: it is None if the ranks had their own shards. The stream then skips `samples`.
             samples: the number of samples that the run has used.
         """
         if state is None:
+            self._origin = round(samples / self._samples_per_batch * self._order.stride)
             self._samples_at_origin = samples
             return 0
         self._origin = self._order.resume(state["order"])

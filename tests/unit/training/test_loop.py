@@ -218,6 +218,7 @@ def test_hosts_as_workers_resume_exactly(tmp_path, algorithm):
 
 
 def test_processes_resume_from_the_consensus_of_hosts(tmp_path, caplog):
+    caplog.set_level("INFO")
     settings = with_run_dir(tmp_path, worker="host")
     train(SimulatedCluster(4, ranks_per_host=2), settings, lambda rank: 0.01, stop_after=10)
     changed = replace(settings, resume=True, worker="process")
@@ -225,6 +226,7 @@ def test_processes_resume_from_the_consensus_of_hosts(tmp_path, caplog):
         assert ended
         assert loop.algorithm.progress.size == 4
     assert "by 2 workers on 4 ranks, so the run resumes with 4 ranks from its consensus model" in caplog.text
+    assert "drawn anew" not in caplog.text
 
 
 def test_a_run_resumes_on_other_data_only_if_that_is_allowed(tmp_path):
