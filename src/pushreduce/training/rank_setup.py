@@ -71,6 +71,8 @@ def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
         lambda: workloads.build_workload(
             data, settings.of_workload, seed=settings.seed, rank=communicator.rank, size=communicator.size
         ),
+        # A stored run has its data, which its checkpoints record.
+        allows_unused=data.allow_unused_data or settings.resume or settings.evaluate is not None,
     )
     if settings.evaluate is not None:
         _evaluate_file(settings, communicator, workload, device)

@@ -72,6 +72,8 @@ class Workload(ABC):
     """If it is set, a run on many ranks may lower `batch_size_per_rank` this far before it asks for any batch."""
     data_warnings: Sequence[str] = ()
     """What the user should know about the data, such as files that are not used. Each warning is one line."""
+    unused_data: Sequence[str] = ()
+    """The parts that the user probably means to train on, but that are left out. Each line has a cause and a remedy."""
     exports: bool = False
     """Whether the final model is also saved with `export`."""
     can_shard: bool = True

@@ -18,11 +18,14 @@ from pushreduce.workloads.interface import Workload
 logger = logging.getLogger(__name__)
 
 
-def open_same_data(communicator: Communicator, build: Callable[[], Workload]) -> Workload:
+def open_same_data(
+    communicator: Communicator, build: Callable[[], Workload], *, allows_unused: bool = False
+) -> Workload:
     """Returns this rank's result of `build()`. Rank 0 logs the warnings about the data. It is collective.
 
     Raises:
-        AgreedError: on all ranks, if a rank cannot open the data or has other data than rank 0.
+        AgreedError: on all ranks, if a rank cannot open the data, has other data than rank 0, or would leave out a
+            part of it without `allows_unused`.
     """
     hosts = communicator.allgather(socket.gethostname())
 
@@ -33,6 +36,8 @@ def open_same_data(communicator: Communicator, build: Callable[[], Workload]) ->
         try:
             with explain_missing_extras():
                 workload = build()
+            if workload.unused_data and not allows_unused:
+                raise ValueError(f"{workload.unused_data[0]}. To train without that, add --allow-unused-data")
             return workload, workload.describe_data()
         except (ValueError, OSError) as error:
             if communicator.rank == 0 and len(set(hosts)) == 1:
@@ -48,7 +53,7 @@ def open_same_data(communicator: Communicator, build: Callable[[], Workload]) ->
                     f"the ranks have different data: the {subject} is {expected} for {place(0)} but {found} for "
                     f"{place(rank)}; give every host a complete copy of the same data, and check its --data-dir"
                 )
-    warnings = communicator.allgather(list(workload.data_warnings))
+    warnings = communicator.allgather([*workload.unused_data, *workload.data_warnings])
     if communicator.rank == 0:
         for warning in dict.fromkeys(warning for of_rank in warnings for warning in of_rank):
             logger.warning("%s", without_breaks(warning))

@@ -52,6 +52,8 @@ class DataSettings(Section):
     """
     skip_corrupt: bool = False
     """Skip and count unreadable files instead of stopping at the first one."""
+    allow_unused_data: bool = False
+    """Train although a part of the data would be left out, such as an archive in its folder or the chats' reasoning."""
 
     INTERVALS: ClassVar[dict[str, str]] = {
         "batch_size_per_rank": "[1, inf)",

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, count, islice
 from pathlib import Path
 
-from pushreduce.workloads.components.data_file import plain_name, read_text
+from pushreduce.workloads.components.data_file import plain_name, read_table
 
 _MAX_TITLE_LINES = 10
 _MAX_CELL_CHARACTERS = 2**31 - 1
@@ -43,10 +43,10 @@ def read_csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, list[str
 
     Raises:
         MissingColumnError: The header lacks a column.
-        ValueError: A row does not fit the header, its quotes are wrong, or `read_text` fails.
+        ValueError: A row does not fit the header, its quotes are wrong, or `read_table` fails.
     """
     csv.field_size_limit(_MAX_CELL_CHARACTERS)  # By default, a cell cannot hold a long document.
-    lines = read_text(path)
+    lines = read_table(path)
     first_lines = list(islice(lines, _MAX_TITLE_LINES))
     if not "".join(first_lines).strip():
         return
@@ -144,8 +144,8 @@ def _without_padding(lines: Iterable[str], delimiter: str, *, is_spaced: bool = 
 
 
 def find_header(path: Path, is_header: Callable[[list[str]], bool]) -> list[str]:
-    """Returns the cells of the first line at the top that `is_header` accepts, or nothing. `read_text` may fail."""
-    lines = list(islice(read_text(path), _MAX_TITLE_LINES))
+    """Returns the cells of the first line at the top that `is_header` accepts, or nothing. `read_table` may fail."""
+    lines = list(islice(read_table(path), _MAX_TITLE_LINES))
     return next((cells for _, _, cells in _possible_headers(path, lines) if is_header(cells)), [])
 
 
@@ -156,6 +156,12 @@ def _find_header(path: Path, lines: Sequence[str], columns: Sequence[str]) -> tu
         if all(find_column(cells, column) is not None for column in columns):
             return number, _NO_DELIMITER if len(cells) == 1 and delimiter != "\t" else delimiter
         names = max(names, [cell for cell in cells if cell.strip()], key=len)
+    alone = find_column([line.strip().strip('"') for line in lines], columns[0])
+    if alone and len(columns) == 1 and len(names) == 1:
+        raise ValueError(
+            f"{path} has its header {columns[0]!r} in line {alone + 1}, and above a single column a title cannot be "
+            "told from data: remove the lines above it"
+        )
     missing = next((column for column in columns if find_column(names, column) is None), columns[0])
     raise MissingColumnError(path, missing, names)
 

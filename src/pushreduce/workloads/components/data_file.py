@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import bz2
 import codecs
+import glob
 import gzip
 import io
 import lzma
@@ -15,6 +16,7 @@ import re
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import islice
 from pathlib import Path
 from typing import IO, Any, TextIO
 
@@ -72,6 +74,19 @@ document per line.
 def plain_name(path: Path) -> Path:
     """Returns the path without the suffix of a compression."""
     return path.with_suffix("") if path.suffix.lower() in COMPRESSION_SUFFIXES else path
+
+
+def is_archive(path: Path) -> bool:
+    """Returns whether a file is named like an archive, or has a compression that cannot be read."""
+    return plain_name(path).suffix.lower() in (".zst", ".zip", ".7z", ".rar", ".tgz", ".tar")
+
+
+def needs_unpacking(path: Path) -> bool:
+    """Returns whether `path` is an archive that has no file or folder of its name beside it."""
+    if not is_archive(path):
+        return False
+    unpacked = plain_name(path).with_suffix("")
+    return not unpacked.exists() and all(map(is_archive, path.parent.glob(f"{glob.escape(unpacked.name)}.*")))
 
 
 @contextmanager
@@ -145,6 +160,16 @@ def read_text(path: Path, max_characters: int = -1, *, by_line: bool = True) -> 
                 raise not_text_error(path, number + part.count("\n", 0, part.index(UNDECODABLE)))
             number += part.count("\n")
             yield part
+
+
+def read_table(path: Path, max_characters: int = -1, *, by_line: bool = True) -> Iterator[str]:
+    """Works like `read_text` for JSON or CSV, and also refuses a file that was copied with its Markdown fence."""
+    parts = read_text(path, max_characters, by_line=by_line)
+    for first in islice(parts, 1):
+        if first.lstrip().startswith("```"):
+            raise ValueError(f"{path} is in a Markdown code block: remove the lines with ``` around the data")
+        yield first
+    yield from parts
 
 
 def not_text_error(source: Path | IO[bytes], line_number: int) -> ValueError:

@@ -32,7 +32,7 @@ _UNANSWERED = "that are not used, because they have no response"
 def write(
     splits: Splits, settings: FineTuningSettings, tokenizer: Any, max_length: int | None, folder: Path
 ) -> dict[str, Any]:
-    """Writes the sequences into `folder`, and returns the warnings and the stop token. Raises ValueError."""
+    """Writes the sequences into `folder`, and returns further fields of `Examples`. Raises ValueError."""
     reader = _Reader(settings, tokenizer, max_length)
     own_keys = array("Q")
     given_keys = array("Q")
@@ -60,7 +60,11 @@ def write(
         train = cache.read_sequences(folder / "all.arrow").select(rows[np.argsort(keys[rows], kind="stable")])
         length = max(settings.length_to_fill(max_length), reader.longest)
         cache.write_examples(folder / "train.arrow", train.examples, packed_length=length + 1)
-    return {"warnings": reader.warnings(), "stop_token": reader.format.stop_token}
+    return {
+        "warnings": reader.warnings(),
+        "unused_data": reader.unused_data,
+        "stop_token": reader.format.stop_token,
+    }
 
 
 class _Reader:
@@ -71,6 +75,7 @@ class _Reader:
         """The length of the longest chat so far, without its last token, which is only predicted."""
         self.format = ChatFormat(tokenizer)
         self.counts: Counter[str] = Counter()
+        self.unused_data: list[str] = []
         self._unused: set[str] = set()
         self._num_chats = 0
         self._column = ""
@@ -120,7 +125,10 @@ class _Reader:
             message["role"] == "user" and not message["content"].strip() for message in chat.messages
         )
         counts["whose response is a list or an object, which is learnt as JSON"] += chat.has_json
-        counts["with reasoning that the chat template leaves out"] += self.format.drops_reasoning(chat)
+        if not self.unused_data and self.format.drops_reasoning(chat):
+            self.unused_data.append(
+                f"{chat.place} has reasoning, which the chat template leaves out: give a --chat-template that keeps it"
+            )
         is_response[0] &= not self._settings.packing  # It would be predicted from the chat before it.
         self.longest = max(self.longest, min(length, len(tokens) - 1))
         return tokens[: length + 1].copy(), is_response[: length + 1].copy()

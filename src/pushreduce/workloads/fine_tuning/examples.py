@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.metadata import version
@@ -17,7 +17,14 @@ from pushreduce.workloads.fine_tuning.chats import holds_chats
 from pushreduce.workloads.fine_tuning.rows import is_named_as_table, kind_of
 from pushreduce.workloads.fine_tuning.sequences import TokenSequences
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
-from pushreduce.workloads.fine_tuning.sources import Source, Splits, divide, open_source
+from pushreduce.workloads.fine_tuning.sources import (
+    Source,
+    Splits,
+    bytes_of,
+    divide,
+    open_source,
+    unused_data,
+)
 from pushreduce.workloads.fine_tuning.templates import PLAIN_TEMPLATE
 from pushreduce.workloads.language.documents import is_document
 
@@ -66,6 +73,7 @@ class Examples:
     """The token that ends a response."""
     notes: list[str] = field(default_factory=list)
     """Lines for the user that say which files serve for what."""
+    unused_data: list[str] = field(default_factory=list)
 
 
 def read_examples(
@@ -92,10 +100,11 @@ def read_examples(
         raise ValueError(
             f"{path} has only validation and test files: give the file to train on as --data-dir"
         )
-    unused = {"named as a test split": splits.test, "in none of the named splits": splits.other}
+    roles = {"named as a test split": splits.test, "in none of the named splits": splits.other}
     warnings += [
-        _listing(files, source, f"{role}, and not trained on") for role, files in unused.items() if files
+        _listing(files, source, f"{role}, and not trained on") for role, files in roles.items() if files
     ]
+    unused = list(unused_data(source, splits, settings.validation_data))
     if settings.validation_data is not None:
         splits, source = _with_validation(splits, Path(settings.validation_data), select, settings, warnings)
     notes = [_listing(splits.validation, source, "used only for validation")] if splits.validation else []
@@ -115,15 +124,15 @@ def read_examples(
     ]
     folder, facts = cache.cached([*splits.train, *splits.validation], options, partial(_fill, write))
     totals = Totals(**facts["totals"] | {"checksums": tuple(facts["totals"]["checksums"])})
-    return Examples(
-        *_open(folder), are_chats, warnings + facts["warnings"], totals, facts.get("stop_token"), notes
-    )
+    warnings += facts["warnings"]
+    unused += facts.get("unused_data", [])
+    return Examples(*_open(folder), are_chats, warnings, totals, facts.get("stop_token"), notes, unused)
 
 
 def _chat_files(source: Source, settings: FineTuningSettings, warnings: list[str]) -> list[Path]:
     candidates = [file for file in source.names if source.folder is None or is_named_as_table(file)]
     has_columns = settings.messages_column or settings.prompt_column or settings.response_column
-    if not has_columns and _bytes_of(file for file in source.names if is_document(file)) > _bytes_of(
+    if not has_columns and bytes_of(file for file in source.names if is_document(file)) > bytes_of(
         candidates
     ):
         # A small table among a user's notes is not the data, unless it is JSON.
@@ -142,10 +151,6 @@ def _chat_files(source: Source, settings: FineTuningSettings, warnings: list[str
     if files and (unused := [file for file in source.names if file not in files]):
         warnings.append(_listing(unused, source, "not used, because it holds no chats"))
     return files
-
-
-def _bytes_of(files: Iterable[Path]) -> int:
-    return sum(file.stat().st_size for file in files)
 
 
 def _with_validation(

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from pushreduce.settings.error_text import listed
-from pushreduce.workloads.components.data_file import is_system_file, plain_name
+from pushreduce.workloads.components.data_file import is_system_file, needs_unpacking, plain_name
 from pushreduce.workloads.fine_tuning.rows import is_named_as_table
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
+from pushreduce.workloads.language.documents import is_document
 from pushreduce.workloads.settings import DataSettings
 
 _SPLIT_OF_WORD = {
@@ -142,6 +143,43 @@ def divide(names: Mapping[Path, str]) -> Splits:
             path
         )
     return splits
+
+
+def unused_data(source: Source, splits: Splits, validation_data: str | None) -> Iterator[str]:
+    """Yields a line for each entry of the user's folder that seems to be training data, but is in no split."""
+    if (folder := source.folder) is None:
+        return
+    for path in sorted(folder.rglob("*")):
+        is_own = not any(map(is_system_file, path.relative_to(folder).parts))
+        if is_own and not path.is_file() and not path.resolve().is_relative_to(folder.resolve()):
+            yield f"{path} is a link to a folder or a missing file, which is not followed: link to each file instead"
+    read = {*splits.train, *splits.validation, *splits.test}
+    # Metadata often has the suffix .json, but hardly that of the other tables.
+    suffixes = {plain_name(path).suffix.lower() for path in splits.train if is_named_as_table(path)} - {
+        ".json"
+    }
+    documents = []
+    for path, name in source.names.items():
+        is_held_out = _split_named(name) in ("validation", "test") or (
+            validation_data is not None and path.resolve().is_relative_to(Path(validation_data).resolve())
+        )
+        if path in read or is_held_out or not path.stat().st_size:
+            continue
+        if needs_unpacking(path):
+            yield f"{path} is an archive, which is not read: unpack it into a folder of its name"
+        elif path in splits.other:
+            if not name.lower().startswith(("all.", "full.")):
+                yield f"{path} is in none of the named splits: add train to its name"
+        elif plain_name(path).suffix.lower() in suffixes:
+            yield f"{path} cannot be read like {splits.train[0].name}: give it the same columns"
+        elif is_document(path):
+            documents.append(path)
+    if bytes_of(documents) > bytes_of(splits.train):
+        yield f"{folder} has more text than chats, but only the chats are used: train on one kind at a time"
+
+
+def bytes_of(files: Iterable[Path]) -> int:
+    return sum(file.stat().st_size for file in files)
 
 
 def _split_named(name: str) -> str | None:

@@ -102,6 +102,7 @@ class FineTuning(Workload):
         self.shard_sizes = [len(shard) for shard in shards]
         self.batch_size_per_rank = batch_size
         self.data_warnings = examples.warnings
+        self.unused_data = examples.unused_data
         self.is_full_fine_tuning = not pretrained.has_adapters
         self._pretrained = pretrained
         self._are_chats = examples.are_chats

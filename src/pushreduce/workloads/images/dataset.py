@@ -61,8 +61,8 @@ class ImageDataset:
     """The channels, height and width of the model's input."""
     class_names: list[str]
     normalisation: Normalisation
-    warnings: tuple[str, ...] = ()
-    """One line for each kind of file that was found but is not used."""
+    unused_data: tuple[str, ...] = ()
+    """A line about the images and archives that were found but are not used, if there are any."""
 
     @cached_property
     def fingerprints(self) -> tuple[str, str]:

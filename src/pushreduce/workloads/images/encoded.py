@@ -182,7 +182,7 @@ def image_dataset(
     """Builds a data set from two splits, each given as its files and their labels.
 
     Args:
-        unused: The warnings about files that are not part of either split.
+        unused: The lines about images that are not part of either split.
     """
     train_split, validation_split = (
         EncodedImages(files, labels, own.image_size, skip_corrupt=settings.skip_corrupt)

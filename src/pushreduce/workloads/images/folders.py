@@ -12,7 +12,7 @@ from torchvision.datasets import ImageFolder
 from torchvision.datasets.folder import IMG_EXTENSIONS
 
 from pushreduce.settings.error_text import listed_up_to
-from pushreduce.workloads.components.data_file import entries_of, find_entry, is_system_file
+from pushreduce.workloads.components.data_file import entries_of, find_entry, is_system_file, needs_unpacking
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.encoded import image_dataset
 from pushreduce.workloads.images.settings import ImageSettings
@@ -21,8 +21,21 @@ from pushreduce.workloads.settings import DataSettings
 
 _KAGGLE = Path("ILSVRC", "Data", "CLS-LOC")
 """The directory that contains train and val in the archive of Kaggle's ImageNet competition."""
-_LABEL_SUFFIXES = (".txt", ".csv", ".json", ".xml", ".md", ".mat")
-"""Labels and descriptions often lie next to the images, and need no warning."""
+_OTHER_IMAGES = (
+    ".gif",
+    ".avif",
+    ".heic",
+    ".heif",
+    ".jfif",
+    ".jpe",
+    ".jp2",
+    ".jxl",
+    ".dcm",
+    ".dng",
+    ".exr",
+    ".tga",
+)
+"""The suffixes of images that are not read."""
 
 
 class FolderFiles:
@@ -57,7 +70,7 @@ def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) ->
     directory = Path(settings.data_dir or "data/imagefolder")
     root = directory / _KAGGLE if (directory / _KAGGLE).is_dir() else directory
     train_folder = _find_split(root, "train")
-    unused: list[str] = []
+    unused: list[Path] = []
     train = _Scan(train_folder, unused)
     classes: list[str] = list(train.classes)
     folder = _find_split(root, "val", "validation", "valid")
@@ -66,15 +79,16 @@ def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) ->
         paths: Iterable[str | Path] = flat
         parent = flat[0].parent
         others = {*entries_of(folder), *entries_of(parent)} - {parent, *flat}
-        unused += sorted(str(path) for path in others if path.suffix.lower() not in _LABEL_SUFFIXES)
+        unused += sorted(filter(_may_hold_images, others))
     else:
         validation = _Scan(folder, unused)
         labels = _match_classes(classes, validation.classes, root)[validation.targets]
         paths = (path for path, _ in validation.samples)
-    warning = (
-        f"not all files in {root} are used, because an image must be named *{', *'.join(IMG_EXTENSIONS)} and be in "
-        f"the directory of its class: skipped {len(unused):,}, such as {', '.join(unused[:3])}"
-    )
+    problems = [
+        f"{path} would not be used ({len(unused):,} in all): unpack archives, convert images to one of "
+        f"*{', *'.join(IMG_EXTENSIONS)}, and put each into the directory of its class"
+        for path in unused[:1]
+    ]
     return image_dataset(
         settings,
         own,
@@ -84,8 +98,15 @@ def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) ->
         ),
         (FolderFiles.from_paths(folder, paths), labels),
         classes,
-        [warning] if unused else [],
+        problems,
     )
+
+
+def _may_hold_images(path: Path) -> bool:
+    """Tells images from the labels and descriptions that often lie next to them."""
+    if path.is_dir():
+        return bool(_images_in(path))
+    return path.suffix.lower() in (*IMG_EXTENSIONS, *_OTHER_IMAGES) or needs_unpacking(path)
 
 
 def _find_split(root: Path, *names: str) -> Path:
@@ -128,9 +149,9 @@ def _match_classes(train: list[str], validation: list[str], root: Path) -> np.nd
 
 
 class _Scan(ImageFolder):
-    """torchvision's list of the images under a directory, without system files. Other files are added to `unused`."""
+    """torchvision's list of the images under a directory, without system files. It adds other images to `unused`."""
 
-    def __init__(self, folder: Path, unused: list[str]) -> None:
+    def __init__(self, folder: Path, unused: list[Path]) -> None:
         self._unused = unused
         self._prefix_length = len(str(folder)) + 1
         try:
@@ -144,9 +165,7 @@ class _Scan(ImageFolder):
 
     def find_classes(self, directory: str) -> tuple[list[str], dict[str, int]]:
         entries = entries_of(Path(directory))
-        self._unused += [
-            str(path) for path in entries if path.is_file() and path.suffix.lower() not in _LABEL_SUFFIXES
-        ]
+        self._unused += [path for path in entries if path.is_file() and _may_hold_images(path)]
         classes = sorted(path.name for path in entries if path.is_dir())
         if not classes:
             raise FileNotFoundError("it has no class directories")
@@ -156,6 +175,6 @@ class _Scan(ImageFolder):
         if any(map(is_system_file, path[self._prefix_length :].split(os.sep))):
             return False
         is_image = path.lower().endswith(IMG_EXTENSIONS)
-        if not is_image and not path.lower().endswith(_LABEL_SUFFIXES):
-            self._unused.append(path)
+        if not is_image and _may_hold_images(Path(path)):
+            self._unused.append(Path(path))
         return is_image

@@ -11,7 +11,7 @@ from typing import Any
 
 from pushreduce.settings.error_text import explain_missing_extras
 from pushreduce.workloads.components.csv_file import MissingColumnError, find_column, read_csv
-from pushreduce.workloads.components.data_file import read_text
+from pushreduce.workloads.components.data_file import read_table
 
 Cells = Iterator[tuple[str, object]]
 """The place of each row, such as "line 7", and the value in its text column."""
@@ -134,7 +134,7 @@ class _JsonStream:
 
     def __init__(self, path: Path, parse_float: Callable[[str], float]) -> None:
         self._path = path
-        self._parts = read_text(path, _READ_CHARACTERS, by_line=False)
+        self._parts = read_table(path, _READ_CHARACTERS, by_line=False)
         self._decoder = json.JSONDecoder(parse_float=parse_float)
         self._text = ""
         self._position = 0

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from pushreduce.settings.error_text import listed
 from pushreduce.workloads.components.data_file import (
+    is_archive,
     is_system_file,
     open_bytes,
     open_text,
@@ -149,18 +150,14 @@ def largest_skipped(skipped: dict[Path, str]) -> str | None:
 
 def _may_hold_data(path: Path) -> bool:
     is_table = named_format(path) not in (None, "text")
-    return (is_table or _is_archive(path)) and not is_system_file(path.name)
-
-
-def _is_archive(path: Path) -> bool:
-    return path.suffix.lower() in (".zst", ".zip", ".7z", ".rar", ".tgz") or _suffix(path) == ".tar"
+    return (is_table or is_archive(path)) and not is_system_file(path.name)
 
 
 def _reason_to_skip(path: Path) -> str | None:
     named = named_format(path)
     if not path.is_file():
         return "it is a broken link or not a regular file"
-    if _is_archive(path):
+    if is_archive(path):
         return "unpack it first"
     if named is None:
         return "its suffix is not that of a text file, so it is read only if you name it"

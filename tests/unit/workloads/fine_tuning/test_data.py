@@ -107,6 +107,49 @@ def test_a_file_beside_named_splits_is_not_trained_on(read, learnt, tmp_path):
     assert "all.jsonl is in none of the named splits" in found.warnings[0]
 
 
+@pytest.mark.parametrize(
+    ("name", "content", "cause"),
+    [
+        ("more.zip", "PK", "is an archive"),
+        ("more.jsonl.zst", "?", "is an archive"),
+        ("train2.jsonl", '{"src": "Q", "tgt": "A"}', "cannot be read like train.jsonl"),
+        ("more.jsonl", '{"prompt": "Q", "response": "A"}', "none of the named splits"),
+        ("book.txt", "words " * 1000, "more text than chats"),
+        ("linked", None, "is a link"),
+    ],
+    ids=lambda value: str(value)[:14],
+)
+def test_data_that_would_be_left_out_is_told_from_other_files(name, content, cause, read, tmp_path):
+    (folder := tmp_path / "data").mkdir()
+    for split in ("train", "valid", "all"):
+        save(folder / f"{split}.jsonl", [chat("Q", split)])
+    for harmless in ("README.md", ".DS_Store", "train.zip", "test.zip", "prepare.py"):
+        (folder / harmless).write_text("words " * 1000)
+    (folder / "info.json").write_text('{"version": 1}')
+    assert read(folder).unused_data == []
+    if content is None:
+        (folder / name).symlink_to(tmp_path / "elsewhere")
+    else:
+        (folder / name).write_text(content)
+    (line,) = read(folder).unused_data
+    assert cause in line
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "cause"),
+    [
+        ("a.jsonl", '```json\n{"prompt": "Q", "response": "A"}\n```\n', "Markdown code block"),
+        ("a.csv", "```csv\nprompt,response\nQ,A\n```\n", "Markdown code block"),
+        ("a.csv", "```\ntext\nwords\n```\n", "Markdown code block"),
+        ("a.csv", "My notes\n\ntext\nwords\n", "header 'text' in line 3"),
+    ],
+)
+def test_lines_around_a_table_are_named_as_the_cause(name, content, cause, read, tmp_path):
+    (tmp_path / name).write_text(content)
+    with pytest.raises(ValueError, match=cause):
+        read(tmp_path / name)
+
+
 def test_text_has_splits_too_but_notes_about_tests_are_not_one(read, learnt, tmp_path):
     for name in ("training_log.md", "test plan.md", "wiki.valid.txt", "test.txt"):
         (tmp_path / name).write_text(f" {name}")

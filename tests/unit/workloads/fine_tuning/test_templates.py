@@ -179,5 +179,6 @@ def test_the_raw_template_joins_a_prompt_and_its_completion_as_trl_does(folder, 
 def test_reasoning_that_the_template_leaves_out_is_reported(name, is_dropped, folder, tmp_path):
     tokenizer = tokenizer_with((TEMPLATES / f"{name}.jinja").read_text(), folder)
     path = save_rows(tmp_path / "a.jsonl", [ROWS["reasoning"], ROWS["two turns"]])
-    warnings = read_examples(path, FineTuningSettings(), tokenizer).warnings
-    assert warnings == ["chats with reasoning that the chat template leaves out: 1"] * is_dropped
+    found = read_examples(path, FineTuningSettings(), tokenizer)
+    assert not found.warnings
+    assert ["line 1, has reasoning" in line for line in found.unused_data] == [True] * is_dropped

@@ -17,6 +17,7 @@ from PIL import Image
 from scipy.io import savemat
 from torchvision.datasets.folder import pil_loader
 
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.training.model import check_model_files
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.encoded import decode
@@ -24,6 +25,7 @@ from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.images.shards import ShardFiles, read_index
 from pushreduce.workloads.images.validation_labels import read_validation_labels
 from pushreduce.workloads.interface import Workload
+from pushreduce.workloads.same_data import open_same_data
 from pushreduce.workloads.settings import DataSettings
 
 CLASSES = ("n01440764", "n01443537", "n02084071")
@@ -194,7 +196,7 @@ def test_tiny_imagenet_is_read_as_it_is_unpacked(folders: Path, separator: str, 
     workload = open_data(folders)
     assert validation_set(workload) == expected
     assert workload.num_train_samples == 12
-    assert not workload.data_warnings
+    assert not workload.unused_data
 
 
 def test_tiny_imagenet_without_its_labels_is_refused(folders: Path) -> None:
@@ -321,10 +323,21 @@ def test_what_other_systems_add_to_a_directory_is_ignored(folders: Path) -> None
     (folders / "train").rename(folders / "Train")
     workload = open_data(folders)
     assert (workload.describe_data(), validation_set(workload)) == expected
-    assert not workload.data_warnings
-    (folders / "Train" / CLASSES[0] / "photo.HEIC").touch()
-    (warning,) = open_data(folders).data_warnings
-    assert warning.endswith(f"skipped 1, such as {folders}/Train/{CLASSES[0]}/photo.HEIC")
+    assert not workload.unused_data
+
+
+@pytest.mark.parametrize("name", [f"{CLASSES[0]}/photo.HEIC", "unsorted.jpg", "further_class.tar"])
+def test_images_that_would_be_left_out_need_an_option(folders: Path, name: str) -> None:
+    def open_checked(**options: bool) -> None:
+        SimulatedCluster(1).run(lambda ranks: open_same_data(ranks, lambda: open_data(folders), **options))
+
+    for harmless in ("README", "unpack.sh", f"{CLASSES[0]}.tar", f"{CLASSES[0]}/boxes.xml"):
+        (folders / "train" / harmless).touch()
+    open_checked()
+    (folders / "train" / name).touch()
+    with pytest.raises(ValueError, match=f"{name} would not be used .*--allow-unused-data"):
+        open_checked()
+    open_checked(allows_unused=True)
 
 
 def test_classes_match_however_their_accents_are_spelled(folders: Path) -> None:

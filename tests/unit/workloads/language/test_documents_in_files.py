@@ -139,7 +139,7 @@ def test_doubtful_content_is_reported(tmp_path: Path) -> None:
         ("a.json", b'{"text": ' + b"[" * 100_000, "nested too deeply"),
         ("a.json", b'["a"]', "is not a JSON object"),
         ("a.csv", b"id,body\n1,a", r"no column 'text' \(it has 'id', 'body'\)"),
-        ("a.csv", b"first\ntext\nlast", "no column 'text'"),
+        ("a.csv", b"first\ntext\nlast", "header 'text' in line 2"),
         ("a.csv", b"id,text\n1,a\n2,b, c", "line 3, has 3 cells but the header has 2"),
         ("a.csv", b'id,text\n1,"a\n2,b', "line 2, is not valid CSV"),
         ("a.parquet", as_parquet(body=TEXTS), "no column 'text'"),
