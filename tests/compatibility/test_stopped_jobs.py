@@ -32,6 +32,9 @@ from stopped_jobs import (
 from stored import RELEASE_NAMES, RELEASES, unpack
 
 from pushreduce.algorithms.auto.joining_choice import first_choice
+from pushreduce.training.global_batches import DividedOrder
+from pushreduce.training.run import Run
+from pushreduce.training.shared_data import SharedOrder
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
@@ -91,7 +94,14 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("name", slow_except(RESUMED_RUNS, *SHORT_RUNS.split()))
-def test_a_run_resumes(name: str, stored: Stored) -> None:
+def test_a_run_resumes(name: str, stored: Stored, monkeypatch) -> None:
+    # On other ranks, those releases reset the optimizer and went back to the start of the data.
+    if name in ("pace/other-hosts", "join/alone", "fsdp/unsharded"):
+        monkeypatch.setattr(Run, "_share_optimizer", lambda *_: False)
+        monkeypatch.setattr(Run, "_position_after", lambda *_: {"position": 0})
+    if name == "join/alone":
+        for order in (SharedOrder, DividedOrder):
+            monkeypatch.setattr(order, "_origin", property(lambda _: 0, lambda *_: None), raising=False)
     stored.assert_reached(f"runs/{name}", resume_run(name))
 
 

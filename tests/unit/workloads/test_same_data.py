@@ -81,6 +81,12 @@ def reverse_tokens(directory: Path) -> None:
     np.save(directory / "train-00000.npy", np.load(directory / "train-00000.npy")[::-1])
 
 
+def change_one_token(directory: Path) -> None:
+    tokens = np.load(directory / "train-00000.npy")
+    tokens[-1] ^= 1  # It is in no sequence, so no sample of the sequences has it.
+    np.save(directory / "train-00000.npy", tokens)
+
+
 def swap_references(directory: Path) -> None:
     path = directory / "validation.de"
     path.write_text("".join(reversed(path.read_text().splitlines(keepends=True))))
@@ -103,6 +109,7 @@ def swap_references(directory: Path) -> None:
         ),
         ("text", lambda b: write_text(b, 301), "size of the vocabulary is 300"),
         ("text", reverse_tokens, "checksum of the training tokens"),
+        ("text", change_one_token, "checksum of all tokens"),
         ("translation", swap_references, "checksum of the validation text"),
     ],
 )

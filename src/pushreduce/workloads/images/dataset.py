@@ -61,6 +61,8 @@ class ImageDataset:
     """The channels, height and width of the model's input."""
     class_names: list[str]
     normalisation: Normalisation
+    warnings: tuple[str, ...] = ()
+    """A line about the files of other kinds that are not used, if there are any."""
     unused_data: tuple[str, ...] = ()
     """A line about the images and archives that were found but are not used, if there are any."""
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import struct
 import warnings
 import zlib
-from collections.abc import Sequence
 from io import BytesIO
 from typing import Protocol
 
@@ -177,16 +176,11 @@ def image_dataset(
     train: tuple[Files, np.ndarray],
     validation: tuple[Files, np.ndarray],
     class_names: list[str],
-    unused: Sequence[str] = (),
 ) -> ImageDataset:
-    """Builds a data set from two splits, each given as its files and their labels.
-
-    Args:
-        unused: The lines about images that are not part of either split.
-    """
+    """Builds a data set from two splits, each given as its files and their labels."""
     train_split, validation_split = (
         EncodedImages(files, labels, own.image_size, skip_corrupt=settings.skip_corrupt)
         for files, labels in (train, validation)
     )
     shape = (3, own.image_size, own.image_size)
-    return ImageDataset(train_split, validation_split, shape, class_names, _IMAGENET, tuple(unused))
+    return ImageDataset(train_split, validation_split, shape, class_names, _IMAGENET)

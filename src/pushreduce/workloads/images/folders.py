@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import unicodedata
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -21,6 +22,8 @@ from pushreduce.workloads.settings import DataSettings
 
 _KAGGLE = Path("ILSVRC", "Data", "CLS-LOC")
 """The directory that contains train and val in the archive of Kaggle's ImageNet competition."""
+_LABEL_SUFFIXES = (".txt", ".csv", ".json", ".xml", ".md", ".mat")
+"""Labels and descriptions often lie next to the images, and need no warning."""
 _OTHER_IMAGES = (
     ".gif",
     ".avif",
@@ -79,17 +82,12 @@ def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) ->
         paths: Iterable[str | Path] = flat
         parent = flat[0].parent
         others = {*entries_of(folder), *entries_of(parent)} - {parent, *flat}
-        unused += sorted(filter(_may_hold_images, others))
+        unused += sorted(others)
     else:
         validation = _Scan(folder, unused)
         labels = _match_classes(classes, validation.classes, root)[validation.targets]
         paths = (path for path, _ in validation.samples)
-    problems = [
-        f"{path} would not be used ({len(unused):,} in all): unpack archives, convert images to one of "
-        f"*{', *'.join(IMG_EXTENSIONS)}, and put each into the directory of its class"
-        for path in unused[:1]
-    ]
-    return image_dataset(
+    dataset = image_dataset(
         settings,
         own,
         (
@@ -98,12 +96,26 @@ def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) ->
         ),
         (FolderFiles.from_paths(folder, paths), labels),
         classes,
-        problems,
     )
+    return _with_unused(dataset, [path for path in unused if path.suffix.lower() not in _LABEL_SUFFIXES])
+
+
+def _with_unused(dataset: ImageDataset, unused: list[Path]) -> ImageDataset:
+    """Returns the data set with a line about the files that are in neither split."""
+    if images := list(filter(_may_hold_images, unused)):
+        problem = (
+            f"{images[0]} would not be used ({len(images):,} in all): unpack archives, convert images to one of "
+            f"*{', *'.join(IMG_EXTENSIONS)}, and put each into the directory of its class"
+        )
+        return replace(dataset, unused_data=(problem,))
+    if unused:
+        return replace(
+            dataset, warnings=(f"{unused[0]} is not an image, and is skipped ({len(unused):,} in all)",)
+        )
+    return dataset
 
 
 def _may_hold_images(path: Path) -> bool:
-    """Tells images from the labels and descriptions that often lie next to them."""
     if path.is_dir():
         return bool(_images_in(path))
     return path.suffix.lower() in (*IMG_EXTENSIONS, *_OTHER_IMAGES) or needs_unpacking(path)
@@ -149,7 +161,7 @@ def _match_classes(train: list[str], validation: list[str], root: Path) -> np.nd
 
 
 class _Scan(ImageFolder):
-    """torchvision's list of the images under a directory, without system files. It adds other images to `unused`."""
+    """torchvision's list of the images under a directory, without system files. Other files are added to `unused`."""
 
     def __init__(self, folder: Path, unused: list[Path]) -> None:
         self._unused = unused
@@ -165,7 +177,7 @@ class _Scan(ImageFolder):
 
     def find_classes(self, directory: str) -> tuple[list[str], dict[str, int]]:
         entries = entries_of(Path(directory))
-        self._unused += [path for path in entries if path.is_file() and _may_hold_images(path)]
+        self._unused += filter(Path.is_file, entries)
         classes = sorted(path.name for path in entries if path.is_dir())
         if not classes:
             raise FileNotFoundError("it has no class directories")
@@ -175,6 +187,6 @@ class _Scan(ImageFolder):
         if any(map(is_system_file, path[self._prefix_length :].split(os.sep))):
             return False
         is_image = path.lower().endswith(IMG_EXTENSIONS)
-        if not is_image and _may_hold_images(Path(path)):
+        if not is_image and not path.lower().endswith(_LABEL_SUFFIXES):
             self._unused.append(Path(path))
         return is_image

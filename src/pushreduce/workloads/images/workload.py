@@ -98,6 +98,7 @@ class ImageClassification(Workload):
         self.num_validation_samples = len(dataset.validation)
         self.shard_sizes = [len(shard) for shard in shards]
         self.batch_size_per_rank = batch_size
+        self.data_warnings = dataset.warnings
         self.unused_data = dataset.unused_data
         self._fingerprints = dataset.fingerprints
         self._train = dataset.train.select(shards[rank])

@@ -73,6 +73,11 @@ class Sequences:
         windows = [self._window(number)[1].astype(np.int64) for number in spread_rows(int(self._starts[-1]))]
         return fingerprint(self._starts, *windows)
 
+    @property
+    def tokens(self) -> list[np.ndarray]:
+        """The tokens of each file of the whole split."""
+        return [tokens for _, tokens in self._files]
+
     def __len__(self) -> int:
         return int(self._starts[-1]) if self._selected is None else len(self._selected)
 

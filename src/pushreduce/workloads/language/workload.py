@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from pushreduce.workloads import partition
 from pushreduce.workloads.batches import Batch, SampleStream, TrainBatches, load_batches, requests_in_order
+from pushreduce.workloads.components.fingerprint import fingerprint_of_tokens
 from pushreduce.workloads.components.loss import cross_entropy, perplexity_of
 from pushreduce.workloads.components.vocabulary import VOCABULARY, Vocabulary
 from pushreduce.workloads.interface import TextSamples, WholeStream, Workload
@@ -147,6 +148,7 @@ class LanguageModelling(Workload):
             **super().describe_data(),
             "checksum of the training tokens": self._train.fingerprint(),
             "checksum of the validation tokens": self._validation.fingerprint(),
+            "checksum of all tokens": fingerprint_of_tokens([*self._train.tokens, *self._validation.tokens]),
         }
 
     def train_batches(self) -> TrainBatches:

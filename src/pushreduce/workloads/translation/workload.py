@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from pushreduce.workloads import partition
 from pushreduce.workloads.batches import Batch, Request, TrainBatches
-from pushreduce.workloads.components.fingerprint import fingerprint
+from pushreduce.workloads.components.fingerprint import fingerprint, fingerprint_of_tokens
 from pushreduce.workloads.components.loss import cross_entropy
 from pushreduce.workloads.components.vocabulary import PADDING, VOCABULARY
 from pushreduce.workloads.interface import TextSamples, WholeStream, Workload
@@ -128,6 +128,7 @@ class Translation(Workload):
             "checksum of the training sources": corpus.train[0].fingerprint(),
             "checksum of the training targets": corpus.train[1].fingerprint(),
             "checksum of the validation text": fingerprint(corpus.validation[0].tokens, references),
+            "checksum of all tokens": fingerprint_of_tokens([half.tokens for half in corpus.train]),
         }
 
     def train_batches(self) -> TrainBatches:

@@ -196,7 +196,8 @@ def test_tiny_imagenet_is_read_as_it_is_unpacked(folders: Path, separator: str, 
     workload = open_data(folders)
     assert validation_set(workload) == expected
     assert workload.num_train_samples == 12
-    assert not workload.unused_data
+    assert not (workload.data_warnings)
+    assert not (workload.unused_data)
 
 
 def test_tiny_imagenet_without_its_labels_is_refused(folders: Path) -> None:
@@ -323,7 +324,8 @@ def test_what_other_systems_add_to_a_directory_is_ignored(folders: Path) -> None
     (folders / "train").rename(folders / "Train")
     workload = open_data(folders)
     assert (workload.describe_data(), validation_set(workload)) == expected
-    assert not workload.unused_data
+    assert not (workload.data_warnings)
+    assert not (workload.unused_data)
 
 
 @pytest.mark.parametrize("name", [f"{CLASSES[0]}/photo.HEIC", "unsorted.jpg", "further_class.tar"])
