@@ -62,7 +62,9 @@ class ImageDataset:
     class_names: list[str]
     normalisation: Normalisation
     warnings: tuple[str, ...] = ()
-    """One line for each kind of file that was found but is not used."""
+    """A line about the files of other kinds that are not used, if there are any."""
+    unused_data: tuple[str, ...] = ()
+    """A line about the images and archives that were found but are not used, if there are any."""
 
     @cached_property
     def fingerprints(self) -> tuple[str, str]:
