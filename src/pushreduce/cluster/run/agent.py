@@ -47,7 +47,7 @@ from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.accounting import age_of_process
 from pushreduce.communication.runtime.health import outage
 from pushreduce.communication.runtime.job import job_facts
-from pushreduce.communication.runtime.local_files import WHAT_DDP_SHARES
+from pushreduce.communication.runtime.local_files import WHAT_DDP_SHARES, different_weights
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import BAD_INPUT
 
@@ -232,12 +232,23 @@ class Agent:
             for name, status in others.items():
                 self._seen[name] = status
                 self._seen_at[name] = time.monotonic()
+                if script is not None:
+                    self._refuse_stale_checkpoint(script, status)
             yield others
             # `refusal` says why the network cannot keep this host in the job. A host that has failed
             # is ending already, and keeps its own error.
             if network.refusal and self._own.phase != "failed":
                 raise _exit_error(network.refusal)
             network.news.wait(_POLL_SECONDS)
+
+    def _refuse_stale_checkpoint(self, script: Script, other: HostStatus) -> None:
+        """Ends the job if a member has loaded other weights than this host, and the ranks have not compared them."""
+        if other.group != self._own.group or job_facts.are_differences_allowed():
+            return
+        is_due = script.files.is_training or script.has_finished
+        if is_due and (name := script.files.stale_checkpoint(other.files)):
+            problem = different_weights(name, self._label_of(self._own), self._label_of(other))
+            raise _exit_error(f"{problem}. {job_facts.OR_ALLOW}", ends_job=True)
 
     def _say(self, line: str) -> None:
         """Shows a line unless it repeats the last one, so that a loop may say it on every tick."""
@@ -874,16 +885,16 @@ class Agent:
         group = self._own.group
         if self._missing_voters:
             self._say(self._finished_apart(lacks_upload=lacks_upload))
-        elif not self._terminal.starts_all_hosts:  # Otherwise the terminal has yet to fetch the result.
-            line = finished_line(self._options.arguments, time.time() - age_of_process())
-            if not self._own.reports:
-                line += f". Any uploads are left to {rendezvous.labels_of(group)[0]}"
-            self._say(line)
-        for others in self._ticks():
+        for others in self._ticks(script):
             # A host is active until it has finished, failed or announced its leaving.
             if self._signals or all(status.group != group for status in rendezvous.active(others.values())):
                 break
         self._say_line_about_files()
+        # The terminal of `--ssh` names the result once it has fetched it.
+        if not (self._missing_voters or self._terminal.starts_all_hosts):
+            line = finished_line(self._options.arguments, time.time() - age_of_process())
+            uploader = rendezvous.labels_of(group)[0]
+            self._say(line if self._own.reports else f"{line}. Any uploads are left to {uploader}")
         members = rendezvous.statuses_of(group, [self._own, *self._seen.values()])
         if script.directory is not None:
             script.directory.close()

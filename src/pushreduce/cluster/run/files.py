@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from pushreduce.cluster.run.rendezvous import MAX_FILES, HostStatus, UsedFiles
 from pushreduce.communication.runtime import local_files
@@ -28,6 +30,9 @@ class ScriptFiles:
         self.error = Note("error")
         """The last exception that has ended one of the script's processes."""
         self._files = UsedFiles()
+        self._began_at = time.time()
+        self.is_training = False
+        """Whether the first step is over, before which the ranks may compare their checkpoints themselves."""
 
     def current(self) -> UsedFiles:
         """Reads the script's new notes, and returns the files."""
@@ -40,11 +45,32 @@ class ScriptFiles:
                     self._saved.append(note)
                 case "compared":
                     self._loaded.clear()
+                case "trains":
+                    self.is_training = True
                 case "error":
                     self.error = note
         if notes:
             self._files = _unless_disk_hangs(self._look_up, self._files)
         return self._files
+
+    def stale_checkpoint(self, other: UsedFiles) -> str:
+        """Returns the name of a loaded checkpoint from before the script's start if another host's differs, or "".
+
+        A file that the job writes may differ, because ranks can save their own, or load it at different times. So may
+        one with other tensors, which is a shard.
+        """
+        for name, own in self._files.loaded.items():
+            its = other.loaded.get(name, own)
+            differs = own not in other.digests and own != its and own.split()[:1] == its.split()[:1]
+            if differs and _unless_disk_hangs(partial(self._is_from_before, name), False):
+                return name
+        return ""
+
+    def _is_from_before(self, name: str) -> bool:
+        try:
+            return os.stat(name).st_ctime < self._began_at  # A copy may keep an old `st_mtime`.
+        except FileNotFoundError:
+            return False
 
     def _look_up(self) -> UsedFiles:
         """Returns the files, without those that the script has deleted since."""
@@ -74,11 +100,12 @@ def _explanation(own: HostStatus, own_host: str, other: HostStatus, other_host: 
         )
     if not {*other.files.loaded, *other.files.saved}.isdisjoint(own.files.missing):
         return ""  # The other host gives the line above.
-    only_there = {
-        name: digest for name, digest in other.files.loaded.items() if digest not in own.files.digests
-    }
-    if line := local_files.differing_checkpoint(own.files.loaded, own_host, only_there, other_host):
-        return line
+    for name, digest in other.files.loaded.items():
+        if digest not in own.files.digests and not os.path.exists(name):
+            return (
+                f"warning: {other_host} has loaded {name}, which {own_host} lacks, {NO_SHARED_DISK}. "
+                f"If all ranks should load it, {SHARING_REMEDY}"
+            )
     if other.reports and MAY_BE_A_FILE in errors:
         for name in other.files.saved:
             if not os.path.exists(name):

@@ -12,20 +12,20 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-Kind = Literal["loaded", "saved", "compared", "error"]
+Kind = Literal["loaded", "saved", "compared", "trains", "error"]
 
 
 class Note(NamedTuple):
     """One event in the script.
 
     It has loaded or saved the file with the absolute path `text`, its ranks have compared what they have loaded
-    so far, or it has ended with the error `text`.
+    so far, it has completed its first step, or it has ended with the error `text`.
     """
 
     kind: Kind
     text: str = ""
     detail: str = ""
-    """The digest of a file that was loaded, or the working directory at the time of an error."""
+    """The digests of a loaded checkpoint's layout and weights, or the working directory at the time of an error."""
 
 
 class ScriptNotes:

@@ -234,6 +234,8 @@ class Training:
     def _count_step(self, optimizer: Optimizer) -> None:
         """Counts a step of the script, and at `_STEP_OF_CHECK` checks that the script trains through DDP."""
         self._num_steps += 1
+        if self._num_steps == 2:
+            self._checkpoints.note_training()
         if not connection.has_made_calls() and self._num_steps == 1:
             self._watch_for_training_alone()
         if self.wrappers:
