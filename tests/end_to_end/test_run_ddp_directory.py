@@ -41,6 +41,20 @@ trainer.train(resume_from_checkpoint=get_last_checkpoint("out") if os.path.isdir
 last = [entry["eval_loss"] for entry in trainer.state.log_history if "eval_loss" in entry][-1]
 print(f"losses {trainer.evaluate()['eval_loss']:.3f} {last:.3f}", flush=True)
 """
+GENERATING = """
+import os, pathlib, sys, torch
+import torch.distributed as dist
+
+sys.path.insert(0, os.getcwd())
+dist.init_process_group("gloo")
+if dist.get_rank() == 0:
+    for name in ("generated.py", "secrets.yaml"):
+        pathlib.Path(name).write_text("newer = 1")
+dist.barrier()
+{}
+torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))(torch.ones(1)).backward()
+print("trained", flush=True)
+"""
 STALLING = """
 from pushreduce.cluster.sharing.outbox import Outbox
 
@@ -122,6 +136,20 @@ def test_a_program_for_one_disk_sees_what_it_does_under_torchrun(hosts, options,
     assert trees[0] == trees[1]
     assert not (hosts.disk(0) / ".pushreduce").exists()
     assert os.listdir(hosts.disk(1) / ".pushreduce") == ["set-aside"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reading", ["import generated", "open('secrets.yaml').read()", "import json"])
+def test_reading_a_file_that_could_not_be_replaced_ends_the_job(hosts, tmp_path, reading):  # noqa: F811
+    for name in ("generated.py", "secrets.yaml"):
+        (hosts.disk(1) / name).write_text("old = 1")
+    script = tmp_path / "generating.py"
+    script.write_text(GENERATING.format(reading))
+    jobs = [hosts.start(host, "--ddp", *EXACT, str(script)) for host in range(2)]
+    is_outdated = reading != "import json"
+    for output in finish(jobs, exit_code=2 if is_outdated else 0):
+        assert ("has read an outdated" in output) == is_outdated, output
+        assert ("trained" in output) != is_outdated, output
 
 
 @pytest.mark.slow

@@ -1,19 +1,26 @@
 """The directory that the hosts of `--ddp` share. The reference is one disk. `sharing_hosts` stands for the ranks."""
 
+import mmap
 import os
 import random
+import re
 import shutil
+import sys
 import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import chdir, suppress
+from importlib.util import cache_from_source
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from sharing_hosts import Group, tree_of, wait_until
 from slow_cases import slow
 
+from pushreduce.cluster.sharing import record
 from pushreduce.cluster.sharing.messages import Applied, Change, Changes, Chunk, Commit, Pull
+from pushreduce.communication.interface.errors import UsageError
 
 LARGE = random.Random(0).randbytes(1_000_000)
 OTHER = LARGE[::-1]
@@ -197,6 +204,9 @@ def test_a_file_that_several_hosts_write_stays_each_ones_own(start):
     group.barrier()
     assert a.tree() == c.tree() == {"log": b"a0 a1 a2 a3 ", "buffered": b"a"}
     assert b.tree() == {"log": b"b0 b1 b3 ", "buffered": b"b"}
+    for host in group:
+        (line,) = host.lines
+        assert re.match("several hosts write (log|buffered) at once, so each has only its own", line)
     for host in (a, b):
         (host / "log").unlink()
     group.barrier()
@@ -269,7 +279,9 @@ def test_what_stays_on_its_host(start, tmp_path):
     os.mkfifo(a / "pipe")
     group.barrier()
     assert b.tree() == {"out": None, "out/x": b"text", "out/latest": Path("x")}
-    wait_until(lambda: "out/hf_token.txt stays on a, because it may hold credentials" in str(a.lines))
+    wait_until(
+        lambda: "out/hf_token.txt, which stays as it is on b, because it may hold cred" in str(a.lines)
+    )
 
 
 def test_a_host_writes_nothing_outside_through_a_link_into_an_environment_or_over_code(start, tmp_path):
@@ -317,6 +329,123 @@ def test_a_host_writes_nothing_outside_through_a_link_into_an_environment_or_ove
     assert "warning: a has changed train.py, which stays as it is on b, because no host may change" in str(
         a.lines
     )
+
+
+def mapped(path):
+    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        return content[:]
+
+
+@pytest.mark.parametrize(
+    ("name", "read", "cause"),
+    [
+        ("secrets.yaml", Path.read_text, "it may hold credentials: add the line !secrets.yaml"),
+        ("out/model", mapped, "out is a link there: make out a folder"),
+        slow("prepare.sh", Path.read_text, "no host may change another's code"),
+    ],
+)
+def test_an_outdated_copy_ends_the_job_only_once_it_is_read(start, tmp_path, name, read, cause):
+    put(tmp_path, {"outside/model": b"old", "b/secrets.yaml": b"old", "b/prepare.sh": b"old"})
+    (tmp_path / "b/out").symlink_to(tmp_path / "outside")
+    group = start()
+    a, b = group
+    for version in ("longer", "new"):
+        for number in range(6):
+            a.write(f"{number}.key")
+        a.write(name, version)
+        group.barrier()
+    group.barrier()
+    assert sum(f"changed {name.partition('/')[0]}" in line for line in a.lines) == 1
+    assert not any(
+        change.tail or change.digest for change in changes_in(group) if change.name.endswith(".key")
+    )
+    read(b / name)
+    with pytest.raises(ConnectionError, match=f"^b has read an outdated {name}. a's .* because {cause}"):
+        b.pass_gate()
+
+
+def changes_in(group):
+    return [change for _, message in group.sent if isinstance(message, Changes) for change in message.changes]
+
+
+def test_a_host_may_read_its_own_or_an_equal_version_of_a_file_that_does_not_arrive(start, tmp_path):
+    put(tmp_path, {"outside/equal": b"text", "b/secrets.yaml": b"old"})
+    (tmp_path / "b/out").symlink_to(tmp_path / "outside")
+    group = start()
+    a, b = group
+    for host in (a, b, a):
+        host.write("secrets.yaml")
+        host.write("out/log", host.folder.name)
+        a.write("out/equal")
+        group.barrier()
+    assert [(b / name).read_text() for name in ("secrets.yaml", "out/log", "out/equal")] == [
+        "text",
+        "b",
+        "text",
+    ]
+    group.barrier()
+
+
+@pytest.mark.parametrize("is_import", [True, slow(False)])
+def test_outdated_code_ends_the_job_unless_the_rank_already_runs_it(start, tmp_path, monkeypatch, is_import):
+    put(tmp_path / "b", {"train.py": b"old", "generated.py": b"old"})
+    group = start()
+    a, b = group
+    monkeypatch.setitem(sys.modules, "train", SimpleNamespace(__file__=str(b / "train.py")))
+    for name in ("train.py", "generated.py"):
+        a.write(name)
+    group.barrier()
+    (b / "generated.py").read_text()  # As an editor would.
+    b.gate.report_code("open", (b / "train.py", "r", os.O_RDONLY))
+    group.barrier()
+    path = cache_from_source(b / "generated.py") if is_import else b / "generated.py"
+    b.gate.report_code("open", (path, "r", os.O_RDONLY))
+    with pytest.raises(ConnectionError, match=r"b has read an outdated generated\.py"):
+        b.pass_gate()
+
+
+def test_a_second_job_replaces_the_code_that_the_first_has_saved(start, tmp_path):
+    for version in "12":
+        group = start()
+        a, b = group
+        for name in (f"out/{version}.py", "out/config.py"):
+            a.write(name, version)
+        group.barrier()
+        assert b.tree() == a.tree()
+        group.kill()
+        for host in group:
+            with chdir(host.folder):
+                for folder in record.FOLDER.glob("incoming-*"):  # A host that is not killed deletes it.
+                    shutil.rmtree(folder)
+                record.remove()
+                assert not record.PATH.exists()
+    assert not (a / ".pushreduce").exists()
+
+
+def test_the_record_opens_without_a_format_and_stays_small(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    earliest = (
+        b'\n{"path":"YQ==","kind":"file","size":3}\n\n{"path":"Yg\n{"path":"Yw==","kind":"folder"}\n{"pa'
+    )
+    put(tmp_path, {record.PATH: earliest})
+    versions = record.Record()
+    for size in range(2500):
+        versions.put(record.Entry(b"log", "file", size=size))
+        versions.put(record.Entry(b"out", "saved" if size % 2 else "saving"))
+        versions.save()
+    assert {entry.name: entry.size for entry in record.Record()} == {"a": 3, "c": 0, "log": 2499}
+    assert record.PATH.read_bytes().startswith(b'{"format":1}')
+    assert record.PATH.read_bytes().count(b"path") < 1100
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"), [(b'{"format":2}', "a later version"), (b'{"path":1}', "damaged")]
+)
+def test_a_record_that_cannot_be_read_is_refused(tmp_path, monkeypatch, line, cause):
+    monkeypatch.chdir(tmp_path)
+    put(tmp_path, {record.PATH: line + b"\n"})
+    with pytest.raises(UsageError, match=f"{cause}.*delete"):
+        record.Record()
 
 
 def test_a_link_to_the_latest_checkpoint_follows_each_job(start, tmp_path):

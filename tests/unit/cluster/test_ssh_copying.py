@@ -113,7 +113,7 @@ def test_a_file_does_not_replace_a_folder_with_a_hosts_own_files(host):
     write({"data/corpus": "own"}, THERE)
     shutil.rmtree("data")
     write({"data": "mine"})
-    with pytest.raises(UsageError, match="data is a file here, but a folder with other files"):
+    with pytest.raises(UsageError, match="data is no folder here, but one with other files"):
         copy(host)
     os.remove(THERE / "data/corpus")
     assert copy(host) == {"data"}

@@ -6,8 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from test_ssh_results import job_on
 
+from pushreduce.cluster.ssh import named_paths
 from pushreduce.cluster.ssh.selection import Selection
 from pushreduce.integrations.attached import with_startup_folder
 from pushreduce.integrations.attached.write_log import LOG_VARIABLE, WORK_VARIABLE, Entry, WriteLog
@@ -209,3 +211,14 @@ def test_a_path_that_is_not_in_its_plain_form_is_not_fetched(job_on, volume, mon
     job.results.fetch(job.start)
     assert sorted(os.listdir()) == [".pushreduce", "from-a"]
     assert len(job.results.left_on_hosts) == 2
+
+
+def test_an_unseen_file_in_a_folder_that_only_the_code_names_is_said_to_remain(job_on, volume):
+    Path("train.py").write_text(f'''write(f"{volume}/epoch{{epoch}}.h5", root + "/data", "/dev/null")''')
+    paths = named_paths.in_code(["train.py"])
+    assert paths == (str(volume),)
+    job = job_on("a")
+    run_script(job, volume, "")
+    (volume / "epoch1.h5").write_text("result")
+    job.results.fetch(replace(job.start, outside_paths=paths))
+    assert job.results.left_on_hosts == [f"a:{volume}/epoch1.h5"]

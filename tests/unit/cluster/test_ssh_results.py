@@ -299,3 +299,30 @@ def test_hosts_that_share_a_name_and_a_home_find_their_folders_under_new_address
     assert len(before) == 2
     for entries in ("pod:3,pod:1", "root@other,pod:4"):
         assert {host.facts.folder for host in job_on(entries).hosts} == before
+
+
+def test_empty_folders_and_links_to_folders_come_and_stay_links_on_the_next_host(job_on):
+    Path("out/1").mkdir(parents=True)
+    Path("out/1/model").write_text("1")
+    Path("out/latest").symlink_to("1")
+    Path("private").mkdir()
+    Path(IGNORE_FILE).write_text("private/")
+    job = job_on("a")
+    job.hosts[0].record.prepared_ns = 0  # The times of files lag behind the clock.
+    work = Path(job.hosts[0].facts.folder, "work")
+    job.write(0, {"out/2/model": "2"})
+    (work / "out/latest").unlink()
+    for name, target in {
+        "out/latest": work / "out/2",
+        "json": "out/2",
+        "best": "private",
+        "away": "/",
+    }.items():
+        (work / name).symlink_to(target)
+    (work / "out/samples").mkdir()
+    job.results.fetch(job.start)
+    assert Path("out/latest").readlink() == Path("2")
+    assert sorted(job.results.left_on_hosts) == [f"a:{work}/best", f"a:{work}/json"]
+    assert Path("out/samples").is_dir()
+    assert not any(Path(name).is_symlink() for name in ("json", "best", "away"))
+    assert Path(job_on("b").hosts[0].facts.folder, "work/out/latest").readlink() == Path("2")

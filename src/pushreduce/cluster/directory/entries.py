@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import IO
 
 OWN_FOLDER = ".pushreduce"
 PARTIAL_PREFIX = ".pushreduce-partial-"
@@ -27,6 +30,37 @@ def is_environment_or_cache(folder: Path) -> bool:
 def is_inside(path: Path, root: Path) -> bool:
     """Returns whether a path is still below `root`, or is `root` itself, after all links have been followed."""
     return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(root))
+
+
+def is_within(name: str, folder: str) -> bool:
+    """Returns whether a name is that of a folder, or of an entry below it."""
+    return not folder or name == folder or name.startswith(f"{folder}/")
+
+
+def folders_of(*names: str) -> Iterator[str]:
+    """Yields the folders above each name, from the nearest."""
+    for name in names:
+        while name := name.rpartition("/")[0]:
+            yield name
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[IO[bytes]]:
+    """Yields a new file that replaces `path` when the block ends, so that a reader never sees a part of it."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_name(f"{PARTIAL_PREFIX}{os.getpid()}")
+    try:
+        with partial.open("wb") as file:
+            yield file
+        partial.replace(path)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def link_to(target: Path, path: Path) -> None:
+    """Replaces whatever is at `path` with a relative link."""
+    remove(path)
+    path.symlink_to(os.path.relpath(target, path.parent))
 
 
 def remove(path: Path) -> None:

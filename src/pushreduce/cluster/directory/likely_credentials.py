@@ -15,7 +15,8 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pushreduce.cluster.directory.credentials import small_text
+from pushreduce.cluster.directory.credentials import is_surely_credential, small_text
+from pushreduce.cluster.directory.ignore_file import IgnoreFile
 
 if TYPE_CHECKING:
     from detect_secrets.plugins.base import BasePlugin
@@ -54,11 +55,15 @@ _NO_PASSWORD = re.compile(
 class LikelyCredentials:
     """The files of the working directory that may hold credentials. It asks git at most once about a repository."""
 
-    def __init__(self) -> None:
+    def __init__(self, ignore_file: IgnoreFile) -> None:
+        self._ignore_file = ignore_file
         self._shown_by_git = cache(_shown_by_git)
 
     def includes(self, name: str) -> bool:
-        """Returns whether a file may hold credentials. It raises OSError if the file cannot be read."""
+        """Returns whether a file is suspect, and no line with ! names it. It raises OSError if it cannot be read."""
+        return (is_surely_credential(name) or self._is_likely(name)) and not self._ignore_file.is_wanted(name)
+
+    def _is_likely(self, name: str) -> bool:
         text = small_text(name)
         if text is None:
             return False

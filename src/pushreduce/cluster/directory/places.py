@@ -13,6 +13,7 @@ from pushreduce.cluster.directory.user_code import FOLDERS_OF_PACKAGES, IMPORTAB
 
 _PARTS_OF_ENVIRONMENTS = (*MARKS_OF_ENVIRONMENTS, "bin", "lib", "lib64", "etc")
 _OF_CODE = (*IMPORTABLE, ".sh", ".ipynb", "makefile")
+_OF_CHECKPOINT_LINKS = ("latest", "last", "best", "final", "current", "checkpoint")
 _MAX_NAME_BYTES = 255
 _MAX_STEM_BYTES = 180
 """A longer name is shortened before it gets a host's ending."""
@@ -45,6 +46,17 @@ def may_be_part(part: str) -> bool:
     return is_plain and part.lower() != IGNORE_FILE and not is_left_out_by_default(part.lower())
 
 
+def has_name_of_code(name: str) -> bool:
+    return name.lower().endswith(_OF_CODE)
+
+
+def would_link_code(name: str, has_come_from_host: Callable[[str], bool]) -> bool:
+    """Returns whether the user's scripts could import a link of this name, whose target may become a package later."""
+    last_part = os.path.basename(name)
+    is_like_module = last_part.isidentifier() and not last_part.startswith(_OF_CHECKPOINT_LINKS)
+    return is_like_module and would_change_code(f"{name}/__init__.py", has_come_from_host)
+
+
 def would_change_code(name: str, has_come_from_host: Callable[[str], bool] = lambda _: False) -> bool:
     """Returns whether a host's file of this name would replace the user's code, or be imported by it.
 
@@ -58,7 +70,7 @@ def would_change_code(name: str, has_come_from_host: Callable[[str], bool] = lam
     def is_result(path: Path) -> bool:
         return os.path.abspath(path) in _admitted or has_come_from_host(str(path))
 
-    if name.lower().endswith(_OF_CODE) and os.path.lexists(name):
+    if has_name_of_code(name) and os.path.lexists(name):
         return not is_result(Path(name))
     if would_be_imported(Path(name), is_result):
         return True

@@ -23,6 +23,7 @@ own. A host puts nothing in place before its ranks have reached the call too, un
 | `chain` | Passes that content on to the next host |
 | `conflicts` | Whether such a change counts here |
 | `placing` | Applies such a change |
+| `outdated` | The files that could not be replaced, and must not be read |
 | `disk` | The renamings by which it does, and the host's own files that are set aside |
 | `unfinished` | The checkpoints whose copy was interrupted in an earlier start |
 | `progress` | The lines about a long copy |

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -18,12 +19,18 @@ class Conflicts:
 
     A change that follows a call over all ranks replaces an earlier one, as on one disk. Of two writers in one epoch,
     each keeps its own version until it deletes that, and any other host follows the first of them in the group.
+
+    Args:
+        on_kept: Gets the name of a file of which this host keeps its own version.
     """
 
-    def __init__(self, record: Record, watcher: Watcher, outbox: Outbox) -> None:
+    def __init__(
+        self, record: Record, watcher: Watcher, outbox: Outbox, on_kept: Callable[[str], None]
+    ) -> None:
         self._record = record
         self._watcher = watcher
         self._outbox = outbox
+        self._on_kept = on_kept
 
     def admit(self, change: Change, peer: Peer) -> bool:
         """Returns whether a change counts here. If its name stays another version's, it tells the peer."""
@@ -84,6 +91,7 @@ class Conflicts:
             entry = Entry(os.fsencode(name), "open", author=HERE, epoch=0)
         self._record.put(replace(entry, is_kept=True))
         self.refuse(name, peer)
+        self._on_kept(name)
 
     def refuse(self, name: str, peer: Peer) -> None:
         """Tells a peer to send no further version of a name."""

@@ -22,6 +22,7 @@ from pushreduce.cluster.sharing.disk import Disk
 from pushreduce.cluster.sharing.exchange import TICK_SECONDS, Exchange
 from pushreduce.cluster.sharing.gate_server import GateServer, WaitingRank
 from pushreduce.cluster.sharing.messages import Last, Message, Probe, Reached, Seen
+from pushreduce.cluster.sharing.outdated import OutdatedError
 from pushreduce.cluster.sharing.peer import Peer, are_applied
 from pushreduce.cluster.sharing.scope import Scope
 from pushreduce.cluster.sharing.watcher import Watcher
@@ -161,6 +162,8 @@ class SharedDirectory:
 
     def _text_of(self, error: Exception) -> str:
         label = self._own.label
+        if isinstance(error, OutdatedError):
+            return str(error)
         if isinstance(error, UsageError):
             return f"{label} cannot share its directory, because {error}"
         if not isinstance(error, OSError):
@@ -181,7 +184,7 @@ class SharedDirectory:
         if not self._peers or not self._shares_all_with_everyone():
             versions = record.Record()
             watcher = stack.enter_context(
-                closing(Watcher(scope, versions, board, partial(self._events.put, None)))
+                closing(Watcher(scope, versions, board, self._gate_path, partial(self._events.put, None)))
             )
             self._find_common_folders(watcher.mounts)
             self._meet()

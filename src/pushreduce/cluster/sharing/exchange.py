@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -19,7 +18,7 @@ from pushreduce.cluster.sharing.inbox import Inbox
 from pushreduce.cluster.sharing.messages import Applied, Changes, Chunk, Commit, Keeps, Line, Message, Pull
 from pushreduce.cluster.sharing.outbox import Outbox
 from pushreduce.cluster.sharing.peer import Peer, are_applied
-from pushreduce.cluster.sharing.placing import Placing
+from pushreduce.cluster.sharing.placing import Obstacle, Placing
 from pushreduce.cluster.sharing.progress import Progress
 from pushreduce.cluster.sharing.record import Entry, Record, facts_of
 from pushreduce.cluster.sharing.scope import Scope
@@ -34,7 +33,6 @@ _LONGEST_SECONDS_UNCOMMITTED = 60.0
 _SAVING_BYTES = 1 << 20
 """The growth of the open files between two looks which shows that the script is saving, and not only logging."""
 _SECONDS_BETWEEN_LOOKS = 0.5
-_MAX_WARNINGS = 5
 _NUM_NAMED = 3
 
 
@@ -70,7 +68,7 @@ class Exchange:
         self._say = say
         self._record = record
         self._outbox = Outbox(peers, watcher, record, scope, board)
-        self._conflicts = conflicts = Conflicts(record, watcher, self._outbox)
+        self._conflicts = conflicts = Conflicts(record, watcher, self._outbox, self._name_kept_file)
         placing = Placing(disk, record, scope, watcher, conflicts)
         self._index = index
         downloads = {
@@ -80,7 +78,13 @@ class Exchange:
         self._chain = Chain(downloads, record)
         self.inboxes = {
             peer.index: Inbox(
-                peer, downloads[peer.index], record, conflicts, placing, partial(self._warn_of_obstacle, peer)
+                peer,
+                downloads[peer.index],
+                record,
+                conflicts,
+                placing,
+                watcher.outdated,
+                partial(self._note_obstacle, peer),
             )
             for peer in peers
         }
@@ -93,8 +97,7 @@ class Exchange:
         self._saving: set[bytes] = set()
         """The folders of the checkpoints that they wait for."""
         self.has_running_script = False
-        self._warnings: set[str] = set()
-        self._has_named_folder = False
+        self._subjects: set[str] = set()
         self._ticked_at = self._looked_at = self._saved_at = 0.0
         self._open_bytes = 0
 
@@ -129,7 +132,7 @@ class Exchange:
             case Keeps():
                 self._conflicts.note(message, peer)
             case Line():
-                self._say(message.text)
+                self._tell(message.text, (), message.subject)
 
     def admit(self, rank: WaitingRank) -> None:
         """Commits the changes so far for a rank that waits before a call."""
@@ -161,7 +164,6 @@ class Exchange:
     def advance(self) -> None:
         """Does what has become possible since the last call."""
         self._note_changes()
-        self._warn_of_credentials()
         self._chain.pass_on()
         num_calls = self._board.num_calls if self.has_running_script else math.inf
         for inbox in self.inboxes.values():
@@ -225,40 +227,45 @@ class Exchange:
 
     # -- lines -----------------------------------------------------------------------------------------------------
 
-    def _tell(self, line: str, peers: Sequence[Peer]) -> None:
-        """Shows a line on this host and on some others."""
-        line = line.encode(errors="replace").decode()  # A file's name need not be UTF-8.
+    def _tell(self, line: str, peers: Sequence[Peer], subject: str = "") -> None:
+        """Shows a line on this host and on some others, unless there has been one about its subject."""
+        # A file's name need not be UTF-8.
+        line, subject = (text.encode(errors="replace").decode() for text in (line, subject))
+        if subject and subject in self._subjects:
+            return
+        self._subjects.add(subject)
         self._say(line)
         for peer in peers:
-            peer.send(Line(line))
+            peer.send(Line(line, subject))
 
-    def _warn(self, subject: str, line: str, peers: Sequence[Peer]) -> None:
-        """Shows the first warning about a subject, unless there have been many."""
-        if subject not in self._warnings and len(self._warnings) < _MAX_WARNINGS:
-            self._warnings.add(subject)
-            self._tell(f"warning: {line}", peers)
+    def _note_obstacle(self, peer: Peer, name: str, obstacle: Obstacle) -> None:
+        self._watcher.outdated.add(
+            name,
+            f"{self._label} has read an outdated {name}. {peer.label}'s change has not arrived there, because "
+            f"{obstacle.cause}: {obstacle.remedy}, or list it in {IGNORE_FILE} if each host is to keep its own",
+        )
+        self._tell(
+            f"warning: {peer.label} has changed {name}, which stays as it is on {self._label}, because "
+            f"{obstacle.cause}. If other ranks read it, {obstacle.remedy}",
+            [peer],
+            subject=f"{name.partition('/')[0]}: {obstacle}",
+        )
 
-    def _warn_of_obstacle(self, peer: Peer, name: str, obstacle: str) -> None:
-        subject = obstacle if obstacle.endswith("there") else name
-        line = f"{peer.label} has changed {name}, which stays as it is on {self._label}, because {obstacle}"
-        self._warn(subject, line, [peer])
-
-    def _warn_of_credentials(self) -> None:
-        while self._outbox.withheld:
-            name = self._outbox.withheld.pop()
-            line = (
-                f"{name} stays on {self._label}, because it may hold credentials. If other ranks read it, add the line "
-                f"!{os.path.basename(name)} to {IGNORE_FILE}"
-            )
-            self._warn(os.path.basename(name), line, ())
+    def _name_kept_file(self, name: str) -> None:
+        self._tell(
+            f"several hosts write {name} at once, so each has only its own version, as of any further such "
+            "file. If a rank needs them all, give each rank's file its own name",
+            self._peers,
+            subject="kept",
+        )
 
     def _name_files_aside(self) -> None:
-        if self._disk.newly_aside and not self._has_named_folder:
-            self._has_named_folder = True
+        if self._disk.newly_aside:
             self._tell(
                 f"{self._label} keeps its earlier {listed_up_to(_NUM_NAMED, self._disk.newly_aside)} in "
                 f"{self._disk.aside_folder}/, with any further file that another host replaces or deletes",
                 (),
+                subject="set aside",
             )
         self._disk.newly_aside.clear()
 

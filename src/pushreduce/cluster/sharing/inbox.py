@@ -7,13 +7,14 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
+from pushreduce.cluster.directory.entries import folders_of
 from pushreduce.cluster.sharing.conflicts import Conflicts
 from pushreduce.cluster.sharing.downloads import Download, Downloads
 from pushreduce.cluster.sharing.messages import Applied, Change, Chunk, Commit
+from pushreduce.cluster.sharing.outdated import OutdatedFiles
 from pushreduce.cluster.sharing.peer import Peer
-from pushreduce.cluster.sharing.placing import Placing
+from pushreduce.cluster.sharing.placing import Obstacle, Placing
 from pushreduce.cluster.sharing.record import Entry, Record, facts_of
-from pushreduce.cluster.sharing.scope import folders_of
 
 _SECONDS_FOR_RANKS = 5.0
 """The longest time for which complete changes wait for this host's ranks, which may in turn be waiting for a file."""
@@ -35,13 +36,15 @@ class Inbox:
         record: Record,
         conflicts: Conflicts,
         placing: Placing,
-        on_obstacle: Callable[[str, str], None],
+        outdated: OutdatedFiles,
+        on_obstacle: Callable[[str, Obstacle], None],
     ) -> None:
         self.peer = peer
         self.downloads = downloads
         self._record = record
         self._conflicts = conflicts
         self._placing = placing
+        self._outdated = outdated
         self._on_obstacle = on_obstacle
         self.pending: dict[str, Change] = {}
         """The changes that are not in place, by their keys."""
@@ -124,6 +127,11 @@ class Inbox:
         self._awaited = [download for download in downloads if not download.is_complete]
         if self._awaited:
             return
+        arriving = set(files)
+        for change in self._committed_changes():
+            self._outdated.release(change.name)
+            if change not in arriving and (obstacle := self._placing.obstacle_to(change)):
+                self._leave_out(change, obstacle)
         self._apply_all_but_files(self._committed_changes())
         num_uses = Counter(change.digest for change in files)
         num_uses.update(change.digest for key, change in self.pending.items() if key not in self._committed)
@@ -140,6 +148,13 @@ class Inbox:
         assert self.commit is not None
         self.peer.send(Applied(self.commit.number))
         self.commit = None
+
+    def _leave_out(self, change: Change, obstacle: Obstacle) -> None:
+        """Drops a change that must not be made here, and sees to it that nobody reads the earlier version instead."""
+        del self.pending[change.key]
+        is_gone = change.kind == "deleted" and facts_of(change.name) is None
+        if not (is_gone or self._is_here(change) or self._placing.is_kept_anyway(change)):
+            self._on_obstacle(change.name, obstacle)
 
     def _committed_changes(self) -> list[Change]:
         return [self.pending[key] for key in sorted(self._committed & self.pending.keys())]
@@ -162,21 +177,18 @@ class Inbox:
 
     def _needs_content(self, change: Change) -> bool:
         """Returns whether a change is that of a file which this host is to get. One that does not count is dropped."""
-        return self._counts(change) and change.kind == "file" and not self._is_here(change)
+        is_file = self._counts(change) and change.kind == "file"
+        return is_file and not self._placing.obstacle_to(change) and not self._is_here(change)
 
     def _is_here(self, change: Change) -> bool:
         return change.kind == "file" and self._record.has_content(change.name, change.size, change.digest)
 
     def _counts(self, change: Change) -> bool:
-        """Returns whether a change may be applied, and drops it otherwise."""
+        """Returns whether a change concerns this host and wins over its version, and drops it otherwise."""
         name = change.name
         if not self._placing.includes(change):
             self._conflicts.refuse(name, self.peer)
         elif self._conflicts.admit(change, self.peer) and not self._placing.is_outdated(name, change):
-            obstacle = self._placing.obstacle_to(change)
-            if not obstacle or self._is_here(change):
-                return True
-            if change.kind != "deleted" or facts_of(name) is not None:
-                self._on_obstacle(name, obstacle)
+            return True
         del self.pending[change.key]
         return False

@@ -13,11 +13,11 @@ CHUNK_BYTES = 1 << 18
 EARLIER = -1
 """The epoch of the changes that an earlier start of the script has made."""
 
-Kind = Literal["file", "folder", "link", "deleted", "cleared", "open"]
+Kind = Literal["file", "folder", "link", "deleted", "cleared", "open", "withheld"]
 """What has become of a name.
 
 A folder that has gone is "cleared", with all that it held. A file is "open" if it is being written again, which
-withdraws its last announcement.
+withdraws its last announcement. It is "withheld" if it has changed, but may hold credentials.
 """
 
 
@@ -127,6 +127,8 @@ class Line(Struct, frozen=True, tag=True):
     """A line for the user, who may be watching either host."""
 
     text: Annotated[str, Meta(max_length=5000)]
+    subject: str = ""
+    """If it is given, a host shows only its first line about this subject."""
 
 
 class Last(Struct, frozen=True, tag=True):

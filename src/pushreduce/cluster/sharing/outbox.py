@@ -12,6 +12,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
+from pushreduce.cluster.directory.entries import folders_of
 from pushreduce.cluster.sharing.messages import (
     CHUNK_BYTES,
     EARLIER,
@@ -25,7 +26,7 @@ from pushreduce.cluster.sharing.messages import (
 )
 from pushreduce.cluster.sharing.peer import Peer
 from pushreduce.cluster.sharing.record import HERE, Entry, Record, chunk_at, facts_of, kind_of
-from pushreduce.cluster.sharing.scope import Scope, folders_of
+from pushreduce.cluster.sharing.scope import Scope
 from pushreduce.cluster.sharing.watcher import Watcher
 from pushreduce.communication.runtime.file_gate import Board
 
@@ -55,8 +56,6 @@ class Outbox:
         self._announced: dict[str, tuple[Change, float]] = {}
         """The last announcement of each file, with its time."""
         self._spare_tail_bytes = 0
-        self.withheld: list[str] = []
-        """The files that stay here as credentials, until the caller has told the user."""
         self.first_change_at: float | None = None
         """The time of the oldest change that no commit covers."""
         self.last_change_at = 0.0
@@ -120,11 +119,10 @@ class Outbox:
             return Entry(path, kind, facts.st_mtime_ns, digest=os.fsencode(target)) if target else None
         if not os.access(name, os.R_OK):  # It is another user's, or has just been deleted.
             return None
-        if kind == "file" and self._scope.holds_credentials(name):
-            self.withheld.append(name)
-            return None
+        if kind == "file" and self._scope.credentials.includes(name):
+            kind = "withheld"
         old = self._record.get(name)
-        size = facts.st_size if kind == "file" else 0
+        size = 0 if kind == "folder" else facts.st_size
         checkpoint = os.fsencode(self._watcher.checkpoint_of(name))
         is_kept = old is not None and old.is_kept_now
         return Entry(path, kind, facts.st_mtime_ns, size, checkpoint=checkpoint, is_kept=is_kept)

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from pushreduce.cluster.directory.entries import is_within
 from pushreduce.cluster.sharing.messages import Message, Probe, Seen
-from pushreduce.cluster.sharing.scope import is_within
 
 
 @dataclass(eq=False)

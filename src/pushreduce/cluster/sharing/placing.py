@@ -8,20 +8,30 @@ import stat
 import time
 from collections.abc import Container
 from pathlib import Path
+from typing import NamedTuple
 
 from pushreduce.cluster.directory import places
-from pushreduce.cluster.directory.entries import is_inside
+from pushreduce.cluster.directory.entries import folders_of, is_inside
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, escaped
 from pushreduce.cluster.sharing.conflicts import Conflicts
 from pushreduce.cluster.sharing.disk import Disk
 from pushreduce.cluster.sharing.messages import EARLIER, Change
 from pushreduce.cluster.sharing.peer import Peer
 from pushreduce.cluster.sharing.record import Entry, Record, facts_of, kind_of
-from pushreduce.cluster.sharing.scope import Scope, folders_of
+from pushreduce.cluster.sharing.scope import Scope
 from pushreduce.cluster.sharing.watcher import Watcher
 
 _PERMISSIONS = 0o777
-_OF_CHECKPOINT_LINKS = ("latest", "last", "best", "final", "current", "checkpoint")
-_OF_CODE = "no host may change another's code"
+
+
+class Obstacle(NamedTuple):
+    """Why a change cannot be made on this host, and what the user can do about it."""
+
+    cause: str
+    remedy: str
+
+
+_OF_CODE = Obstacle("no host may change another's code", "save it in a new folder, apart from your code")
 
 
 class Placing:
@@ -43,30 +53,42 @@ class Placing:
             return bool(change.name) and self._scope.includes_folder(change.name)
         return self._scope.includes(change.name)
 
-    def obstacle_to(self, change: Change) -> str:
-        """Returns why a host must not make a change here, as a phrase, or ""."""
+    def obstacle_to(self, change: Change) -> Obstacle | None:
+        """Returns why a host must not make a change here, if there is a reason."""
         name = change.name
+        if change.kind == "withheld":
+            line = f"!{escaped(os.path.basename(name))}"
+            return Obstacle("it may hold credentials", f"add the line {line} to the writer's {IGNORE_FILE}")
         # A link such as `latest`, which an earlier job has left, can be replaced without anything passing through it.
         is_relinked = change.kind in ("link", "deleted") and is_inside(Path(name), Path())
         passed = [*folders_of(name)] if is_relinked else [name, *folders_of(name)]
         if link := next(filter(self._is_own_link, passed), None):
-            return f"{link} is a link there"
+            return Obstacle(f"{link} is a link there", f"make {link} a folder")
         files_in_the_way = filter(os.path.isfile, (name, *folders_of(name)))
         is_new_code = change.kind in ("file", "link") and self._is_protected_code(name)
         if is_new_code or any(map(self._is_protected_code, files_in_the_way)):
             return _OF_CODE
         if change.kind in ("file", "link") and self._holds_protected_entries(name):
-            return f"{name} is a folder with other files there"
+            return Obstacle(f"{name} is a folder with other files there", "move that folder away")
         if change.kind == "link":
             target = os.fsdecode(change.digest)
             if not (self._scope.includes(target) and is_inside(Path(target), Path())):
-                return "it is a link to a place that the hosts do not share"
-            # Its target may become a package later.
-            last_part = os.path.basename(name)
-            is_like_module = last_part.isidentifier() and not last_part.startswith(_OF_CHECKPOINT_LINKS)
-            if is_like_module and self._is_protected_code(f"{name}/__init__.py"):
+                return Obstacle("it is a link to a place that the hosts do not share", "save a copy instead")
+            if places.would_link_code(name, self._record.is_received):
                 return _OF_CODE
-        return ""
+        return None
+
+    def is_kept_anyway(self, change: Change) -> bool:
+        """Returns whether this host's script has written a file too, whose version the record cannot compare.
+
+        That is one with credentials, whose digest must not travel, or one behind a link, which is not watched.
+        """
+        facts = facts_of(change.name)
+        if facts is None or not self._is_new(facts) or self._record.is_received(change.name):
+            return False
+        if change.kind == "withheld":
+            return facts.st_size == change.size
+        return any(map(self._is_own_link, folders_of(change.name)))
 
     def _holds_protected_entries(self, name: str) -> bool:
         """Returns whether a name is a folder that `clear` would not leave empty."""
@@ -91,11 +113,7 @@ class Placing:
 
     def _is_protected_code(self, name: str) -> bool:
         """Returns whether a name is that of code, apart from code that has come with the job, as in a saved model."""
-        return places.would_change_code(name, self._is_received)
-
-    def _is_received(self, name: str) -> bool:
-        entry = self._record.get(name)
-        return entry is not None and entry.is_received and entry.is_on_disk()
+        return places.would_change_code(name, self._record.is_received)
 
     def is_outdated(self, name: str, change: Change) -> bool:
         """Returns whether the agent of another job in this directory has brought a later version of a file."""
@@ -221,6 +239,9 @@ class Placing:
 
     def _is_own(self, name: str, facts: os.stat_result) -> bool:
         """Returns whether this host has had a file before the job's start, or has kept it beside another host's."""
+        self._watcher.update()
+        if name in self._watcher.changed or name in self._watcher.open:
+            return True  # The script has written it since the change was admitted.
         entry = self._record.get(name)
         if entry is None or not entry.is_on_disk():
             return not self._is_new(facts) or (entry is not None and entry.is_kept)

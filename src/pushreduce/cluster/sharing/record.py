@@ -13,16 +13,29 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from pushreduce.cluster.directory.entries import OWN_FOLDER
+from pushreduce.cluster.directory.entries import OWN_FOLDER, folders_of, replacing
+from pushreduce.cluster.directory.places import has_name_of_code
 from pushreduce.cluster.sharing.messages import CHUNK_BYTES, EARLIER, Kind, key_of
-from pushreduce.cluster.sharing.scope import folders_of
+from pushreduce.communication.interface.errors import UsageError
 
 FOLDER = Path(OWN_FOLDER, "sharing")
 PATH = FOLDER / "record.jsonl"
+_RECEIVED_CODE = FOLDER / "received_code.jsonl"
+"""The entries of the code that finished jobs have brought, which a later job may replace."""
+_ENDS_OF_SAVING = ("cleared", "saved")
+"""The kinds that only take away a folder's "saving", and so are not kept."""
+_FORMAT = 1
+_SPARE_ENTRIES = 1000
 HERE = -1
 """The author of what has been written on this host. Any other is the index of a host in the worker group."""
 UNKNOWN = -2
 """The author of the entries from an earlier start."""
+
+
+class _Header(msgspec.Struct):
+    """The line that precedes entries in a file. The earliest files have none, and are in the first format."""
+
+    format: int
 
 
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -58,9 +71,10 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     def is_on_disk(self) -> bool:
         """Returns whether the name still has this version."""
         facts = facts_of(self.name)
-        if facts is None or self.kind != kind_of(facts):
+        kind = "file" if self.kind == "withheld" else self.kind
+        if facts is None or kind != kind_of(facts):
             return False
-        return self.kind != "file" or (facts.st_size, facts.st_mtime_ns) == (self.size, self.modified_ns)
+        return kind != "file" or (facts.st_size, facts.st_mtime_ns) == (self.size, self.modified_ns)
 
 
 class Record:
@@ -72,16 +86,23 @@ class Record:
         self._digests: dict[tuple[int, int, int], bytes] = {}
         """The digests of the files that have been read, by their inodes, sizes and times, which outlast a renaming."""
         self._unsaved: list[Entry] = []
-        with suppress(FileNotFoundError), PATH.open("rb") as file:
-            for line in file:
-                with suppress(msgspec.DecodeError):  # A killed host may have left half a line.
-                    self._put(replace(msgspec.json.decode(line, type=Entry), author=UNKNOWN, epoch=EARLIER))
+        self._received_code = {entry.name: entry for entry in _read(_RECEIVED_CODE)}
+        stored = _read(PATH)
+        for entry in stored:
+            self._put(replace(entry, author=UNKNOWN, epoch=EARLIER))
+        self._num_stored = len(stored)
+        """The number of entries in the file, including those that later ones have replaced."""
 
     def __iter__(self) -> Iterator[Entry]:
         return iter(list(self._entries.values()))
 
     def get(self, key: str) -> Entry | None:
         return self._entries.get(key)
+
+    def is_received(self, name: str) -> bool:
+        """Returns whether a name has another host's version. For code, that may be from a finished job."""
+        entries = self._entries.get(name), self._received_code.get(name)
+        return any(entry and entry.is_received and entry.is_on_disk() for entry in entries)
 
     def put(self, entry: Entry) -> None:
         self._put(entry)
@@ -93,7 +114,8 @@ class Record:
             self._names_by_digest[old.digest].discard(key)
             if not self._names_by_digest[old.digest]:
                 del self._names_by_digest[old.digest]
-        self._entries[key] = entry
+        if entry.kind not in _ENDS_OF_SAVING:
+            self._entries[key] = entry
         if entry.kind == "file" and entry.digest:
             self._names_by_digest.setdefault(entry.digest, set()).add(key)
 
@@ -101,20 +123,28 @@ class Record:
         """Notes which entries have gone with some folders, and returns their names."""
         folders = set(folders)
         below = (entry for entry in self if not folders.isdisjoint(folders_of(entry.name)))
-        gone = [entry for entry in below if entry.kind in ("file", "link", "folder", "awaited")]
+        gone = [entry for entry in below if entry.kind in ("file", "withheld", "link", "folder", "awaited")]
         gone = [entry for entry in gone if facts_of(entry.name) is None]
         for entry in gone:
             self.put(Entry(entry.path, "deleted", modified_ns))
         return [entry.name for entry in gone]
 
     def save(self) -> None:
-        """Appends the new entries to the file."""
-        if self._unsaved:
-            FOLDER.mkdir(parents=True, exist_ok=True)
-            with PATH.open("ab") as file:
-                # The first line end parts them from a line that a killed host has left unfinished.
-                file.write(b"\n" + msgspec.json.Encoder().encode_lines(self._unsaved))
-            self._unsaved = []
+        """Appends the new entries to the file, and compacts that if most of its entries have been replaced."""
+        if not self._unsaved:
+            return
+        FOLDER.mkdir(parents=True, exist_ok=True)
+        with PATH.open("ab") as file:
+            # The first line end parts them from a line that a killed host has left unfinished.
+            file.write(b"\n" + _lines_of(self._unsaved))
+        self._num_stored += len(self._unsaved)
+        self._unsaved = []
+        if self._num_stored > 2 * len(self._entries) + _SPARE_ENTRIES:
+            # The file also has the entries of any other agent in this directory.
+            latest = {key_of(entry.name, entry.kind): entry for entry in _read(PATH)}
+            with replacing(PATH) as file:
+                file.write(_lines_of(entry for entry in latest.values() if entry.kind not in _ENDS_OF_SAVING))
+            self._num_stored = len(self._entries)
 
     def names_with(self, digest: bytes) -> list[str]:
         """Returns the files whose entries have a digest, even if they have changed since."""
@@ -148,9 +178,38 @@ class Record:
 def remove() -> None:
     """Deletes the record of a job that has finished, unless another one is running, and any empty folder above it."""
     with suppress(OSError):  # Other commands may have their files there, and the disk may be read-only.
-        if set(FOLDER.iterdir()) <= {PATH}:
-            PATH.unlink(missing_ok=True)
-            os.removedirs(FOLDER)
+        if PATH.exists() and set(FOLDER.iterdir()) <= {PATH, _RECEIVED_CODE}:
+            entries = {entry.path: entry for path in (_RECEIVED_CODE, PATH) for entry in _read(path)}.values()
+            code = [entry for entry in entries if entry.is_received and has_name_of_code(entry.name)]
+            if code:
+                with replacing(_RECEIVED_CODE) as file:
+                    file.write(_lines_of(filter(Entry.is_on_disk, code)))
+            PATH.unlink()
+        os.removedirs(FOLDER)
+
+
+def _read(path: Path) -> list[Entry]:
+    """Returns the entries in a file, which need not exist. It raises UsageError if they cannot be read."""
+    entries = []
+    try:
+        for line in path.read_bytes().splitlines() if path.exists() else ():
+            if not line.endswith(b"}"):  # A killed host has left it unfinished.
+                continue
+            if not line.startswith(b'{"format"'):
+                entries.append(msgspec.json.decode(line, type=Entry))
+            elif msgspec.json.decode(line, type=_Header).format > _FORMAT:
+                raise UsageError(
+                    f"a later version of pushreduce has written {path}: upgrade, or delete that file"
+                )
+    except msgspec.DecodeError as error:
+        raise UsageError(
+            f"{path} is damaged ({error}): delete it, and copy the last checkpoint to any host that lacks it"
+        ) from error
+    return entries
+
+
+def _lines_of(entries: Iterable[Entry]) -> bytes:
+    return msgspec.json.Encoder().encode_lines([_Header(_FORMAT), *entries])
 
 
 def facts_of(name: str) -> os.stat_result | None:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
 
 from pushreduce.cluster.directory import places
-from pushreduce.cluster.directory.credentials import is_surely_credential
 from pushreduce.cluster.directory.ignore_file import IgnoreFile
 from pushreduce.cluster.directory.likely_credentials import LikelyCredentials
 
@@ -20,7 +18,7 @@ class Scope:
 
     def __init__(self) -> None:
         self._ignore_file = IgnoreFile()
-        self._likely_credentials = LikelyCredentials()
+        self.credentials = LikelyCredentials(self._ignore_file)
         self._includes_parent = lru_cache(_NUM_REMEMBERED_FOLDERS)(self.includes_folder)
 
     def includes_folder(self, name: str) -> bool:
@@ -45,22 +43,6 @@ class Scope:
         )
         return is_result and not self._ignore_file.leaves_out(name)
 
-    def holds_credentials(self, name: str) -> bool:
-        """Returns whether a file must not leave this host, as long as no line with ! names it."""
-        is_suspect = is_surely_credential(name) or self._likely_credentials.includes(name)
-        return is_suspect and not self._ignore_file.is_wanted(name)
-
     def look_again(self) -> None:
         """Forgets what it knows of folders, because a new one may have become an environment or a cache since."""
         self._includes_parent.cache_clear()
-
-
-def is_within(name: str, folder: str) -> bool:
-    """Returns whether a name is that of a folder, or of an entry below it."""
-    return not folder or name == folder or name.startswith(f"{folder}/")
-
-
-def folders_of(name: str) -> Iterator[str]:
-    """Yields the folders above a name, from the nearest."""
-    while name := name.rpartition("/")[0]:
-        yield name

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from pushreduce.cluster.directory import places
+from pushreduce.cluster.directory.entries import is_within
 from pushreduce.cluster.sharing.disk import Disk
 from pushreduce.cluster.sharing.record import Entry, Record, facts_of
-from pushreduce.cluster.sharing.scope import is_within
 from pushreduce.cluster.sharing.watcher import Watcher
 from pushreduce.settings.error_text import listed_up_to
 

@@ -10,15 +10,16 @@ import time
 from collections import deque
 from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 from inotify_simple import INotify, flags
 
-from pushreduce.cluster.directory.entries import PARTIAL_PREFIX
+from pushreduce.cluster.directory.entries import PARTIAL_PREFIX, folders_of, is_within
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
+from pushreduce.cluster.sharing.outdated import OutdatedFiles
 from pushreduce.cluster.sharing.record import Record, facts_of
-from pushreduce.cluster.sharing.scope import Scope, folders_of, is_within
+from pushreduce.cluster.sharing.scope import Scope
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.file_gate import Board
 
@@ -38,6 +39,16 @@ _SECONDS_BETWEEN_READS = 0.005
 _POLL_MILLISECONDS = 100
 
 
+class _Leaving(NamedTuple):
+    """The first half of a renaming."""
+
+    cookie: int = 0
+    name: str = ""
+    former: str = ""
+    """The name under which the other hosts have the content, if they do."""
+    is_open: bool = False
+
+
 class Watcher:
     """Collects the names that have changed. Apart from its own reader, one thread must use it.
 
@@ -50,12 +61,15 @@ class Watcher:
         UsageError: If the directory has more folders or changes than the kernel follows.
     """
 
-    def __init__(self, scope: Scope, record: Record, board: Board, on_news: Callable[[], object]) -> None:
+    def __init__(
+        self, scope: Scope, record: Record, board: Board, gate_path: str, on_news: Callable[[], object]
+    ) -> None:
         self._scope = scope
         self._record = record
         self._board = board
         self._on_news = on_news
         self._inotify = INotify()
+        self.outdated = OutdatedFiles(self._inotify, gate_path)
         self._began_ns = time.time_ns()
         self._folders: dict[int, str] = {}
         """The name of each watched folder, by the kernel's number for the watch."""
@@ -73,8 +87,7 @@ class Watcher:
         """The files that are being written."""
         self._unsure: dict[str, str] = {}
         """Those of them that may never be closed, such as a new hard link, with their former names."""
-        self._leaving: tuple[int, str, str, bool] = (0, "", "", False)
-        """The first half of the last renaming: its cookie, the name, its former name, and whether it is open."""
+        self._leaving = _Leaving()
         self.mounts: list[str] = []
         """The folders below the directory at which another file system begins."""
         self._watch("", is_new=False)
@@ -122,14 +135,15 @@ class Watcher:
         self._read()
         events = [self._events.popleft() for _ in range(len(self._events))]
         of_agents = {event.cookie for event, _ in events if event.name.startswith(PARTIAL_PREFIX)} - {0}
-        if self._leaving[1].rpartition("/")[2].startswith(PARTIAL_PREFIX):
-            of_agents.add(self._leaving[0])
+        if self._leaving.name.rpartition("/")[2].startswith(PARTIAL_PREFIX):
+            of_agents.add(self._leaving.cookie)
         for event, self._num_passes in events:
             if event.mask & flags.Q_OVERFLOW:
                 raise UsageError(
                     f"the script changes more files at once than Linux reports: list their folder in {IGNORE_FILE}, "
                     "or raise fs.inotify.max_queued_events with sysctl"
                 )
+            self.outdated.check(event)
             if event.mask & flags.IGNORED:
                 self._folders.pop(event.wd, None)
             elif (folder := self._folders.get(event.wd)) is not None and event.name:
@@ -137,7 +151,7 @@ class Watcher:
                 if event.mask & flags.MOVED_FROM:
                     is_renamed_only = name not in self.changed and name not in self.open
                     former = name if is_renamed_only else self.changed.get(name, "")
-                    self._leaving = event.cookie, name, former, name in self.open
+                    self._leaving = _Leaving(event.cookie, name, former, name in self.open)
                 if event.name.startswith(PARTIAL_PREFIX):
                     continue
                 if event.mask & _ARRIVES:
@@ -150,15 +164,14 @@ class Watcher:
                     self._note_file(name, event)
 
     def _note_file(self, name: str, event: Any) -> None:
-        cookie, _, former, was_open = self._leaving
-        is_renamed = bool(event.mask & flags.MOVED_TO) and cookie == event.cookie
-        if event.mask & (flags.CREATE | flags.MODIFY) or (is_renamed and was_open):
+        is_renamed = bool(event.mask & flags.MOVED_TO) and self._leaving.cookie == event.cookie
+        if event.mask & (flags.CREATE | flags.MODIFY) or (is_renamed and self._leaving.is_open):
             if name not in self.open or event.mask & _ARRIVES:
                 self._note_unsure(name, "")
         elif not event.mask & flags.CLOSE_WRITE or name in self.open or self._is_modified(name):
             self.open.discard(name)
             self._unsure.pop(name, None)
-            self.changed[name] = former if is_renamed else ""
+            self.changed[name] = self._leaving.former if is_renamed else ""
 
     def _is_modified(self, name: str) -> bool:
         """Returns whether a closed file may have been written through a memory map, which causes no notification."""
@@ -176,9 +189,8 @@ class Watcher:
 
     def _note_folder(self, name: str, event: Any, *, is_by_agent: bool) -> None:
         if event.mask & _ARRIVES:
-            cookie, old_name, _, _ = self._leaving
-            is_renamed = bool(event.cookie) and cookie == event.cookie
-            self._watch(name, is_new=True, former=old_name if is_renamed else "")
+            is_renamed = bool(event.cookie) and self._leaving.cookie == event.cookie
+            self._watch(name, is_new=True, former=self._leaving.name if is_renamed else "")
             if is_by_agent:
                 self.changed.pop(name, None)
         elif event.mask & _LEAVES:

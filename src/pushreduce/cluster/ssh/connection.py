@@ -236,6 +236,10 @@ class Connection:
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
+        assert self._process.stdin is not None
+        # The garbage collector would otherwise try to send what is left of a request, and print the error.
+        with suppress(BrokenPipeError):
+            self._process.stdin.close()
 
     @contextmanager
     def _explaining_end(self) -> Iterator[None]:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import os
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
+
 from pushreduce.cluster.directory import places
-from pushreduce.cluster.directory.entries import PARTIAL_PREFIX
+from pushreduce.cluster.directory.entries import PARTIAL_PREFIX, folders_of, is_inside, link_to
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, is_missed
 from pushreduce.cluster.ssh.connection import HostError
 from pushreduce.cluster.ssh.display import Display, size_text
@@ -85,33 +87,35 @@ class Upload:
             record.mirrored_files = {
                 name: self._stamps[name] for name in record.mirrored_paths & self._stamps.keys()
             }
-        present = {*self._listing.files, *self._listing.folders}
+        present = {*self._listing.files, *self._listing.folders, *self._listing.links}
         deleted = {path for path in record.mirrored_paths - present if not os.path.lexists(path)}
         record.mirrored_paths = present | (record.mirrored_paths - deleted)
         for name in self._listing.files.keys() - self.sizes.keys() - self.private_keys:
             if name in self._stamps and name not in self.credentials:
                 record.mirrored_files[name] = self._stamps[name]
-        replaced = folders_of(self._stamps) & self._listing.files.keys()  # These folders have become files.
+        replaced = {*self._listing.files, *self._listing.links}.intersection(
+            folders_of(*self._stamps)
+        )  # These folders have become files.
         deleted |= replaced
         # The script must not read an outdated copy of a file that now stays here.
         deleted |= ((self.private_keys | self.credentials) - self.sizes.keys()) & self._stamps.keys()
         if not deleted:
             return
-        affected = {name for name in self._stamps if not deleted.isdisjoint([name, *folders_of([name])])}
+        affected = {name for name in self._stamps if not deleted.isdisjoint([name, *folders_of(name)])}
         copies = {
             name
             for name in affected
             if self._stamps[name].is_unchanged_since(record.mirrored_files.get(name))
         }
         host.connection.ask("remove", WORK, sorted(copies))
-        host.connection.ask("remove_empty_folders", sorted((deleted | folders_of(copies)) - present))
+        host.connection.ask("remove_empty_folders", sorted(deleted.union(folders_of(*copies)) - present))
         for name in copies | deleted:
             record.mirrored_files.pop(name, None)
             record.equal_files.pop(name, None)
         own = sorted(affected - copies)
-        if in_the_way := sorted(replaced & folders_of(own)):
+        if in_the_way := sorted(replaced.intersection(folders_of(*own))):
             raise HostError(
-                f"{in_the_way[0]} is a file here, but a folder with other files in {host.place_of()}: move that away"
+                f"{in_the_way[0]} is no folder here, but one with other files in {host.place_of()}: move that away"
             )
         if own:
             display.say(
@@ -131,6 +135,7 @@ class Upload:
         stored = host.connection.ask(
             "store", WORK, self._listing.folders, list(self.sizes), transfer=send_files
         )
+        host.connection.ask("add_links", self._listing.links)
         host.connection.ask("add_folders", self._listing.ignored_folders)
         copies = {name: Stamp(*stamp) for name, stamp in zip(self.sizes, stored, strict=True)}
         for name, stamp in copies.items():
@@ -176,7 +181,7 @@ class Download:
     def set_new_folders_aside(self) -> None:
         """Sends the folders that are not here yet to the host's folder, since they may be half a checkpoint."""
         self._closed_folders = {
-            Path(folder) for folder in folders_of(self.stamps) if not os.path.lexists(folder)
+            Path(folder) for folder in set(folders_of(*self.stamps)) if not os.path.lexists(folder)
         }
 
     def _was_followed(self, link: Path) -> bool:
@@ -249,6 +254,42 @@ class Download:
         host.connection.ask("load", WORK, list(names), transfer=receive_files)
         return set_aside
 
+    def fetch_bare_entries(self, selection: Selection, *, may_relink: bool) -> list[str]:
+        """Creates the host's new empty folders and links to folders, and returns the links that must not be made.
+
+        Args:
+            may_relink: Whether a link here, such as `latest`, is to follow the host's.
+        """
+        record = self._host.record
+        answer = self._host.connection.ask("bare_entries", record.prepared_ns)
+        refused = []
+        for name, target in msgspec.convert(answer, dict[str, str]).items():
+            if not self._is_plain_path(name) or os.path.realpath(name) == os.path.realpath(target):
+                continue
+            if os.path.lexists(name) and not (target and may_relink):
+                continue
+            if target and not self._may_link(name, target, selection):
+                refused.append(name)
+                continue
+            Path(name).parent.mkdir(parents=True, exist_ok=True)
+            record.mirrored_paths.add(name)
+            if target:
+                link_to(Path(target), Path(name))
+            else:
+                os.mkdir(name)
+        return refused
+
+    def _may_link(self, name: str, target: str, selection: Selection) -> bool:
+        """Returns whether a link replaces nothing but another, adds no module, and lets no ignored folder travel."""
+        is_free = not os.path.lexists(name) or (os.path.islink(name) and is_inside(Path(name), Path()))
+        below = f"{target}/file"
+        is_plain = (
+            places.may_be_result(below) and places.blocking_folder(below) is None and os.path.isdir(target)
+        )
+        if not (is_free and is_plain) or places.would_link_code(name, self._ledger.has_come_from_host):
+            return False
+        return selection.leaves_out_folder(name) or not selection.leaves_out_folder(target)
+
     def _path_for(self, name: str) -> Path:
         """Returns the path with a stand-in for any folder that must not be entered."""
         blocked = self._blocking_folder(name)
@@ -273,17 +314,13 @@ class Download:
         for name in dict.fromkeys([*names, *beside]):
             os.remove(name)
             del self._ledger.fetched[name]
-        for folder in sorted(folders_of(names), reverse=True):
+        for folder in sorted(set(folders_of(*names)), reverse=True):
             with suppress(OSError):
                 os.rmdir(folder)
 
     def written_paths(self) -> set[str]:
         """Returns the files and their folders."""
-        return self.stamps.keys() | folders_of(self.stamps)
-
-
-def folders_of(names: Iterable[str]) -> set[str]:
-    return {str(folder) for name in names for folder in Path(name).parents} - {os.curdir}
+        return {*self.stamps, *folders_of(*self.stamps)}
 
 
 def _differing(

@@ -15,13 +15,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from pushreduce.cluster.directory.entries import replacing
 from pushreduce.cluster.run.agent import Agent
 from pushreduce.cluster.run.devices import visible_gpus
 from pushreduce.cluster.run.options import Options, state_folder_of
 from pushreduce.cluster.run.rendezvous import HostStatus
 from pushreduce.cluster.run.terminal import Terminal, printable
 from pushreduce.cluster.ssh.helper.agent_process import EVENTS, LEASE, REPORT
-from pushreduce.cluster.ssh.helper.files import replacing
 from pushreduce.cluster.ssh.messages import Lease, Order, Report
 from pushreduce.communication.encrypted.addresses import SECRET_VARIABLE
 from pushreduce.communication.encrypted.network import EncryptedNetwork

@@ -6,8 +6,9 @@ import os
 import sys
 from collections.abc import Sequence
 
+from pushreduce.cluster.directory.entries import folders_of
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, escaped
-from pushreduce.cluster.ssh.copying import Upload, folders_of, largest_entries
+from pushreduce.cluster.ssh.copying import Upload, largest_entries
 from pushreduce.cluster.ssh.display import Display, size_text
 from pushreduce.cluster.ssh.ledger import Ledger
 from pushreduce.cluster.ssh.selection import Listing
@@ -25,7 +26,7 @@ def announce(uploads: Sequence[Upload], listing: Listing, ledger: Ledger, displa
     for name in private_keys:
         display.say(f"{name} is not copied, because it holds a private key. {IGNORE_FILE} can change that")
     # An ignored folder may hold a stopped job's results, which do travel.
-    copied_folders = {f"{folder}/" for folder in folders_of(listing.files)}
+    copied_folders = {f"{folder}/" for folder in folders_of(*listing.files)}
     unnamed = set(listing.omitted) - ledger.named_omissions - copied_folders
     if omitted := [name for name in listing.omitted if name in unnamed]:
         display.say(

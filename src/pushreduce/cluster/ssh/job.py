@@ -16,11 +16,12 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
+from pushreduce.cluster.directory.entries import folders_of
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.run.terminal import MAY_RESUME, printable
 from pushreduce.cluster.ssh import disclosure, installation, named_paths, outcome, states, supervisor
 from pushreduce.cluster.ssh.connection import HostError, LoginError
-from pushreduce.cluster.ssh.copying import Upload, folders_of
+from pushreduce.cluster.ssh.copying import Upload
 from pushreduce.cluster.ssh.display import WAITING_FOR_OTHERS, Display
 from pushreduce.cluster.ssh.helper.files import stamp_of
 from pushreduce.cluster.ssh.host import Host, assign_folders, on_all
@@ -172,7 +173,7 @@ class _Job:
         """Warns if a stopped script, which resumes from its own files, may not find them on a new host."""
         is_resumed = self._ledger.stopped_command_id == self._command_id and not self._job.has_state_here
         new_hosts = [host.label for host, upload in uploads.items() if upload.is_first]
-        sent = folders_of(listing.files)
+        sent = set(folders_of(*listing.files))
         empty = [f"{folder}/" for folder in listing.ignored_folders if folder not in sent]
         if is_resumed and new_hosts and empty:
             self._display.say(
@@ -207,7 +208,7 @@ class _Job:
             self._command_id,
             has_files_by_rank=self._command.is_ddp,
             job_key=self._job_key,
-            outside_paths=named_paths.in_command(self._command.words),
+            outside_paths=named_paths.in_command(self._command.words) + named_paths.in_code(listing.files),
         )
         self._ledger.begin(start, [host.record for host in self._hosts])
 

@@ -45,7 +45,7 @@ class Start(msgspec.Struct, frozen=True):
     job_key: str = ""
     """The job's key in `Ledger.jobs`."""
     outside_paths: tuple[str, ...] = ()
-    """The paths outside the working directory that the command names, where a program may write unseen."""
+    """The paths outside the working directory that the command or code names, where a program may write unseen."""
 
 
 class UnfinishedJob(msgspec.Struct):

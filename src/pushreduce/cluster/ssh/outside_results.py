@@ -137,7 +137,7 @@ class OutsideResults:
             for path in stamps:
                 waiting = waiting_room / os.path.basename(path)
                 files.receive(wire, waiting, count_bytes)
-                if not self._may_hold_credentials(waiting):
+                if not self._selection.may_hold_credentials(str(waiting), stamp_of(waiting)):
                     arrived[path] = self._put(waiting, f"{folder}{path}", host)
 
         try:
@@ -145,12 +145,6 @@ class OutsideResults:
         finally:
             remove(waiting_room)
         return arrived
-
-    def _may_hold_credentials(self, path: Path) -> bool:
-        stamp = stamp_of(path)
-        assert stamp is not None
-        selection = self._selection
-        return selection.is_private_key(str(path), stamp) or selection.may_hold_credentials(str(path), stamp)
 
     def _put(self, waiting: Path, name: str, host: Host) -> Path:
         """Gives a file its place. It replaces an earlier result, unless the user has edited that."""

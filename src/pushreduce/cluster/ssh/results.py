@@ -127,6 +127,7 @@ class Results:
                 if not start.has_files_by_rank:
                     download.set_new_folders_aside()
                 has_any |= self._copy(host, download, taken=taken | fetched)
+                self._copy_bare_entries(host, download, may_relink=False)
                 has_any |= self._fetch_outside([host], start)
                 self._mirror_results([host], {host: download})
                 fetched.update(download.stamps)
@@ -184,6 +185,8 @@ class Results:
             self._mirror_deletions(source, downloads, may_delete=may_delete)
         others = outcome.latest_first([host for host in downloads if host is not source])
         self._copy_of_other_ranks(source, others, downloads, start)
+        for host in [source, *others] if of_source else others:
+            self._copy_bare_entries(host, downloads[host], may_relink=host is source)
         has_outside_files = self._fetch_outside([source, *others] if of_source else others, start)
         if is_finished and of_source and not (of_source.stamps or has_outside_files):
             self._display.say(
@@ -302,6 +305,11 @@ class Results:
             self._display.say(f"{host.label}'s own versions are in {listed_up_to(_NUM_VERSIONS, versions)}")
         return True
 
+    def _copy_bare_entries(self, host: Host, download: Download, *, may_relink: bool) -> None:
+        self.left_on_hosts += map(
+            host.place_of, download.fetch_bare_entries(self._selection, may_relink=may_relink)
+        )
+
     def _mirror_results(self, hosts: Sequence[Host], downloads: Mapping[Host, Download]) -> None:
         """Notes the results, so that the hosts do not resume from their own copies once the user has deleted them."""
         if not hosts:
@@ -310,7 +318,7 @@ class Results:
         written = {path for download in downloads.values() for path in download.written_paths()}
         for host in hosts:
             host.record.mirrored_paths.update(
-                listing.files, listing.folders, filter(os.path.lexists, written)
+                listing.files, listing.folders, listing.links, filter(os.path.lexists, written)
             )
         for host, download in downloads.items():
             if host.record.mirrored_files is not None:

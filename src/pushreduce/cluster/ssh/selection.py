@@ -8,8 +8,8 @@ from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
-from pushreduce.cluster.directory.credentials import holds_private_key, is_surely_credential
-from pushreduce.cluster.directory.entries import is_environment_or_cache
+from pushreduce.cluster.directory.credentials import holds_private_key
+from pushreduce.cluster.directory.entries import folders_of, is_environment_or_cache, is_inside
 from pushreduce.cluster.directory.ignore_file import (
     IGNORE_FILE,
     IgnoreFile,
@@ -32,6 +32,8 @@ class Listing:
     folders: list[str] = field(default_factory=list)
     followed_links: dict[str, str] = field(default_factory=dict)
     """Where those of the folders lead that are links."""
+    links: dict[str, str] = field(default_factory=dict)
+    """The links to one of the folders, with its name. They stay links, so that a script can replace them."""
     ignored_folders: list[str] = field(default_factory=list)
     """The folders that the ignore file lists. The hosts get them empty, because a script may save into them."""
     omitted: list[str] = field(default_factory=list)
@@ -49,21 +51,25 @@ class Selection:
     def __init__(self) -> None:
         self._ignore_file = IgnoreFile()
         check_ignore_files(self._ignore_file)
-        likely = LikelyCredentials()
+        likely = LikelyCredentials(self._ignore_file)
         # Each host asks about the same files. The stamp is in the key so that a changed file is read again.
-        self._is_sure = cache(lambda name, _stamp: is_surely_credential(name))
-        self._is_likely = cache(lambda name, _stamp: likely.includes(name))
+        self.may_hold_credentials = cache(lambda name, _stamp: likely.includes(name))
+        """Returns whether a file stays here unless the user agrees, because of its name or its content."""
 
     def listing(self, max_files: float = MAX_FILES) -> Listing:
         """Returns what is to be copied, apart from credentials."""
         found = Listing()
         for name, is_left_out in self._ignore_file.walk(on_error=_raise):
             path = Path(name)
+            if not found.links.keys().isdisjoint(folders_of(str(path))):
+                continue
             if is_left_out:
                 if is_missed(path.name):
                     found.omitted.append(name)
                 if name.endswith("/") and self._ignore_file.lists(name) and not _is_of_tool(path):
                     found.ignored_folders.append(str(path))
+            elif name.endswith("/") and (target := self._copied_target(path)):
+                found.links[str(path)] = target
             elif name.endswith("/"):
                 found.folders.append(str(path))
                 if path.is_symlink():
@@ -79,16 +85,20 @@ class Selection:
         found.omitted.sort(key=self._ignore_file.lists)
         return found
 
+    def _copied_target(self, path: Path) -> str:
+        """Returns the folder to which a link leads, if that is copied under its own name too, or else ""."""
+        if not (path.is_symlink() and is_inside(path, Path())):
+            return ""
+        target = os.path.relpath(path.resolve())
+        return "" if self.leaves_out_folder(target) else target
+
+    def leaves_out_folder(self, name: str) -> bool:
+        """Returns whether a folder or one above it stays here."""
+        return any(self._ignore_file.leaves_out_folder(Path(each)) for each in (name, *folders_of(name)))
+
     def is_private_key(self, name: str, stamp: Stamp) -> bool:
         """Returns whether a file stays here without a question, because it holds a private key."""
-        return (
-            self._is_sure(name, stamp) and holds_private_key(name) and not self._ignore_file.is_wanted(name)
-        )
-
-    def may_hold_credentials(self, name: str, stamp: Stamp) -> bool:
-        """Returns whether a file stays here unless the user agrees, because of its name or its content."""
-        is_suspect = self._is_sure(name, stamp) or self._is_likely(name, stamp)
-        return is_suspect and not self._ignore_file.is_wanted(name)
+        return self.may_hold_credentials(name, stamp) and holds_private_key(name)
 
 
 def _is_of_tool(folder: Path) -> bool:

@@ -11,10 +11,13 @@ import os
 import select
 import socket
 import struct
+import sys
 import tempfile
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from importlib.util import source_from_cache
+from typing import Any
 
 REQUEST = struct.Struct("<BH")
 """What a rank wants from its agent, and the rank's index on its host."""
@@ -81,6 +84,17 @@ class Board:
         return int(self._numbers[_FIRST_COUNT + local_rank])
 
 
+def stand_in_for(source: str, socket_path: str) -> str:
+    """Returns the file that an agent watches while this version of a Python file is outdated, and that ranks open."""
+    facts = os.stat(source)
+    return f"{socket_path}-{facts.st_ino}-{facts.st_mtime_ns}"
+
+
+def _is_of_module(source: str) -> bool:
+    files = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
+    return os.path.realpath(source) in (os.path.realpath(file) for file in files if isinstance(file, str))
+
+
 class FileGate:
     """A rank's side of the gate. Any thread may use it.
 
@@ -118,6 +132,19 @@ class FileGate:
                         return
                     raise ConnectionError("pushreduce run has ended")
                 self._while_waiting()
+
+    def report_code(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """An audit hook that lets the agent know if this rank imports or reads an outdated Python file."""
+        if event != "open" or not (path := str(arguments[0])).endswith((".py", ".pyc")):
+            return
+        # An import always tries the compiled file first. Without a source, nothing can be outdated.
+        with suppress(OSError, ValueError):
+            is_import = path.endswith(".pyc")
+            stand_in = stand_in_for(source_from_cache(path) if is_import else path, self._socket_path)
+            is_read = os.path.exists(stand_in) and not arguments[2] & os.O_WRONLY
+            # Tracebacks and compilers read the source of a running module, for which the earlier version is right.
+            if is_read and (is_import or not _is_of_module(path)):
+                open(stand_in).close()
 
     def _ask(self, request: int) -> socket.socket:
         """Sends a request on a connection of its own, so that an interrupted wait leaves no answer behind."""

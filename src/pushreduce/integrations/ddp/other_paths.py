@@ -43,9 +43,14 @@ def _moved(value: Any, own: str, directories: list[str], depth: int) -> Any:
             if os.path.exists(moved) or not os.path.exists(value):
                 return type(value)(moved)
     elif type(value) is list and depth:
-        value[:] = [_moved(item, own, directories, depth - 1) for item in value]
+        for index, item in enumerate(value):
+            value[index] = _moved(item, own, directories, depth - 1)
     elif type(value) is dict and depth:
-        items = [_moved(list(item), own, directories, depth) for item in value.items()]
-        value.clear()
-        value.update(items)
+        for key, item in value.items():
+            value[key] = _moved(item, own, directories, depth - 1)
+        keys = [_moved(key, own, directories, 0) for key in value]
+        if keys != list(value):  # A changed key must keep its position.
+            items = list(zip(keys, value.values(), strict=True))
+            value.clear()
+            value.update(items)
     return value

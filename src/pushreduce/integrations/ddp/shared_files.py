@@ -7,7 +7,7 @@ each other's files wherever they would on one disk, whichever library carries th
 from __future__ import annotations
 
 import inspect
-import threading
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
@@ -22,6 +22,7 @@ from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.file_gate import PASS, PASS_AND_COUNT, FileGate
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.engine.collectives import process_group
 from pushreduce.engine.stopwatch import Stopwatch
 from pushreduce.integrations.ddp import other_paths
 
@@ -47,6 +48,7 @@ def watch_calls(stopwatch: Stopwatch) -> None:
     stopwatch.copying_seconds = lambda: gate.board.copying_seconds
     waiting.is_excused = lambda: gate.board.is_copying
     shutdown.before_shut_down(before_call, first=True)  # The last line then counts the last copy.
+    sys.addaudithook(gate.report_code)
     for name in (*patches.COLLECTIVES, *_SENDS):
         if function := getattr(dist, name, None):
             position = list(inspect.signature(function).parameters).index("group")
@@ -81,7 +83,7 @@ def count_pass() -> None:
 def _call(name: str, position: int, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
     if not torch.compiler.is_compiling():
         group = arguments[position] if len(arguments) > position else keywords.get("group")
-        if name not in _SENDS and _is_in_main_thread() and _has_all_ranks(group):
+        if name not in _SENDS and process_group.may_use_coordinator() and _has_all_ranks(group):
             before_call_over_all_ranks()
         else:
             before_call()
@@ -93,8 +95,4 @@ def _has_all_ranks(group: Any) -> bool:
 
 
 def _timing() -> AbstractContextManager[None]:
-    return _stopwatch.during("calls") if _stopwatch and _is_in_main_thread() else nullcontext()
-
-
-def _is_in_main_thread() -> bool:
-    return threading.current_thread() is threading.main_thread()
+    return _stopwatch.during("calls") if _stopwatch and process_group.may_use_coordinator() else nullcontext()

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from pushreduce.cluster.ssh.helper.files import replacing
+from pushreduce.cluster.directory.entries import replacing
 
 LEASE = "lease.json"
 REPORT = "report.json"

@@ -7,11 +7,15 @@ import hashlib
 import os
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import NamedTuple
 
-from pushreduce.cluster.directory.entries import OWN_FOLDER, PARTIAL_PREFIX, is_environment_or_cache
+from pushreduce.cluster.directory.entries import (
+    OWN_FOLDER,
+    PARTIAL_PREFIX,
+    is_environment_or_cache,
+    replacing,
+)
 from pushreduce.cluster.ssh.helper.wire import Wire
 
 _CHUNK_BYTES = 1 << 18
@@ -73,19 +77,6 @@ def remove_partial_files(folder: Path) -> None:
     """Removes what a killed process has left of the files that it was writing into a folder."""
     for path in folder.glob(f"{PARTIAL_PREFIX}*"):
         path.unlink()
-
-
-@contextmanager
-def replacing(path: Path) -> Iterator[IO[bytes]]:
-    """Yields a new file that replaces `path` when the block ends, so that a reader never sees a part of it."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(f"{PARTIAL_PREFIX}{os.getpid()}")
-    try:
-        with partial.open("wb") as file:
-            yield file
-        partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
 
 
 def send(wire: Wire, path: Path, count_bytes: Callable[[int], object] = lambda _: None) -> None:

@@ -11,9 +11,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from pushreduce.cluster.directory.entries import is_inside, remove
+from pushreduce.cluster.directory.entries import is_inside, link_to, remove
 from pushreduce.cluster.ssh.helper.agent_process import AgentProcess
-from pushreduce.cluster.ssh.helper.files import Stamp, digest_of, receive, send, stamp_of, stamps_below
+from pushreduce.cluster.ssh.helper.files import (
+    Stamp,
+    digest_of,
+    entries_below,
+    receive,
+    send,
+    stamp_of,
+    stamps_below,
+)
 from pushreduce.cluster.ssh.helper.outside import written_outside
 from pushreduce.cluster.ssh.helper.packages import Packages, installed_versions
 from pushreduce.cluster.ssh.helper.ports import Reservation, probe
@@ -74,6 +82,22 @@ class Helper:
     def stamps(self, part: str) -> dict[str, Stamp]:
         return stamps_below(self._folder / part)
 
+    def bare_entries(self, since_ns: int) -> dict[str, str]:
+        """Returns the new empty folders, each with "", and the new links to folders within the copy, with those."""
+        root = (self._folder / WORK).resolve()
+        new = [path for path in entries_below(root) if path.is_dir() and path.lstat().st_ctime_ns >= since_ns]
+        links = {
+            os.path.relpath(path, root): os.path.relpath(path.resolve(), root)
+            for path in new
+            if path.is_symlink() and is_inside(path, root)
+        }
+        empty = (
+            path
+            for path in new
+            if not path.is_symlink() and os.access(path, os.R_OK) and not os.listdir(path)
+        )
+        return {os.path.relpath(path, root): "" for path in empty} | links
+
     def digests(self, part: str, paths: list[str]) -> list[str]:
         return [digest_of(self._folder / part / path) for path in paths]
 
@@ -87,9 +111,16 @@ class Helper:
     def remove_empty_folders(self, paths: list[str]) -> None:
         root = self._folder / WORK
         for path in sorted((root / name for name in paths), reverse=True):
-            if is_inside(path.parent, root):
+            if path.is_symlink() and is_inside(path, root) and is_inside(path.parent, root):
+                path.unlink()
+            elif is_inside(path.parent, root):
                 with suppress(OSError):
                     path.rmdir()
+
+    def add_links(self, targets: dict[str, str]) -> None:
+        root = self._folder / WORK
+        for name, target in targets.items():
+            link_to(root / target, root / name)
 
     def add_folders(self, paths: list[str]) -> None:
         """Creates folders, and leaves anything that has such a name, as does a link to the host's own data."""
@@ -108,8 +139,8 @@ class Helper:
         """Creates the folders and the files that follow the request, and returns the files' stamps."""
         root = self._folder / part
         for folder in (root / folder for folder in ["", *folders]):
-            # A link that leads out is replaced, because its target is not ours to write to.
-            if not (folder.is_dir() and is_inside(folder, root)):
+            # A link is replaced, because its target is not ours to write to.
+            if not folder.is_dir() or (folder.is_symlink() and folder != root):
                 remove(folder)
                 folder.mkdir(parents=True)
         for path in (root / path for path in paths):

@@ -26,8 +26,11 @@ class Wire:
         sample = data[:_SAMPLE_BYTES]
         shrinks = len(zlib.compress(sample, zlib.Z_BEST_SPEED)) < _MAX_COMPRESSED_SHARE * len(sample)
         packed = zlib.compress(data, zlib.Z_BEST_SPEED if shrinks else zlib.Z_NO_COMPRESSION)
-        self._target.write(_LENGTH.pack(len(packed)) + packed)
-        self._target.flush()
+        try:
+            self._target.write(_LENGTH.pack(len(packed)) + packed)
+            self._target.flush()
+        except ValueError as error:  # Another thread has closed it.
+            raise ConnectionError("the connection has ended") from error
 
     def read(self) -> bytes:
         (length,) = _LENGTH.unpack(self._read_exactly(_LENGTH.size))
