@@ -11,6 +11,7 @@ import pytest
 from pushreduce.cluster.directory.entries import PARTIAL_PREFIX
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.ssh import ledger
+from pushreduce.cluster.ssh.connection import UnreachableError
 from pushreduce.cluster.ssh.copying import Upload
 from pushreduce.cluster.ssh.display import Display
 from pushreduce.cluster.ssh.helper import files
@@ -326,3 +327,14 @@ def test_empty_folders_and_links_to_folders_come_and_stay_links_on_the_next_host
     assert Path("out/samples").is_dir()
     assert not any(Path(name).is_symlink() for name in ("json", "best", "away"))
     assert Path(job_on("b").hosts[0].facts.folder, "work/out/latest").readlink() == Path("2")
+
+
+def test_a_killed_connection_leaves_no_request_for_the_garbage_collector(job_on):
+    (host,) = job_on("a").hosts
+    host.connection._process.kill()
+    host.connection._process.wait(60)
+    for _ in range(2):
+        with pytest.raises(UnreachableError):
+            host.connection.ask("time_ns")
+    assert host.connection._process.stdin.closed
+    host.connect()

@@ -236,10 +236,6 @@ class Connection:
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
-        assert self._process.stdin is not None
-        # The garbage collector would otherwise try to send what is left of a request, and print the error.
-        with suppress(BrokenPipeError):
-            self._process.stdin.close()
 
     @contextmanager
     def _explaining_end(self) -> Iterator[None]:
@@ -247,6 +243,10 @@ class Connection:
             yield
         except ConnectionError:
             assert self._process is not None
+            assert self._process.stdin is not None
+            # The garbage collector would otherwise try to send what is left of a request, and print the error.
+            with suppress(BrokenPipeError):
+                self._process.stdin.close()
             # ssh outlasts the helper for as long as a tunnel is in use.
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(_SECONDS_TO_END)

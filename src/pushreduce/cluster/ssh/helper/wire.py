@@ -29,7 +29,7 @@ class Wire:
         try:
             self._target.write(_LENGTH.pack(len(packed)) + packed)
             self._target.flush()
-        except ValueError as error:  # Another thread has closed it.
+        except ValueError as error:  # It has been closed after an earlier error.
             raise ConnectionError("the connection has ended") from error
 
     def read(self) -> bytes:
