@@ -32,6 +32,7 @@ TARGETS = (
     "safetensors.torch:load_file",
     "safetensors:serialize_file",
     "pyarrow.parquet.core:ParquetWriter.__init__",
+    "h5py:File.__init__",
     "torch.serialization:_open_zipfile_writer_file.__init__",
     "torch.jit:RecursiveScriptModule.save",
     "torch.jit:ScriptModule.save",

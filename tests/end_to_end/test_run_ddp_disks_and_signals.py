@@ -13,7 +13,7 @@ from test_run_ddp import FORECAST
 
 SCRIPT = str(SCRIPTS / "disks_and_signals.py")
 NAMED_IN_ERROR = (
-    r"the error on (.+) names {}, which (?!\1 has).+ has and \1 lacks, because the hosts share no disk"
+    r"the error on (.+) names {}, which (?!\1 has).+ has and \1 lacks, because each host has its own disk"
 )
 GROUPS = pytest.mark.parametrize("options", [FORECAST, slow(["--trusted-network"])], ids=["own", "gloo"])
 

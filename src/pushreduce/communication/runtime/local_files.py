@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from itertools import chain
 
-NO_SHARED_DISK = "because the hosts share no disk"
+NO_SHARED_DISK = "because each host has its own disk"
 SHARING_REMEDY = "put it in a folder that the hosts share, or copy it to all whenever it changes"
 WHAT_DDP_SHARES = (
     "With --ddp, they share what the job writes in its directory, unless .pushreduceignore lists it"

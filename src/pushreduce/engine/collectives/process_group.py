@@ -200,20 +200,35 @@ def may_use_coordinator() -> bool:
 def coordinate_calls(coordinator: Coordinator, is_ours: Callable[[Any], bool]) -> None:
     """Wraps the collective functions of torch.distributed. `is_ours` recognises a group that coordinates itself."""
 
-    def wait_first(position: int, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    def wait_first(name: str, group: Any, call: functools.partial[Any]) -> Any:
+        if is_ours(group) or dist.get_world_size(group) <= 1 or not may_use_coordinator():
+            return call()
+        tensor = next(filter(torch.is_tensor, [*call.args, *call.keywords.values()]), None)
+        with tensors.timed_call(coordinator, tensor):
+            if coordinator.members and dist.get_world_size(group) == coordinator.communicator.size:
+                coordinator.barrier(f"dist.{name}()")
+            return call()
+
+    wrap_calls(patches.COLLECTIVES, wait_first)
+
+
+def wrap_calls(
+    names: Sequence[str], wrapper: Callable[[str, Any, functools.partial[Any]], Any], layer: str = ""
+) -> None:
+    """Hands each call of some functions of torch.distributed to `wrapper`, with the function's name and the group."""
+
+    def wrapped(
+        name: str, position: int, original: Callable[..., Any], /, *arguments: Any, **keywords: Any
+    ) -> Any:
         if torch.compiler.is_compiling() or not dist.is_initialized():
             return original(*arguments, **keywords)
         group = arguments[position] if len(arguments) > position else keywords.get("group")
-        group = dist.group.WORLD if group is None else group
-        if is_ours(group) or dist.get_world_size(group) <= 1 or not may_use_coordinator():
-            return original(*arguments, **keywords)
-        tensor = next(filter(torch.is_tensor, [*arguments, *keywords.values()]), None)
-        with tensors.timed_call(coordinator, tensor):
-            if coordinator.members and dist.get_world_size(group) == coordinator.communicator.size:
-                coordinator.barrier(f"dist.{original.__name__}()")
-            return original(*arguments, **keywords)
+        call = functools.partial(original, *arguments, **keywords)
+        return wrapper(name, dist.group.WORLD if group is None else group, call)
 
-    for name in patches.COLLECTIVES:
+    for name in names:
         if hasattr(dist, name):
             position = list(inspect.signature(getattr(dist, name)).parameters).index("group")
-            patches.install(f"torch.distributed:{name}", functools.partial(wait_first, position))
+            patches.install(
+                f"torch.distributed:{name}", functools.partial(wrapped, name, position), layer=layer
+            )

@@ -25,6 +25,7 @@ _NATIVE_WRITERS = {
     "torch.export:save": "f",
     "safetensors:serialize_file": "filename",
     "pyarrow.parquet.core:ParquetWriter.__init__": "where",
+    "h5py:File.__init__": "name",
 }
 """The functions that open a file in compiled code, with the name of their second parameter, which is its path."""
 _WRITING = os.O_WRONLY | os.O_RDWR

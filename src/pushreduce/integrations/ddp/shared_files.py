@@ -6,14 +6,12 @@ each other's files wherever they would on one disk, whichever library carries th
 
 from __future__ import annotations
 
-import inspect
-import threading
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from pushreduce import patches
@@ -22,6 +20,7 @@ from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.file_gate import PASS, PASS_AND_COUNT, FileGate
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.engine.collectives import process_group
 from pushreduce.engine.stopwatch import Stopwatch
 from pushreduce.integrations.ddp import other_paths
 
@@ -47,10 +46,8 @@ def watch_calls(stopwatch: Stopwatch) -> None:
     stopwatch.copying_seconds = lambda: gate.board.copying_seconds
     waiting.is_excused = lambda: gate.board.is_copying
     shutdown.before_shut_down(before_call, first=True)  # The last line then counts the last copy.
-    for name in (*patches.COLLECTIVES, *_SENDS):
-        if function := getattr(dist, name, None):
-            position = list(inspect.signature(function).parameters).index("group")
-            patches.install(f"torch.distributed:{name}", partial(_call, name, position), layer="files")
+    sys.addaudithook(gate.report_code)
+    process_group.wrap_calls((*patches.COLLECTIVES, *_SENDS), _after_gate, layer="files")
     patches.install("torch.distributed:broadcast_object_list", other_paths.broadcast_objects, layer="files")
 
 
@@ -78,23 +75,14 @@ def count_pass() -> None:
         gate.board.count_pass()
 
 
-def _call(name: str, position: int, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-    if not torch.compiler.is_compiling():
-        group = arguments[position] if len(arguments) > position else keywords.get("group")
-        if name not in _SENDS and _is_in_main_thread() and _has_all_ranks(group):
-            before_call_over_all_ranks()
-        else:
-            before_call()
-    return original(*arguments, **keywords)
-
-
-def _has_all_ranks(group: Any) -> bool:
-    return group is None or (isinstance(group, dist.ProcessGroup) and group.size() == dist.get_world_size())
+def _after_gate(name: str, group: Any, call: Callable[[], Any]) -> Any:
+    has_all_ranks = isinstance(group, dist.ProcessGroup) and group.size() == dist.get_world_size()
+    if has_all_ranks and name not in _SENDS and process_group.may_use_coordinator():
+        before_call_over_all_ranks()
+    else:
+        before_call()
+    return call()
 
 
 def _timing() -> AbstractContextManager[None]:
-    return _stopwatch.during("calls") if _stopwatch and _is_in_main_thread() else nullcontext()
-
-
-def _is_in_main_thread() -> bool:
-    return threading.current_thread() is threading.main_thread()
+    return _stopwatch.during("calls") if _stopwatch and process_group.may_use_coordinator() else nullcontext()
