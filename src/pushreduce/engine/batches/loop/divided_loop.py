@@ -48,10 +48,7 @@ from pushreduce.engine.speed.step_clock import StepClock
 T = TypeVar("T")
 _NUM_RECENT_STEPS = 3
 """The number of steps whose median time gives a rank's speed. The median ignores a step that an evaluation delayed."""
-_PARTS_OF_LOOP = (
-    "each rank computes and logs the loss of its own part of a batch, which changes the model only if the loss "
-    "compares samples, as in-batch negatives do, or draws random numbers"
-)
+_PARTS_OF_LOOP = "each rank's loss covers only its part of a batch, which matters if it compares samples"
 """The clause that tells the user how a divided loop may differ from one machine's.
 
 A script's loop cannot be rerun on a whole batch for comparison, so only its author knows whether the model changes.
