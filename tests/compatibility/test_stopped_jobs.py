@@ -36,6 +36,8 @@ from pushreduce.training.global_batches import DividedOrder
 from pushreduce.training.run import Run
 from pushreduce.training.shared_data import SharedOrder
 
+ON_OTHER_RANKS = ("pace/other-hosts", "join/alone", "fsdp/unsharded")
+
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 TIMING_HAS_CHANGED = {"runs/join/own", "states/join/own", "states/join/consensus", "states/join/distributed"}
@@ -58,6 +60,9 @@ class Stored:
     def __init__(self, release: Path) -> None:
         self.program, self._results = release / "resuming.py", torch.load("resumed.pt")
         self.is_first = release.name == FIRST
+
+    def samples_of(self, name: str) -> int:
+        return self._results[name]["samples"]
 
     def assert_reached(self, name: str, result: dict) -> None:
         expected = self._results[name]
@@ -96,13 +101,21 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
 @pytest.mark.parametrize("name", slow_except(RESUMED_RUNS, *SHORT_RUNS.split()))
 def test_a_run_resumes(name: str, stored: Stored, monkeypatch) -> None:
     # On other ranks, those releases reset the optimizer and went back to the start of the data.
-    if name in ("pace/other-hosts", "join/alone", "fsdp/unsharded"):
+    if name in ON_OTHER_RANKS:
         monkeypatch.setattr(Run, "_share_optimizer", lambda *_: False)
         monkeypatch.setattr(Run, "_position_after", lambda *_: {"position": 0})
     if name == "join/alone":
         for order in (SharedOrder, DividedOrder):
             monkeypatch.setattr(order, "_origin", property(lambda _: 0, lambda *_: None), raising=False)
     stored.assert_reached(f"runs/{name}", resume_run(name))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ON_OTHER_RANKS)
+def test_a_run_finishes_on_other_ranks_with_its_optimizer_state(name: str, stored: Stored) -> None:
+    result = resume_run(name)
+    assert result["samples"] == pytest.approx(stored.samples_of(f"runs/{name}"), abs=64)
+    assert all(weights.isfinite().all() for weights in result["weights"].values())
 
 
 @pytest.mark.parametrize("name", slow_except(SIMULATED_STATES, *SHORT_STATES.split()))

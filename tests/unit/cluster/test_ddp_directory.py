@@ -341,11 +341,10 @@ def mapped(path):
     [
         ("secrets.yaml", Path.read_text, "it may hold credentials: add the line !secrets.yaml"),
         ("out/model", mapped, "out is a link there: make out a folder"),
-        slow("prepare.sh", Path.read_text, "no host may change another's code"),
     ],
 )
 def test_an_outdated_copy_ends_the_job_only_once_it_is_read(start, tmp_path, name, read, cause):
-    put(tmp_path, {"outside/model": b"old", "b/secrets.yaml": b"old", "b/prepare.sh": b"old"})
+    put(tmp_path, {"outside/model": b"old", "b/secrets.yaml": b"old"})
     (tmp_path / "b/out").symlink_to(tmp_path / "outside")
     group = start()
     a, b = group
@@ -364,6 +363,25 @@ def test_an_outdated_copy_ends_the_job_only_once_it_is_read(start, tmp_path, nam
         b.pass_gate()
 
 
+def test_a_version_of_equal_size_that_is_withheld_outdates_an_earlier_one(start):
+    a, b = group = start()
+    for host, rate in ((b, "0.1"), (a, "0.2")):
+        host.write("secrets.yaml", f"lr: {rate}")
+        group.barrier()
+    (b / "secrets.yaml").read_text()
+    with pytest.raises(ConnectionError, match=r"has read an outdated secrets\.yaml"):
+        b.pass_gate()
+
+
+def test_an_editor_may_read_a_shell_script_that_is_edited_on_another_host(start, tmp_path):
+    put(tmp_path, {"a/launch.sh": b"old", "b/launch.sh": b"old"})
+    a, b = group = start()
+    a.write("launch.sh", "edited")
+    group.barrier()
+    assert (b / "launch.sh").read_text() == "old"
+    group.barrier()
+
+
 def changes_in(group):
     return [change for _, message in group.sent if isinstance(message, Changes) for change in message.changes]
 
@@ -374,7 +392,8 @@ def test_a_host_may_read_its_own_or_an_equal_version_of_a_file_that_does_not_arr
     group = start()
     a, b = group
     for host in (a, b, a):
-        host.write("secrets.yaml")
+        a.write("secrets.yaml")
+        b.write("secrets.yaml")
         host.write("out/log", host.folder.name)
         a.write("out/equal")
         group.barrier()

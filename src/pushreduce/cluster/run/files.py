@@ -14,6 +14,7 @@ from functools import partial
 
 from pushreduce.cluster.run.rendezvous import MAX_FILES, HostStatus, UsedFiles
 from pushreduce.communication.runtime import local_files
+from pushreduce.communication.runtime.accounting import age_of_process
 from pushreduce.communication.runtime.local_files import MAY_BE_A_FILE, NO_SHARED_DISK, SHARING_REMEDY
 from pushreduce.communication.runtime.script_notes import Note, ScriptNotes
 
@@ -30,7 +31,7 @@ class ScriptFiles:
         self.error = Note("error")
         """The last exception that has ended one of the script's processes."""
         self._files = UsedFiles()
-        self._began_at = time.time()
+        self._began_at = time.time() - age_of_process()  # What the job has saved before a restart is its own.
         self.is_training = False
         """Whether the first step is over, before which the ranks may compare their checkpoints themselves."""
 
@@ -54,7 +55,7 @@ class ScriptFiles:
         return self._files
 
     def stale_checkpoint(self, other: UsedFiles) -> str:
-        """Returns the name of a loaded checkpoint from before the script's start if another host's differs, or "".
+        """Returns the name of a loaded checkpoint from before the user's command if another host's differs, or "".
 
         A file that the job writes may differ, because ranks can save their own, or load it at different times. So may
         one with other tensors, which is a shard.

@@ -12,7 +12,7 @@ from contextlib import suppress
 from inotify_simple import Event, INotify, flags
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime.file_gate import stand_in_for
+from pushreduce.communication.runtime.file_gate import EDITED_CODE, stand_in_for
 
 _MASK = flags.ACCESS | flags.CLOSE_NOWRITE | flags.MODIFY
 """A file that is only mapped into memory causes no notification before it is closed."""
@@ -41,8 +41,8 @@ class OutdatedFiles:
         if not (os.path.isfile(name) and os.access(name, os.R_OK)):
             return
         path = name
-        if name.endswith(".py"):
-            # Users edit their code during a job. Only a rank knows whether it reads a module that it has not yet run.
+        if name.endswith(EDITED_CODE):
+            # Only a rank knows whether it reads a module that it has not yet run.
             path = stand_in_for(name, self._gate_path)
             open(path, "w").close()
         self._watches[name] = watch = self._inotify.add_watch(path, _MASK)

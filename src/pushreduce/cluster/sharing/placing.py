@@ -87,7 +87,9 @@ class Placing:
         if facts is None or not self._is_new(facts) or self._record.is_received(change.name):
             return False
         if change.kind == "withheld":
-            return facts.st_size == change.size
+            # A version from before an earlier call is outdated. One that is not yet in the record is of the present.
+            entry = self._record.get(change.name)
+            return entry is None or not entry.is_on_disk() or entry.epoch >= change.epoch
         return any(map(self._is_own_link, folders_of(change.name)))
 
     def _holds_protected_entries(self, name: str) -> bool:

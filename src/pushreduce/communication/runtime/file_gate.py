@@ -84,8 +84,12 @@ class Board:
         return int(self._numbers[_FIRST_COUNT + local_rank])
 
 
+EDITED_CODE = (".py", ".sh", ".ipynb", "Makefile", "makefile")
+"""The endings of the files that users edit during a job, and that their editors read. Only a rank's reading counts."""
+
+
 def stand_in_for(source: str, socket_path: str) -> str:
-    """Returns the file that an agent watches while this version of a Python file is outdated, and that ranks open."""
+    """Returns the file that an agent watches while this version of such a file is outdated, and that ranks open."""
     facts = os.stat(source)
     return f"{socket_path}-{facts.st_ino}-{facts.st_mtime_ns}"
 
@@ -134,8 +138,8 @@ class FileGate:
                 self._while_waiting()
 
     def report_code(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """An audit hook that lets the agent know if this rank imports or reads an outdated Python file."""
-        if event != "open" or not (path := str(arguments[0])).endswith((".py", ".pyc")):
+        """An audit hook that lets the agent know if this rank imports or reads outdated code."""
+        if event != "open" or not (path := str(arguments[0])).endswith((*EDITED_CODE, ".pyc")):
             return
         # An import always tries the compiled file first. Without a source, nothing can be outdated.
         with suppress(OSError, ValueError):

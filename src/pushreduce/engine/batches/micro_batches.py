@@ -375,7 +375,7 @@ class DividedMicroBatches(DividedScript):
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """Takes the step that `accumulate` or `accumulating` has prepared. It ignores `num_samples`."""
-        if not self.is_repeated_everywhere:
+        if self.ranks.size > 1 and not self.is_repeated_everywhere:
             refuse_outside(self.worker.model)
         count = self._num_samples if is_usable else 0  # With 0, this rank takes part without a gradient.
         early = self.worker.early_average

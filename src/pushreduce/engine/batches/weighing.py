@@ -433,7 +433,7 @@ class UnclearLoss:
             self.report(
                 f"the loss comes from {unknown[0].operation}, which does not show what it is a mean over, and each "
                 f"rank has only a part of the batch: add {_MARK_AS_MEAN}",
-                is_certain=is_exact and any(term.is_hidden for term in unknown),
+                is_certain=is_exact and any(term.is_hidden and not term.is_of_weights for term in unknown),
             )
 
     def _report_sum(self, *, is_certain: bool) -> None:

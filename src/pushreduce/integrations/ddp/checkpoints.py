@@ -45,6 +45,8 @@ class Checkpoints:
     def __init__(self) -> None:
         self.loaded: dict[str, Content] = {}
         """The contents of the checkpoints that have been loaded, by their absolute paths."""
+        self.may_differ = False
+        """Whether the ranks have weights of their own, so that each may have saved its own file under one name."""
         self.last_file = ""
         """The file that the script has read last, from which a state that is being loaded probably comes."""
 
@@ -63,7 +65,8 @@ class Checkpoints:
         if os.path.isfile(self.last_file) and (states := list(_states_in(result, _MAX_DEPTH))):
             path = os.path.abspath(self.last_file)
             self.loaded[path] = content = _content_of(states, has_more=not _holds_only_models(result))
-            _tell_agent(Note("loaded", path, f"{content.layout} {content.weights}"))
+            if not self.may_differ:
+                _tell_agent(Note("loaded", path, f"{content.layout} {content.weights}"))
             return other_paths.as_here(result)
         return result
 

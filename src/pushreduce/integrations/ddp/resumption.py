@@ -83,6 +83,7 @@ def compare(
     checkpoints.note_comparison()
     _refuse_differing([start.resume_point for start in starts], [start.host for start in starts])
     has_own_weights = bool(apart) or bool(resume_point.num_loads and not keeps_weights_equal)
+    checkpoints.may_differ = has_own_weights
     is_exempt = has_own_weights or job_facts.are_differences_allowed()
     own_problem = "" if is_exempt else differing_weights(own, starts)
     problems = coordinator.all_gather_object("the comparison of checkpoints", own_problem)

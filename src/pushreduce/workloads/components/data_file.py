@@ -13,11 +13,13 @@ import gzip
 import io
 import lzma
 import re
+import tarfile
+import zipfile
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import islice
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import IO, Any, TextIO
 
 from pushreduce.settings.text_file import encoding_of
@@ -82,11 +84,25 @@ def is_archive(path: Path) -> bool:
 
 
 def needs_unpacking(path: Path) -> bool:
-    """Returns whether `path` is an archive that has no file or folder of its name beside it."""
+    """Returns whether `path` is an archive that has neither its name nor its first file beside or below it."""
     if not is_archive(path):
         return False
     unpacked = plain_name(path).with_suffix("")
-    return not unpacked.exists() and all(map(is_archive, path.parent.glob(f"{glob.escape(unpacked.name)}.*")))
+    if unpacked.exists() or not all(map(is_archive, path.parent.glob(f"{glob.escape(unpacked.name)}.*"))):
+        return False
+    first = _first_file_in(path)
+    return first is None or not any(path.parent.rglob(glob.escape(PurePosixPath(first).name)))
+
+
+def _first_file_in(archive: Path) -> str | None:
+    """Returns the name of the first file in a zip or tar archive, or None if it has none or is of another kind."""
+    if zipfile.is_zipfile(archive):
+        with zipfile.ZipFile(archive) as members:
+            return next((member.filename for member in members.infolist() if not member.is_dir()), None)
+    if tarfile.is_tarfile(archive):
+        with tarfile.open(archive) as members:
+            return next((member.name for member in members if member.isfile()), None)
+    return None
 
 
 @contextmanager

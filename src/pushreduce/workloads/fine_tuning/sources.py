@@ -163,7 +163,8 @@ def unused_data(source: Source, splits: Splits, validation_data: str | None) -> 
         is_held_out = _split_named(name) in ("validation", "test") or (
             validation_data is not None and path.resolve().is_relative_to(Path(validation_data).resolve())
         )
-        if path in read or is_held_out or not path.stat().st_size:
+        is_for_contest = "submission" in name.lower()  # Kaggle's data sets have a sample of one.
+        if path in read or is_held_out or is_for_contest or not path.stat().st_size:
             continue
         if needs_unpacking(path):
             yield f"{path} is an archive, which is not read: unpack it into a folder of its name"

@@ -2,6 +2,7 @@
 
 import csv
 import json
+import shutil
 from pathlib import Path
 
 import datasets
@@ -126,6 +127,8 @@ def test_data_that_would_be_left_out_is_told_from_other_files(name, content, cau
     for harmless in ("README.md", ".DS_Store", "train.zip", "test.zip", "prepare.py"):
         (folder / harmless).write_text("words " * 1000)
     (folder / "info.json").write_text('{"version": 1}')
+    (folder / "sample_submission.jsonl").write_text('{"id": 1}')
+    shutil.move(shutil.make_archive(tmp_path / "archive", "zip", folder), folder)
     assert read(folder).unused_data == []
     if content is None:
         (folder / name).symlink_to(tmp_path / "elsewhere")
