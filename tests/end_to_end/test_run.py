@@ -256,7 +256,7 @@ def test_the_lora_recipe_gives_one_machines_adapters(hosts, tmp_path):
     words = ["-m", "pushreduce", "train", *EXACT, "--recipe", "lora", "--max-steps", "4", "--run-dir", "out"]
     words += ["--model", str(save_model(tmp_path / "model")), "--data-dir", str(tmp_path / "chats.jsonl")]
     outputs = finish(hosts.start_both(*words))
-    assert "Any uploads are left to 127.0.0.1" in outputs[1]
+    assert "the job has finished" in outputs[1]
     alone = run_command([PYTHONS[0], *words], cwd=hosts.disk("alone"), timeout_seconds=SECONDS)
     assert alone.exit_code == 0, alone.output
     adapters = (load_file(hosts.disk(each) / "out/model/adapter_model.safetensors") for each in (0, "alone"))

@@ -256,9 +256,9 @@ def test_run_passes_on_the_working_directory_and_the_exit_code(cluster, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["mpi", "torch"])
-def test_auto_makes_unequal_hosts_workers_at_their_own_pace(own, tmp_path, backend):
+def test_streaming_makes_unequal_hosts_workers_at_their_own_pace(own, tmp_path, backend):
     own.up("--hosts", "2", "--ranks-per-host", "2", "--rate", "20mbit")
-    options = f"--backend {backend} --algorithm auto --model mlp --epochs 4 --run-dir {tmp_path / 'run'}"
+    options = f"--backend {backend} --algorithm streaming --model mlp --epochs 4 --run-dir {tmp_path / 'run'}"
     options += " --emulated-step-seconds 0.1 --emulated-rank-slowness 1 1 4 4"
     launch = ["mpirun", "-np", "4", *mpirun_hosts(str(own.directory)), "env", "MASTER_ADDR=node0"]
     own.output(*launch, *warm_training(*options.split()))

@@ -180,3 +180,13 @@ def test_hosts_load_equal_weights_or_their_own_files(first, second, words):
     found = "".join(differing_weights(own, starts) for own in starts)
     assert words in found
     assert bool(found) == bool(words)
+
+
+def test_the_edited_state_of_a_single_layer_counts_as_a_checkpoint(tmp_path):
+    halved = {name: value / 2 for name, value in torch.nn.Linear(2, 2).state_dict().items()}
+    torch.save({"model": halved, "step": 20}, tmp_path / "checkpoint.pt")
+    torch.save({"inputs": torch.ones(2)}, tmp_path / "data.pt")
+    loads = Checkpoints()
+    for name in ("checkpoint.pt", "data.pt"):
+        loads._load(torch.load, tmp_path / name)
+    assert list(loads.loaded) == [str(tmp_path / "checkpoint.pt")]

@@ -31,3 +31,4 @@ def test_weights_from_before_the_job_are_not_its_result(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "pretrained.pt").touch()
     assert finished_line([], began_at=time.time() + 1) == "the job has finished"
+    assert finished_line([], time.time() + 1, "node0").endswith("Look for its result on node0")

@@ -14,15 +14,16 @@ _MAX_ENTRIES_OF_FOLDER = 500
 """These two keep a large data set from delaying the exit."""
 
 
-def finished_line(arguments: Iterable[str], began_at: float) -> str:
+def finished_line(arguments: Iterable[str], began_at: float, first_host: str = "") -> str:
     """Returns the line for a job that has finished, which began at this `time.time()`.
 
-    It looks in the working directory, and in the folders that the script's arguments name.
+    It looks in the working directory, and in the folders that the script's arguments name. If it finds nothing, it
+    points to `first_host`, because many scripts save only on rank 0.
     """
     named = [argument.rpartition("=")[2] for argument in arguments]
     files = list(_weights_in([*filter(os.path.isdir, named), os.curdir], began_at))
     if not files:
-        return "the job has finished"
+        return "the job has finished" + (f". Look for its result on {first_host}" if first_host else "")
     _, path = max(files)
     return f"the job has finished, and its newest weights are in {os.path.dirname(path) or path}"
 

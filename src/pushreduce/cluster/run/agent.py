@@ -892,9 +892,8 @@ class Agent:
         self._say_line_about_files()
         # The terminal of `--ssh` names the result once it has fetched it.
         if not (self._missing_voters or self._terminal.starts_all_hosts):
-            line = finished_line(self._options.arguments, time.time() - age_of_process())
-            uploader = rendezvous.labels_of(group)[0]
-            self._say(line if self._own.reports else f"{line}. Any uploads are left to {uploader}")
+            first_host = "" if self._own.reports else rendezvous.labels_of(group)[0]
+            self._say(finished_line(self._options.arguments, time.time() - age_of_process(), first_host))
         members = rendezvous.statuses_of(group, [self._own, *self._seen.values()])
         if script.directory is not None:
             script.directory.close()

@@ -84,9 +84,10 @@ def _is_model(value: Any) -> bool:
     if isinstance(value, sys.modules["torch"].nn.Module):
         return True
     # The result of `state_dict()` keeps that attribute in a file, unless the script has renamed its keys.
-    return isinstance(value, Mapping) and (
-        hasattr(value, "_metadata") or any(str(key).endswith(".weight") for key in islice(value, _MAX_ITEMS))
-    )
+    if not isinstance(value, Mapping):
+        return False
+    names = (str(key).rpartition(".")[2] for key in islice(value, _MAX_ITEMS))
+    return hasattr(value, "_metadata") or "weight" in names
 
 
 def _holds_only_models(value: Any) -> bool:

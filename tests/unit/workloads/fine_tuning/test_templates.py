@@ -18,7 +18,7 @@ from pushreduce.workloads.fine_tuning.templates import FIXED_DATE, ChatFormat, t
 
 TEMPLATES = Path(trl.__file__).parent / "chat_templates"
 # These take images, and only lists of parts as a message's content.
-OF_IMAGES = {"idefics3", "llava_next", "smolvlm"}
+OF_IMAGES = {"idefics2", "idefics3", "llava_next", "smolvlm"}
 NAMES = sorted({each.stem for each in TEMPLATES.glob("*.jinja") if "_training" not in each.stem} - OF_IMAGES)
 SYSTEM = {"role": "system", "content": "ASK briefly."}
 TWO_TURNS = chat("ASK one?", "GOOD one.", "ASK two?", "GOOD two.")["messages"]
@@ -54,7 +54,8 @@ def folder(tmp_path_factory):
 
 def tokenizer_with(template, folder):
     tokenizer = AutoTokenizer.from_pretrained(folder, bos_token="<s>")
-    tokenizer.add_tokens(sorted(set(re.findall(r"<[|｜][^ <>'\"]*>|<\w+(?:_of_turn|\|)>", template))))  # noqa: RUF001
+    special = r"<[|｜][^ <>'\"]*>|<\w+(?:_of_turn|_of_utterance|\|)>|</assistant>"  # noqa: RUF001
+    tokenizer.add_tokens(sorted(set(re.findall(special, template))))
     tokenizer.chat_template = template
     return tokenizer
 
@@ -126,7 +127,10 @@ def test_every_template_learns_the_responses_and_their_end(name, is_known, folde
         text, learnt = tokenizer.decode(tokens), learnt_text(tokenizer, tokens, is_target)
         assert re.findall(r"GOOD (\w+)\.", learnt) == expected, (kind, learnt)
         assert "ASK" not in learnt
-        assert text.count("<think>") == text.count("</think>"), text
+        # Some templates, such as GLM's, mark a response without reasoning by the closing tag alone.
+        closes_alone = re.search(r"(?i)assistant\W*</think>", text) is not None
+        assert closes_alone or text.count("<think>") == text.count("</think>"), text
+        assert "<think>" not in text.rpartition("</think>")[2], text
     assert ChatFormat(tokenizer).stop_token is not None
 
 

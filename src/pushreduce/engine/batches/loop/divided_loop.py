@@ -48,7 +48,7 @@ from pushreduce.engine.speed.step_clock import StepClock
 T = TypeVar("T")
 _NUM_RECENT_STEPS = 3
 """The number of steps whose median time gives a rank's speed. The median ignores a step that an evaluation delayed."""
-_PARTS_OF_LOOP = "each rank's loss covers only its part of a batch, which matters if it compares samples"
+_PARTS_OF_LOOP = "a loss that compares samples would see only one rank's part of a batch"
 """The clause that tells the user how a divided loop may differ from one machine's.
 
 A script's loop cannot be rerun on a whole batch for comparison, so only its author knows whether the model changes.
