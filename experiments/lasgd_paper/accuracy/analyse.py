@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import statistics
 from collections import defaultdict
+from itertools import pairwise
 from pathlib import Path
 
 import matplotlib
@@ -31,6 +32,7 @@ import matplotlib.pyplot as plt
 from pushreduce.training.reporting.curves import use_logarithmic_scale
 from pushreduce.training.reporting.intervals import format_interval
 from pushreduce.training.reporting.metrics import read_records
+from pushreduce.training.reporting.pooling import merged, pooled_records
 
 FOLDER = Path(__file__).resolve().parent
 
@@ -168,26 +170,23 @@ def store_curves(runs: list[Run], folder: Path) -> None:
 
 
 def read_curve(run: Path, key: dict[str, str]) -> list[dict[str, str]]:
-    """Returns one row per evaluation, with the mean training loss of all recorded ranks since the previous one."""
-    evaluations = [r for r in read_records(run / "metrics.rank0.jsonl") if r["kind"] == "evaluation"]
-    sums = [[0.0, 0] for _ in evaluations]
-    for path in run.glob("metrics.rank*.jsonl"):
-        index = 0
-        for record in read_records(path):
-            if record["kind"] == "evaluation":
-                index += 1
-            elif record["kind"] == "step" and index < len(sums):
-                sums[index][0] += record["loss"]
-                sums[index][1] += 1
+    """Returns one row per evaluation, with the mean training loss of all workers since the previous one."""
+    records = list(read_records(run / "metrics.rank0.jsonl"))
+    evaluations = [record for record in records if record["kind"] == "evaluation"]
+    pooled = pooled_records(records)
+    losses = [
+        merged([window for window in pooled if first < window["samples"] <= last])["loss"]
+        for first, last in pairwise([0, *(evaluation["samples"] for evaluation in evaluations)])
+    ]
     return [
         {
             **key,
             "epoch": f"{evaluation['epoch']:.3f}",
             "wall_seconds": f"{evaluation['wall_seconds']:.2f}",
-            "training_loss": f"{loss / number:.5f}",
+            "training_loss": f"{loss:.5f}",
             "top1_percent": f"{evaluation['top1_percent']:.2f}",
         }
-        for evaluation, (loss, number) in zip(evaluations, sums, strict=True)
+        for evaluation, loss in zip(evaluations, losses, strict=True)
     ]
 
 

@@ -15,6 +15,8 @@ import contextlib
 import gc
 import json
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import torch
 from torch import nn
@@ -25,7 +27,8 @@ from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.engine.worker import build_algorithm
-from pushreduce.training.evaluate import evaluate
+from pushreduce.training.evaluator import Evaluator
+from pushreduce.training.rank_model import RankModel
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.command_line import parse
 from pushreduce.workloads import build_workload
@@ -41,6 +44,22 @@ def wide_model(num_layers: int) -> nn.Module:
     for _ in range(num_layers):
         layers += [nn.Linear(WIDTH, WIDTH), nn.ReLU()]
     return nn.Sequential(*layers, nn.AdaptiveAvgPool1d(10))
+
+
+def observe(algorithm: Algorithm, workload: Workload) -> None:
+    """Evaluates as a run does between two steps. It is collective."""
+    run: Any = SimpleNamespace(
+        settings=parse([]),
+        communicator=algorithm.communicator,
+        algorithm=algorithm,
+        workload=workload,
+        rank_model=RankModel(algorithm, workload),
+        device=torch.device("cpu"),
+        moving_average=None,
+        divided_order=None,
+    )
+    observer = algorithm.communicator.open_observer()
+    observer.complete(Evaluator(run, observer, stop_wanted=lambda: False).observe("benchmark"))
 
 
 def main() -> None:
@@ -92,9 +111,7 @@ def main() -> None:
     communicator.barrier()
     if algorithm is not None:
         reset_peak()
-        own = algorithm.parameters.new_payload()
-        algorithm.parameters.copy_to(own)
-        evaluate(algorithm, workload, own, batch_norm="mean")
+        observe(algorithm, workload)
         peaks["evaluation"] = resident_bytes("VmHWM") - before
     model_bytes = sum(p.nbytes for p in model.parameters())
     all_peaks = communicator.allgather(peaks)

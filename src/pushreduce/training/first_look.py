@@ -30,9 +30,9 @@ def show_pretrained(loop: TrainingLoop) -> None:
         logger.info("%s", line)
     held = loop.rank_model
     if loop.divided_order is not None:
-        loop.divided_order.divide_validation()
+        workload.validation_shares = loop.divided_order.validation_shares()
     with suppress(EvaluationStoppedError), loop.account.during("evaluation"):  # The loop sees the signal too.
-        measured, _ = score_together(
+        measured = score_together(
             held.module, workload, loop.communicator, lambda: loop.stop_signal() is not None, held.own_passes
         )
         # Checkpoints and the summary store it as JSON.

@@ -221,13 +221,13 @@ class DividedOrder(PartsOrder):
         while len(self._parts) < depth:
             self._parts.append(self._draw())
 
-    def divide_validation(self) -> None:
-        """Makes the coming evaluation follow the ranks' speeds too. It is collective."""
-        if self._algorithm.follows_shares and self._ranks.size > 1:
-            num_parts = min(self._workload.num_validation_samples, _PARTS_PER_RANK * self._ranks.size)
-            # After a stop, a rank may know of a later division than the others.
-            first, *others = self._ranks.allgather(self.shares.by_latest_speeds(num_parts))[0]
-            self._workload.validation_shares = [max(first, 1), *others]  # Rank 0 shows some of its samples.
+    def validation_shares(self) -> list[int]:
+        """Returns the proportions that make an evaluation after this step follow the ranks' speeds too."""
+        if not self._algorithm.follows_shares or self._ranks.size == 1:
+            return []
+        num_parts = min(self._workload.num_validation_samples, _PARTS_PER_RANK * self._ranks.size)
+        first, *others = self.shares.by_agreed_speeds(num_parts)
+        return [max(first, 1), *others]  # Rank 0 shows some of its samples.
 
     def _draw(self) -> StepPlan:
         request = self._order.request(self._position_after(len(self._parts)))

@@ -89,7 +89,7 @@ def summarise(leader: ChangingRounds, throughput: JobThroughput) -> dict[str, An
 
 
 class LiveHosts:
-    """Shows the hosts between evaluations, and takes the place of `HostShares` in them."""
+    """Shows the hosts between evaluations, and takes the place of `shares_of_hosts` in them."""
 
     def __init__(self, host: LiveHost, must_stop: Callable[[], bool]) -> None:
         self._leader = host.leader

@@ -1,6 +1,7 @@
 """The training loop, which is the same for every algorithm on a real, an emulated or a simulated cluster.
 
-The loop takes steps until it reaches a milestone, and then evaluates, saves a checkpoint or ends. It names no
+The loop takes steps until it reaches a milestone, and then saves a checkpoint or ends. In between, it lets
+`job_figures.py` observe the run. It names no
 algorithm, launcher or signal. The entry point (`cli/train.py`) passes those in.
 
 A milestone is a count of global samples, that is, of the samples processed by all ranks together. Each rank stops
@@ -24,22 +25,20 @@ import torch
 from torch import nn
 
 from pushreduce.algorithms.base.progress import phase
+from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.engine.speed.fastest_host import FastestHostWatch
 from pushreduce.engine.speed.widths import report_width
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
-from pushreduce.training.evaluate import EvaluationStoppedError, evaluate
 from pushreduce.training.global_batches import StepPlan, job_of
 from pushreduce.training.joining import LiveHosts
 from pushreduce.training.memory import out_of_memory
-from pushreduce.training.reporting.host_shares import HostShares
+from pushreduce.training.reporting.job_figures import JobFigures
 from pushreduce.training.reporting.metrics import MetricsRecord
 from pushreduce.training.reporting.pending_losses import PendingLosses, StepFacts
 from pushreduce.training.reporting.profile import StepProfile
-from pushreduce.training.reporting.straggler import StragglerDetector
-from pushreduce.training.reporting.update_size import UpdateSize
 from pushreduce.training.reporting.whole_job import SpeedUp
 from pushreduce.training.run import Run
 from pushreduce.training.run_directory import RunDirectory
@@ -99,10 +98,11 @@ class TrainingLoop(Run):
             on_failure=self.on_disk_failure,
         )
         self._losses = PendingLosses(self._show_step)
-        self._watch_algorithm()
-        self._stragglers = StragglerDetector(communicator)
+        self._times = step_times_of(self.algorithm)
         self._live_hosts = LiveHosts(live, self._must_stop) if (live := self._worker.live) else None
+        self.figures = JobFigures(self, self.record, self._live_hosts, lambda: self.stop_signal() is not None)
         self._generation = 0
+        self._has_asked_for_pause = False
         self._may_skip_milestone = not settings.resume
         self._samples_before_drain = 0
         """The largest sample count before a drain, which is a lower limit for the schedule.
@@ -117,11 +117,6 @@ class TrainingLoop(Run):
         if self.trace:
             self.trace.save_initial(self.algorithm.parameters.parameters)
 
-    def _watch_algorithm(self) -> None:
-        self._times = step_times_of(self.algorithm)
-        self._update_size = UpdateSize(self.algorithm)
-        self._host_shares = HostShares(self.communicator, self.algorithm.stats)
-
     def run(self) -> bool:
         """Trains until the end or a stop request, and returns whether the end was reached. Call it on all ranks."""
         self.model.train()
@@ -133,6 +128,11 @@ class TrainingLoop(Run):
                     self._leave_to_fastest_if_due()
                     self._train_until_drained()
                     progress = self.algorithm.progress
+                    with self._evaluating():
+                        is_complete = self.figures.complete()
+                    if not (is_complete or progress.stop_requested):
+                        self.algorithm.request_stop()  # A signal has interrupted an observation.
+                        continue
                     is_timed = progress.stop_requested and self._withdraw_timed_stop()
                     if progress.stop_requested:
                         disk_recovered = self._pause_for_checkpoint(self.record)
@@ -222,7 +222,8 @@ class TrainingLoop(Run):
         with self.account.during("measurement"):
             order.draw_equally_far()
             self._replace_algorithm(choice.candidate.options)
-        self._watch_algorithm()
+        self._times = step_times_of(self.algorithm)
+        self.figures.follow_algorithm()
         if self.view:
             self.view.follow(self.settings)
         if self.communicator.rank == 0:
@@ -242,17 +243,56 @@ class TrainingLoop(Run):
             while not progress.stop_requested and self._has_step_left() and not self._is_fastest_host_due():
                 step_started = time.monotonic()
                 self._step()
-                if self._must_stop() or self._is_checkpoint_overdue():
+                self._observe(self._count_for_observations())
+                self._has_asked_for_pause |= self._is_pause_due()
+                if self._must_stop() or self._has_asked_for_pause:
                     self.algorithm.request_stop()
             self._losses.fetch_all()
+            if not (progress.stop_requested or self._is_fastest_host_due()):
+                self._observe(self.milestones.next)  # The drain would bring the workers closer first.
         if self._worker.live is not None:
             self._samples_before_drain = max(self._samples_before_drain, progress.samples)
         with self.account.during("drains"):
             self._own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
+            bytes_before = self.algorithm.stats.bytes_sent
             with self._counting_wall_time():
                 self._drain()
+            self.figures.add_drain(self.algorithm.stats.bytes_sent - bytes_before)
             self._drain_seconds = time.monotonic() - step_started
             self._abort_if_diverged()
+
+    def _observe(self, samples: int) -> None:
+        """Begins the observations up to this global sample count, and continues earlier ones, off the clock."""
+        figures = self.figures
+        if samples >= self.milestones.next_observation or figures.is_due:
+            self._losses.fetch_all()
+            paused_at = self.clock.now()
+            with self._evaluating():
+                self.optimizer.zero_grad()  # The gradients' memory serves for the copies.
+                figures.observe_until(samples, self.wall_seconds + paused_at - self._clock_started)
+                figures.advance_observations()
+            self._clock_started += self.clock.now() - paused_at
+        figures.report_if_due()
+
+    def _count_for_observations(self) -> int:
+        """Returns the global sample count. Ranks with identical replicas get the same, because they copy no weights."""
+        if self.algorithm.replicas_are_identical and self.divided_order is None:
+            return self.algorithm.progress.agreed_samples
+        return self._samples_so_far()
+
+    @contextmanager
+    def _evaluating(self) -> Iterator[None]:
+        try:
+            with self.account.during("evaluation"):
+                yield
+        except AgreedError:
+            raise
+        except ValueError as error:  # Only this rank has met the unreadable file.
+            self._abort(str(error))
+
+    def _is_pause_due(self) -> bool:
+        """Returns whether this rank wants a checkpoint between two milestones. Its drain ends all observations."""
+        return self._is_checkpoint_overdue() or self.figures.are_piling_up
 
     def _is_fastest_host_due(self) -> bool:
         return self._fastest_host is not None and self._fastest_host.losing_step is not None
@@ -293,9 +333,8 @@ class TrainingLoop(Run):
 
     def _withdraw_timed_stop(self) -> bool:
         """Cancels a stop if it was requested only to agree on the step of a checkpoint by time. It is collective."""
-        if self.settings.training.checkpoint_every_minutes is None:
-            return False
-        own = self._is_checkpoint_overdue(), self._must_stop()
+        own = self._has_asked_for_pause, self._must_stop()
+        self._has_asked_for_pause = False
         are_overdue, must_stop = zip(*self.communicator.allgather(own), strict=True)
         if is_timed := any(are_overdue) and not any(must_stop):
             self.algorithm.withdraw_stop()
@@ -319,7 +358,7 @@ class TrainingLoop(Run):
         part = None if self.parts is None else self.parts.begin_step()
         with self._times.computing():
             learning_rate = self.learning_rate(samples_before)
-            self._update_size.add_rate(learning_rate)
+            self.figures.update_size.add_rate(learning_rate)
             for group in self.optimizer.param_groups:
                 group["lr"] = learning_rate
             loss, num_samples = self._forward_backward(part)
@@ -371,28 +410,21 @@ class TrainingLoop(Run):
                 facts["loading_seconds"] + facts["compute_seconds"],
                 facts["local_update_seconds"] + facts["communication_seconds"],
             )
-        self._stragglers.add(facts)
-        self._host_shares.add(facts)
         if warning := self.speed_up.add(facts):
             logger.warning(warning)
 
     def _measuring_last_update(self, samples: int) -> AbstractContextManager[None]:
         """Measures the step's update if this rank expects the step to be the last before an evaluation."""
-        if self.shared_order is not None:
-            is_last = not self.shared_order.may_get_batch_before(self.milestones.next)
-        else:
-            is_last = samples + self.global_batch_size >= self.milestones.next
-        if is_last and "evaluate" in self.milestones.next_actions:
-            return self._update_size.measuring()
-        return nullcontext()
+        milestones = self.milestones
+        is_last = samples + self.global_batch_size >= milestones.next_evaluation
+        if self.shared_order is not None and milestones.next_evaluation == milestones.next:
+            is_last = not self.shared_order.may_get_batch_before(milestones.next)
+        return self.figures.update_size.measuring() if is_last else nullcontext()
 
     def _show_step(self, loss: float, facts: StepFacts) -> None:
         self._times.read()  # The loss has arrived, so the device has finished this step.
-        if (order := self.divided_order) is not None:
-            order.shares.add_loss(loss, facts["num_samples"])
-        if not facts["num_samples"]:  # Rank 0 should still show how the job is doing.
-            loss = math.nan if order is None else order.shares.recent_loss
-        record = self.record.step(loss, facts)
+        self.figures.add_step(loss, facts)
+        record = self.record.step(loss if facts["num_samples"] else math.nan, facts)
         if self.view:
             self.view.step(record)
             if self._live_hosts is not None:
@@ -481,20 +513,15 @@ class TrainingLoop(Run):
             self.milestones.pass_next()
             return
         due = self.milestones.next_actions
-        is_balanced = self.divided_order is not None and self.algorithm.follows_shares
-        warning = "" if self.algorithm.has_own_pace or is_balanced else self._stragglers.look()
-        if warning and self.communicator.rank == 0:
-            logger.warning(warning)
-        if self._own is not None:
-            try:
-                with self.account.during("evaluation"):
-                    self._evaluate(self._own)
-            except EvaluationStoppedError:
+        if (own := self._own) is not None:
+            self._own = None
+            self._job_throughput.add(self.algorithm.progress.samples, self.clock.now())
+            with self._evaluating():
+                is_complete = self.figures.evaluate_drained(own)
+            if not is_complete:
                 # The evaluation could outlast the grace period, so save a checkpoint first and evaluate after resuming.
                 self.algorithm.request_stop()
                 return
-            finally:
-                self._own = None
         self.milestones.pass_next()
         if "checkpoint" in due or is_timed:
             self._pause_for_checkpoint(self.record)
@@ -509,34 +536,3 @@ class TrainingLoop(Run):
             and not self.milestones.is_last
             and all(self.communicator.allgather(self._has_rejoined()))
         )
-
-    def _evaluate(self, own: torch.Tensor) -> None:
-        self._job_throughput.add(self.algorithm.progress.samples, self.clock.now())
-        update_norm = self._update_size.mean_norm()
-        if self.divided_order is not None:
-            self.divided_order.divide_validation()
-        result = evaluate(
-            self.algorithm,
-            self.workload,
-            own,
-            batch_norm=self.settings.training.batch_norm,
-            moving_average=self.moving_average,
-            stop_wanted=lambda: self.stop_signal() is not None,
-            rank_model=self.rank_model,
-        )
-        samples = self.algorithm.progress.samples
-        record = self.record.evaluation(
-            step=self.num_steps,
-            samples=samples,
-            epoch=samples / self.workload.num_train_samples,
-            wall_seconds=self.wall_seconds,
-            measured=result.measured,
-            headline_by_rank=result.headline_by_rank,
-            consensus_distance=result.consensus_distance,
-            update_norm=update_norm,
-            shown=self.algorithm.stats.shown(self.run_metadata.shows),
-            hosts=(self._live_hosts or self._host_shares).gather(),
-        )
-        if self.view:
-            self.view.host_labels = self._live_hosts.labels() if self._live_hosts else []
-            self.view.evaluation(record, result.samples)

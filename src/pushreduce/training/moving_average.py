@@ -28,6 +28,7 @@ from pushreduce.algorithms.base.consensus_buffers import average_buffers
 from pushreduce.algorithms.base.differing import differing
 from pushreduce.algorithms.base.progress import Timed
 from pushreduce.communication.interface.broadcast import broadcast_tensors
+from pushreduce.training.rank_model import weight_in_mean
 
 
 class MovingAverage:
@@ -93,22 +94,26 @@ class MovingAverage:
         """
         algorithm = self._algorithm
         communicator = self._algorithm.communicator
-        workers = algorithm.worker_of_rank
-        ranks_of_worker = workers.count(workers[communicator.rank])
-        # This factor weights all workers equally. It is 1 unless the workers are hosts with different numbers of ranks.
-        equal_share = communicator.size / (len(set(workers)) * ranks_of_worker)
         if differing(communicator, {"moving_average": self._parameters}):
-            mean = self._parameters * equal_share
+            mean = self._parameters * weight_in_mean(algorithm)
             communicator.average(mean, "moving_average", out=mean)
         else:
             mean = self._parameters.clone()
         algorithm.parameters.swap(mean)
-        _copy(self._buffers, self._model_buffers)
+        self.load_buffers()
         average_buffers(algorithm.model, communicator, algorithm.statistics_weight)
         try:
             yield
         finally:
             algorithm.parameters.swap(mean)
+
+    def copy_weights(self) -> torch.Tensor:
+        """Returns this rank's average of its parameters as one vector in host memory."""
+        return self._parameters.to("cpu", copy=True)
+
+    def load_buffers(self) -> None:
+        """Overwrites the model's buffers with this rank's averages of them."""
+        _copy(self._buffers, self._model_buffers)
 
     def broadcast(self) -> None:
         """Gives all ranks the average of rank 0's parameters. It is collective.

@@ -16,6 +16,15 @@ from pushreduce.workloads.batches import Batch
 from pushreduce.workloads.interface import Samples, Workload
 
 
+def weight_in_mean(algorithm: Algorithm) -> float:
+    """Returns the factor on this rank's weights that turns a mean over the ranks into one over the workers.
+
+    It is 1 unless the workers are hosts with different numbers of ranks.
+    """
+    workers = algorithm.worker_of_rank
+    return len(workers) / (len(set(workers)) * workers.count(workers[algorithm.communicator.rank]))
+
+
 class RankModel:
     """A whole model on every rank. `sharding.py` has the counterpart for `--fsdp`.
 
@@ -39,9 +48,9 @@ class RankModel:
         flat.copy_to(weights)
         return weights
 
-    def swap_weights(self, weights: Tensor) -> None:
-        """Swaps this rank's weights with a result of `copy_weights`."""
-        self._algorithm.parameters.swap(weights)
+    def holding(self, weights: Tensor) -> AbstractContextManager[None]:
+        """Returns a context in which the model computes with a result of `copy_weights`."""
+        return self._algorithm.parameters.standing_in(weights)
 
     def squared_distance(self, weights: Tensor) -> float:
         """Returns the squared distance of the worker's weights from its ranks' `copy_weights`. All ranks call it."""

@@ -293,7 +293,7 @@ def _evaluate_file(
 ) -> None:
     model = build_on_all(communicator, lambda: load_model(settings, workload, device))
     passes = partial(autocast, device, settings.training.autocast)
-    measured, _ = score_together(model, workload, communicator, own_passes=passes)
+    measured = score_together(model, workload, communicator, own_passes=passes)
     if communicator.rank == 0:
         print(
             f"{settings.evaluate} on {settings.data.dataset}: "

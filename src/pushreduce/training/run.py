@@ -170,7 +170,15 @@ class Run:
         self._last_checkpoint_at = communicator.clock.now()
         self.stop_limit = StopLimit(settings.training.grace_seconds)
         self._drain_seconds = 0.0  # The real time that the last step and `worker.finish()` took.
-        self.milestones = Milestones(settings.training, workload.num_train_samples, self.global_batch_size)
+        self.milestones = Milestones(
+            settings.training,
+            workload.num_train_samples,
+            self.global_batch_size,
+            # Shards need all ranks of a host for each pass, and hosts that come and go share no average.
+            drains_to_evaluate=settings.training.drain_to_evaluate
+            or self._sharded is not None
+            or settings.join is not None,
+        )
         self.run_metadata = RunMetadata(
             workload.metrics, algorithms.spec(settings.algorithm).shows, workload.sample_noun
         )
@@ -413,7 +421,7 @@ class Run:
                 )
         if not self.settings.allow_other_data:
             _refuse_other_data(loaded.path, facts.get("data", {}), self.data_description)
-        self.milestones.load_state_dict(facts["milestones"])
+        self.milestones.load_state_dict(facts["milestones"], facts["samples"])
         self.wall_seconds = facts["wall_seconds"]
         self.validation_loss_before = facts.get("validation_loss_before")
         steps_by_rank = dict(enumerate(facts["steps_by_rank"]))

@@ -127,8 +127,13 @@ class ShardedRankModel(RankModel):
     def copy_weights(self) -> Tensor:
         return self._shards.copy()
 
-    def swap_weights(self, weights: Tensor) -> None:
+    @contextmanager
+    def holding(self, weights: Tensor) -> Iterator[None]:
         self._shards.swap(weights)
+        try:
+            yield
+        finally:
+            self._shards.swap(weights)
 
     def squared_distance(self, weights: Tensor) -> float:
         square = torch.tensor(self._shards.squared_distance(weights), dtype=torch.float64, device="cpu")

@@ -20,6 +20,8 @@ _GOLDEN_RATIO = (1 + 5**0.5) / 2
 
 The fractions of its multiples are spread evenly. Unlike a random order, they are the same in every NumPy.
 """
+_COMMON_ROWS_OF_JOB, _MIN_COMMON_ROWS = 2048, 32
+"""The ranks compare their models on as many rows as each has of the validation set, or on more if that is cheap."""
 
 
 class ImageSamples(NamedTuple):
@@ -86,6 +88,7 @@ class Workload(ABC):
     """Whether a new run shows `preview` and the validation loss before it trains."""
     validation_shares: Sequence[int] = ()
     """If it is set, the ranks' parts of the validation set should have these proportions. See `validation_rows`."""
+    _scores_common_rows = False
     ways_to_save_memory: Sequence[str] = ()
     """The workload's own options that would let a job fit into a smaller GPU."""
 
@@ -160,10 +163,37 @@ class Workload(ABC):
 
     def validation_rows(self, num_rows: int, rank: int) -> np.ndarray:
         """Returns a rank's part of so many validation rows. It is spread over the set, which may be sorted by class."""
-        if len(set(shares := self.validation_shares)) < 2:
+        shares = self.validation_shares
+        if self._scores_common_rows:
+            # A slow rank would keep the others waiting, so the smallest part counts.
+            part = num_rows * min(shares, default=1) // (sum(shares) or len(self.shard_sizes))
+            cheap = _COMMON_ROWS_OF_JOB // len(self.shard_sizes) if len(set(shares)) < 2 else 0
+            return _spread_rows(num_rows, 0, max(part, cheap, _MIN_COMMON_ROWS))
+        if len(set(shares)) < 2:
             return np.arange(rank, num_rows, len(self.shard_sizes))
         first, end = (num_rows * sum(shares[:end]) // sum(shares) for end in (rank, rank + 1))
-        return np.sort(np.argsort(np.arange(num_rows) * _GOLDEN_RATIO % 1.0)[first:end])
+        return _spread_rows(num_rows, first, end)
+
+    def common_validation_batches(self) -> Iterator[Batch]:
+        """Yields validation samples that are the same on all ranks, on which their own models can be compared."""
+        self._scores_common_rows = True
+        try:
+            yield from self.validation_batches()
+        finally:
+            self._scores_common_rows = False
+
+    def scored_train_batches(self) -> Iterator[Batch]:
+        """Yields the samples of this rank's shard on which the training error is measured, without augmentation.
+
+        A workload that does not classify yields none. See `scored_train_rows`.
+        """
+        return iter(())
+
+    def scored_train_rows(self, rank: int) -> np.ndarray:
+        """Returns rows of a rank's shard. Those of all ranks together are about as many as the validation samples."""
+        shares = self.validation_shares or self.shard_sizes
+        count = -(-self.num_validation_samples * shares[rank] // sum(shares))
+        return _spread_rows(self.shard_sizes[rank], 0, count)
 
     @abstractmethod
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
@@ -183,3 +213,8 @@ class Workload(ABC):
     @abstractmethod
     def samples(self, model: nn.Module, batch: Batch, num_samples: int) -> Samples | None:
         """Returns the first samples of a batch with the model's outputs, or None if there is nothing to display."""
+
+
+def _spread_rows(num_rows: int, first: int, end: int) -> np.ndarray:
+    """Returns a range of an order of the rows in which every range is spread evenly over all of them."""
+    return np.sort(np.argsort(np.arange(num_rows) * _GOLDEN_RATIO % 1.0)[first:end])

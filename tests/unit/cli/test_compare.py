@@ -41,10 +41,11 @@ def make_run(run: Path, settings: dict, num_steps: int = 40, *, finished: bool =
         if step % 10 == 0:
             record.evaluation(
                 **when,
-                measured={"validation_loss": 2 / step, "top1_percent": 50.0 + step},
+                validation_loss=2 / step,
+                top1_percent=50.0 + step,
                 headline_by_rank=[49.0 + step, 48.0 + step],
                 consensus_distance=1 / step,
-                update_norm=0.1,
+                consensus_distance_updates=10 / step,
                 shown={"steps_per_allreduce": {1: step}, "staleness": {}, "messages_kept_back": 2},
             )
     record.close()

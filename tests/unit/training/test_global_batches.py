@@ -184,7 +184,7 @@ def test_an_evaluation_is_divided_by_the_speeds_too(slowness, shares, tmp_path, 
     counts, score = Counter(), ImageClassification.score
 
     def counting(self, model, batch):
-        counts[self._rank] += batch.num_samples / self.num_validation_samples
+        counts[self._rank] += batch.num_samples
         return score(self, model, batch)
 
     def loss_in(folder):
@@ -195,7 +195,7 @@ def test_an_evaluation_is_divided_by_the_speeds_too(slowness, shares, tmp_path, 
     run(job, tmp_path / "alone", "1")
     monkeypatch.setattr(ImageClassification, "score", counting)
     run(job, tmp_path, slowness)
-    assert [counts[rank] for rank in range(len(shares))] == pytest.approx(shares, abs=0.02)
+    assert [counts[rank] / counts.total() for rank in range(len(shares))] == pytest.approx(shares, abs=0.02)
     assert counts[0] > 0
     assert loss_in(tmp_path) == pytest.approx(loss_in(tmp_path / "alone"), rel=1e-9)
 
@@ -512,7 +512,7 @@ def test_the_fixed_costs_of_a_step_do_not_divide_an_evaluation():
     def body(communicator):
         model = nn.Linear(1, 1)
         shares = Shares(AllReduceSGD(model, torch.optim.SGD(model.parameters()), communicator), 1024)
-        shares._add_division(0, (Speed(1e-3, 0.05), Speed(1e-3, 0.5)))
-        return shares.by_latest_speeds(64)
+        shares._agreed_speeds = (Speed(1e-3, 0.05), Speed(1e-3, 0.5))
+        return shares.by_agreed_speeds(64)
 
     assert SimulatedCluster(2).run(body) == [(32, 32)] * 2

@@ -18,6 +18,7 @@ from pushreduce.training.checkpointing import checkpoint
 from pushreduce.training.evaluate import EvaluationStoppedError, score
 from pushreduce.training.loop import TrainingLoop
 from pushreduce.training.model import initial_model
+from pushreduce.training.rank_model import RankModel
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.optimizer import OptimizerSettings
@@ -249,8 +250,9 @@ def test_another_number_of_ranks_resumes_from_the_consensus(tmp_path):
         steps = [record["step"] for record in records if record["kind"] == "step"]
         assert steps == list(range(1, len(steps) + 1))
         if rank == 0:
-            seconds = [record["wall_seconds"] for record in records if "wall_seconds" in record]
-            assert seconds == sorted(seconds)
+            for kind in ("step", "pooled", "evaluation"):
+                seconds = [record["wall_seconds"] for record in records if record["kind"] == kind]
+                assert seconds == sorted(seconds)
 
 
 def test_parameters_that_diverged_in_the_last_step_are_not_saved(tmp_path):
@@ -285,7 +287,7 @@ def test_a_single_worker_s_model_is_scored_once_if_it_is_the_consensus(
 ):
     passes = []
     monkeypatch.setattr(
-        "pushreduce.training.evaluate.score", lambda *each: passes.append(None) or score(*each)
+        "pushreduce.training.evaluator.score", lambda *each: passes.append(None) or score(*each)
     )
     settings = with_run_dir(tmp_path, algorithm=algorithm, training=TrainingSettings(epochs=0.2))
     train(SimulatedCluster(size), settings)
@@ -294,7 +296,7 @@ def test_a_single_worker_s_model_is_scored_once_if_it_is_the_consensus(
         for each in read_records(tmp_path / "run" / "metrics.rank0.jsonl")
         if each["kind"] == "evaluation"
     )
-    assert len(passes) == size * num_passes
+    assert len(passes) == size * (num_passes + 1)  # One more gives the training error.
     if num_passes == 1:
         assert record["headline_by_rank"] == [record["top1_percent"]]
 
@@ -352,7 +354,7 @@ def checkpoint_steps(settings: Settings) -> list[int]:
         ("lasgd", {"checkpoint_every_steps": 20, "checkpoint_every_epochs": 1.0}, [20, 25, 40, 50]),
         # The request reaches the other ranks with the next step.
         ("allreduce", {"checkpoint_every_minutes": 0.325}, [21, 42, 50]),
-        ("allreduce", {"checkpoint_every_minutes": 0.405}, [25, 50]),
+        ("allreduce", {"checkpoint_every_minutes": 0.405, "drain_to_evaluate": True}, [25, 50]),
     ],
 )
 def test_checkpoints_by_steps_and_by_time(tmp_path, algorithm, intervals, expected):
@@ -384,15 +386,15 @@ def test_a_checkpoint_by_time_does_not_end_the_run_or_hide_a_signal(tmp_path, al
 
 
 def test_no_copy_of_the_model_outlives_an_evaluation(tmp_path, monkeypatch):
-    copies, own_parameters = [], TrainingLoop._own_parameters
+    copies, copy_weights = [], RankModel.copy_weights
 
-    def remember(loop):
-        copies.append(weakref.ref(own := own_parameters(loop)))
+    def remember(held):
+        copies.append(weakref.ref(own := copy_weights(held)))
         return own
 
     def look(loop, _):
         assert not loop.model.training or all(each() is None for each in copies)
 
-    monkeypatch.setattr(TrainingLoop, "_own_parameters", remember)
+    monkeypatch.setattr(RankModel, "copy_weights", remember)
     train(SimulatedCluster(1), with_run_dir(tmp_path), stop_signal=look)
     assert len(copies) == 2

@@ -16,7 +16,7 @@ def milestones(epochs, evaluate, checkpoint, global_batch_size=1):
     settings = TrainingSettings(
         epochs=epochs, evaluate_every_epochs=evaluate, checkpoint_every_epochs=checkpoint
     )
-    return Milestones(settings, 600, global_batch_size)
+    return Milestones(settings, 600, global_batch_size, drains_to_evaluate=True)
 
 
 def walk(current):
@@ -49,7 +49,7 @@ def test_a_restart_anywhere_changes_nothing(evaluate, checkpoint, num_before):
     for _ in range(min(num_before, len(undisturbed))):
         first.pass_next()
     second = milestones(3.0, evaluate, checkpoint)
-    second.load_state_dict(first.state_dict())
+    second.load_state_dict(first.state_dict(), samples=0)
     assert walk(second) == undisturbed[num_before:]
 
 
@@ -71,9 +71,22 @@ def test_an_extended_run_continues_at_the_next_multiples():
     first = milestones(7.0, 2.0, 5.0)
     walk(first)
     longer = milestones(20.0, 2.0, 5.0)
-    longer.load_state_dict(first.state_dict())
+    longer.load_state_dict(first.state_dict(), samples=0)
     passed = walk(longer)
     assert [epoch for epoch, actions in passed if "checkpoint" in actions] == pytest.approx([10, 15, 20])
     assert [epoch for epoch, actions in passed if "evaluate" in actions] == pytest.approx(
         [8, 10, 12, 14, 16, 18, 20]
     )
+
+
+def test_observations_are_no_milestones_and_a_resumed_run_repeats_at_most_one():
+    def observing(every):
+        settings = TrainingSettings(epochs=6.0, evaluate_every_epochs=every)
+        return Milestones(settings, 600, 1, drains_to_evaluate=False)
+
+    rare, often = observing(100.0), observing(1.0)
+    assert often.next_observation == 600
+    assert walk(observing(1.0)) == [(5.0, ["checkpoint"]), (6.0, ["evaluate", "checkpoint"])]
+    rare.pass_next()
+    often.load_state_dict(rare.state_dict(), samples=3010)
+    assert often.next_observation == 3000

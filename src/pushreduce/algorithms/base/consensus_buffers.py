@@ -28,36 +28,51 @@ def average_buffers(model: nn.Module, communicator: Communicator, weight: float 
     Args:
         weight: the weight of this rank's statistics. The mean of all ranks' weights must be 1.
     """
-    saved = model.state_dict()
-    local = rank_local_tensors(model)
-    shared = {
-        name: buffer
-        for name, buffer in model.named_buffers()
-        if name in saved and buffer not in local and not name.endswith("num_batches_tracked")
-    }
-    if others := {name: buffer for name, buffer in shared.items() if not is_statistic(name, buffer)}:
-        _copy_from_busy_rank(communicator, list(differing(communicator, others, saved).values()), weight)
-    buffers = {name: buffer for name, buffer in shared.items() if name not in others}
-    if not buffers:
-        return
-    mean_names = [
-        name
-        for name in _running_mean_names(model)
-        if {name, name.removesuffix("mean") + "var"} <= buffers.keys()
-    ]
-    own_means = [buffers[name] for name in mean_names]
-    squares = [mean.double().square() for mean in own_means]
-    # The message uses float64, because a variance is a difference of nearly equal numbers.
-    payload = torch.cat([t.double().reshape(-1) for t in [*buffers.values(), *squares]])
-    pooled = communicator.average(payload.mul_(weight), "consensus.buffers")
-    parts = list(pooled.split([t.numel() for t in [*buffers.values(), *squares]]))
-    for buffer, part in zip(buffers.values(), parts, strict=False):
-        buffer.copy_(part.view_as(buffer))
-    mean_of = dict(zip(buffers, parts, strict=False))
-    for name, square in zip(mean_names, parts[len(buffers) :], strict=True):
-        spread = (square - mean_of[name].square()).clamp_(min=0.0)
-        variance = buffers[name.removesuffix("running_mean") + "running_var"]
-        variance.add_(spread.view_as(variance))
+    buffers = SharedBuffers(model)
+    if buffers.others:
+        different = differing(communicator, buffers.others, model.state_dict())
+        _copy_from_busy_rank(communicator, list(different.values()), weight)
+    if buffers.statistics:
+        buffers.take_statistics(communicator.average(buffers.message(weight), "consensus.buffers"))
+
+
+class SharedBuffers:
+    """A model's persistent buffers that are not rank-local, and the message that pools its running statistics."""
+
+    def __init__(self, model: nn.Module) -> None:
+        saved = model.state_dict()
+        local = rank_local_tensors(model)
+        shared = {
+            name: buffer
+            for name, buffer in model.named_buffers()
+            if name in saved and buffer not in local and not name.endswith("num_batches_tracked")
+        }
+        self.statistics = {name: buffer for name, buffer in shared.items() if is_statistic(name, buffer)}
+        self.others = {name: buffer for name, buffer in shared.items() if name not in self.statistics}
+        self._mean_names = [
+            name
+            for name in _running_mean_names(model)
+            if {name, name.removesuffix("mean") + "var"} <= self.statistics.keys()
+        ]
+
+    def message(self, weight: float) -> torch.Tensor:
+        """Returns the vector whose mean over the ranks `take_statistics` needs. There must be `statistics`."""
+        # It uses float64, because a variance is a difference of nearly equal numbers.
+        squares = [self.statistics[name].double().square() for name in self._mean_names]
+        return torch.cat([t.double().reshape(-1) for t in [*self.statistics.values(), *squares]]).mul_(weight)
+
+    def take_statistics(self, pooled: torch.Tensor) -> None:
+        """Replaces the running statistics by those of all ranks together."""
+        buffers = self.statistics
+        lengths = [buffers[name].numel() for name in [*buffers, *self._mean_names]]
+        parts = pooled.split(lengths)
+        for buffer, part in zip(buffers.values(), parts, strict=False):
+            buffer.copy_(part.view_as(buffer))
+        mean_of = dict(zip(buffers, parts, strict=False))
+        for name, square in zip(self._mean_names, parts[len(buffers) :], strict=True):
+            spread = (square - mean_of[name].square()).clamp_(min=0.0)
+            variance = buffers[name.removesuffix("running_mean") + "running_var"]
+            variance.add_(spread.view_as(variance))
 
 
 def is_statistic(name: str, buffer: torch.Tensor) -> bool:

@@ -175,9 +175,6 @@ class _Report(NamedTuple):
     """1 if the rank wants a part in order to be timed again, and otherwise 0."""
     first_open_step: float
     """The number of the first batch to which the rank can apply a new division."""
-    loss_sum: float
-    """The sum of the rank's losses over its `loss_samples` samples since the last all-gather."""
-    loss_samples: float
     waiting_seconds: float
     """The mean time that the rank has waited in a step since the last all-gather."""
     split_cost: float
@@ -271,10 +268,6 @@ class Shares:
         self._step_seconds = 0.0
         """The predicted time of a typical batch under the best division."""
 
-        self._loss_sum = 0.0
-        self._loss_samples = 0.0
-        self.recent_loss = math.nan
-        """The mean loss of all ranks in the last completed all-gather that had any, or NaN before that."""
         self._blocked_seconds = algorithm.stats.blocked_seconds
         """The total time that this rank had waited when the last all-gather started."""
         self._latest_step: StepTime | None = None
@@ -308,10 +301,12 @@ class Shares:
         """Each rank's share of a typical batch at about this step. It is the same on all ranks."""
         return [rows / self.typical_rows for rows in self._divide(self.typical_rows, self._agreed_speeds)]
 
-    def by_latest_speeds(self, num_rows: int) -> tuple[int, ...]:
-        """Returns each rank's rows of an evaluation, which has none of a step's fixed costs."""
-        without_fixed_seconds = tuple(Speed(speed.seconds_per_row) for speed in self._divisions[-1].speeds)
-        return self._divide(num_rows, without_fixed_seconds)
+    def by_agreed_speeds(self, num_rows: int) -> tuple[int, ...]:
+        """Returns each rank's rows of an evaluation, which has none of a step's fixed costs.
+
+        All ranks get the same result after the same step.
+        """
+        return self._divide(num_rows, tuple(Speed(speed.seconds_per_row) for speed in self._agreed_speeds))
 
     def _divide(self, num_rows: int, speeds: tuple[Speed, ...]) -> tuple[int, ...]:
         """Returns each rank's number of rows. It ignores `speeds` if one worker must compute all rows."""
@@ -392,11 +387,6 @@ class Shares:
         self._steps += 1
         self._fixed_seconds += fixed_seconds
 
-    def add_loss(self, loss: float, num_samples: int) -> None:
-        """Counts this rank's mean loss over some samples towards the next `recent_loss`."""
-        self._loss_sum += loss * num_samples
-        self._loss_samples += num_samples
-
     def _decay_times(self, factor: float) -> None:
         """Multiplies the weight of the steps that have been timed so far. A factor of 0 forgets them."""
         self._rows *= factor
@@ -429,7 +419,7 @@ class Shares:
             self._decay_times(_MEMORY)
 
     def _take_report(self) -> _Report:
-        """Returns this rank's report, and begins to count its loss and its waiting anew."""
+        """Returns this rank's report, and begins to count its waiting anew."""
         blocked_seconds = self._algorithm.stats.blocked_seconds
         speed = self.own_speed
         report = _Report(
@@ -437,16 +427,12 @@ class Shares:
             fixed_seconds=speed.fixed_seconds,
             asks_for_retry=float(self._asks_for_retry()),
             first_open_step=self._first_open_step,
-            loss_sum=self._loss_sum,
-            loss_samples=self._loss_samples,
             waiting_seconds=(blocked_seconds - self._blocked_seconds) / (self.num_steps - self._sent_at_step),
             split_cost=self.split_cost,
             ranks_on_host=self._communicator.local_size,
         )
         self._blocked_seconds = blocked_seconds
         self._sent_at_step = self.num_steps
-        self._loss_sum = 0.0
-        self._loss_samples = 0.0
         return report
 
     def _start_gather(self, report: _Report) -> None:
@@ -476,15 +462,13 @@ class Shares:
     def settle(self) -> None:
         """Waits for the all-gather in flight, if there is one, and applies its reports. Call it before the job ends.
 
-        The reports update `recent_loss`, the division of later batches, and the interval between all-gathers.
+        The reports update the division of later batches, and the interval between all-gathers.
         """
         if (pending := self._pending) is None:
             return
         self._pending = None
         reports = self._wait_for_reports(pending)
         self._interval = self._lag + 1  # Even the shortest interval gives an all-gather time to arrive.
-        if num_samples := sum(report.loss_samples for report in reports):
-            self.recent_loss = sum(report.loss_sum for report in reports) / num_samples
         if not any(report.is_timed for report in reports):
             return
 

@@ -20,6 +20,7 @@ from pushreduce.communication.interface.clock import Clock
 from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
+from pushreduce.communication.interface.observer import Observer
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
@@ -302,6 +303,10 @@ class Communicator(ABC):
         uses it for small messages if it exists.
         """
         raise NotImplementedError(f"{type(self).__name__} must implement open_byte_channel for this use")
+
+    def open_observer(self) -> Observer:
+        """Opens the channel for a run's figures. It is collective."""
+        return Observer(self)
 
     @abstractmethod
     def split_by_host(self) -> HostSplit:

@@ -341,6 +341,19 @@ class FlatParameters:
             ours.copy_(theirs)
             theirs.copy_(kept)
 
+    @contextmanager
+    def standing_in(self, payload: torch.Tensor) -> Iterator[None]:
+        """Lets the model compute with `payload`, without touching the buffers, which others may be reading."""
+        own = [parameter.data for parameter in self.parameters]
+        try:
+            for _, parameter, first in self.places():
+                part = payload[first : first + parameter.numel()].to(parameter.device, parameter.dtype)
+                parameter.data = part.as_strided(parameter.size(), parameter.stride())
+            yield
+        finally:
+            for parameter, data in zip(self.parameters, own, strict=True):
+                parameter.data = data
+
     def are_finite(self) -> bool:
         """Returns whether no parameter is NaN or infinite."""
         self._fetch()

@@ -37,6 +37,7 @@ from pushreduce.communication.simulated.exchange import (
 )
 from pushreduce.communication.simulated.locked_vectors import SimulatedVectors
 from pushreduce.communication.simulated.mailbox import SimulatedMailbox
+from pushreduce.communication.simulated.observer import SimulatedObserver
 from pushreduce.communication.simulated.scheduler import Deadlock, Scheduler
 from pushreduce.communication.simulated.transport import JitteryTransport, Transport
 
@@ -246,6 +247,9 @@ class SimulatedCommunicator(Communicator):
         channel = SimulatedByteChannel(self._exchange, self.rank)
         channel.by_rank = self._collective("open_byte_channel", channel, 0)
         return channel
+
+    def open_observer(self) -> SimulatedObserver:
+        return SimulatedObserver(self, lambda value: self._collective("observer", value, 0))
 
     def split_by_host(self) -> HostSplit:
         exchange = self._exchange

@@ -27,7 +27,10 @@ RESULTS = (
     ("compute_ms_mean", "compute ms", "{:.2f}"),
     ("blocked_ms_mean", "blocked ms", "{:.2f}"),
     ("samples_per_second", "samples/s", "{:,.0f}"),
-    ("consensus_distance_updates", "consensus distance, updates", "{:.3g}"),
+    ("training_error_percent", "training error %", "{:.2f}"),
+    ("training_loss", "training loss, last epoch", "{:.4f}"),
+    ("consensus_distance_updates_mean", "mean consensus distance, updates", "{:.3g}"),
+    ("megabytes_sent", "MB sent by a worker", "{:,.1f}"),
     ("wall_seconds", "wall s", "{:.1f}"),
 )
 # These settings say where a run is stored and how it was started, and do not affect its results.
@@ -58,10 +61,15 @@ def read_settings(run: Path) -> dict[str, Any]:
     path = run / "settings.yaml"
     if not path.is_file():
         raise ValueError(f"{run} is not the directory of a run: it has no settings.yaml")
-    flat: dict[str, Any] = {}
     tree = load_values(settings_class(), path, kind="settings file", migrate=migrate_settings)
     if not isinstance(tree, dict) or not tree:
         raise ValueError(f"{path} holds no settings: leave that run out")
+    return settings_that_apply(tree)
+
+
+def settings_that_apply(tree: dict[str, Any]) -> dict[str, Any]:
+    """Flattens the sections of a run's settings, and leaves out those that have no effect in that run."""
+    flat: dict[str, Any] = {}
     for key, value in tree.items():
         if isinstance(value, dict):
             flat.update(value)
@@ -131,6 +139,8 @@ def print_table(
 def declared_results(summary: Summary) -> dict[str, str]:
     """Returns the results by heading: those of every run, and those that the workload and the algorithm declare."""
     run_metadata = RunMetadata.from_json(summary["declared"])
+    if (num_bytes := summary.get("bytes_sent_per_worker")) is not None:
+        summary = summary | {"megabytes_sent": num_bytes / 1e6}
     common = {
         heading: "-" if summary.get(key) is None else form.format(summary[key])
         for key, heading, form in RESULTS

@@ -6,9 +6,12 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import batched
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import matplotlib
@@ -21,7 +24,8 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import LogFormatter, MaxNLocator, StrMethodFormatter
 
 from pushreduce.training.reporting.metrics import RunMetadata, read_metadata, read_records
-from pushreduce.training.reporting.summary import PHASES, Summary
+from pushreduce.training.reporting.pooling import PHASES, merged, pooled_records
+from pushreduce.training.reporting.summary import Summary
 
 # Colour-blind readers can distinguish the colours of Okabe and Ito's palette.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#999999")
@@ -54,7 +58,7 @@ class _Curves:
     """The plotted data of one run. The `_at` arrays have one row of epochs and one of wall-clock seconds."""
 
     loss_at: np.ndarray  # [2, points]
-    loss: np.ndarray  # [3, points]: the mean, 10th and 90th percentile of the steps in each point
+    loss: np.ndarray  # [points]: the mean of all workers' steps
     evaluated_at: np.ndarray  # [2, evaluations]
     validation_loss: np.ndarray  # [evaluations]
     headline: np.ndarray  # [evaluations]
@@ -63,7 +67,7 @@ class _Curves:
 
 
 def draw_curves(run_dirs: Path | Sequence[Path], png: Path, labels: Sequence[str] | None = None) -> None:
-    """Plots the loss and the headline metric against epochs and wall-clock time, from the metrics of rank 0.
+    """Plots the loss and the headline metric against epochs and wall-clock time.
 
     Args:
         run_dirs: One run directory, or several to compare. The runs need not have finished.
@@ -126,16 +130,8 @@ def _draw_runs(axes: np.ndarray, run_dirs: Sequence[Path], labels: Sequence[str]
             headline_axis = axes[1, column]
             at = curves.loss_at[column] / scale
             evaluated_at = curves.evaluated_at[column] / scale
-            middle, low, high = curves.loss
-            if is_single_run:
-                loss_axis.fill_between(at, low, high, color=colour, alpha=0.15, linewidth=0)
-            loss_axis.plot(
-                at,
-                middle,
-                dashes,
-                color=colour,
-                label="training (band: 10th to 90th percentile)" if is_single_run else label,
-            )
+            training = "training, mean of the workers" if is_single_run else label
+            loss_axis.plot(at, curves.loss, dashes, color=colour, label=training)
             loss_axis.plot(
                 evaluated_at,
                 curves.validation_loss,
@@ -168,7 +164,9 @@ def _draw_runs(axes: np.ndarray, run_dirs: Sequence[Path], labels: Sequence[str]
     axes[1, 0].set_ylabel(headline.axis)
     if is_single_run:
         axes[0, 0].legend()
-    axes[1, 0].legend(loc="best", title="line: consensus model\nband: range over ranks", alignment="left")
+    axes[1, 0].legend(
+        loc="best", title="line: consensus model\nband: the workers' own models", alignment="left"
+    )
 
 
 def _draw_iterations(axis: Axes, summaries: Sequence[Summary], labels: Sequence[str]) -> None:
@@ -197,27 +195,28 @@ def _is_simulated(run_dir: Path) -> bool:
 
 
 def _read_curves(run_dir: Path) -> _Curves:
-    steps: list[tuple[float, float, float]] = []
-    evaluations: list[list[float]] = []
     path = run_dir / "metrics.rank0.jsonl"
     run_metadata = read_metadata(path)
+    records = list(read_records(path))
     names = ("epoch", "wall_seconds", "validation_loss", run_metadata.headline.name)
-    for record in read_records(path):
-        if record["kind"] == "step" and record["loss"] is not None:  # A rank may have no part of a batch.
-            steps.append((record["epoch"], record["wall_seconds"], record["loss"]))
-        elif record["kind"] == "evaluation":
+    evaluations: list[list[float]] = []
+    for record in records:
+        if record["kind"] == "evaluation":
             by_rank = np.array(record["headline_by_rank"], dtype=float)  # None becomes NaN.
             evaluations.append([*(record[name] for name in names), np.nanmin(by_rank), np.nanmax(by_rank)])
-    step_columns = np.array(steps, dtype=float).reshape(-1, 3)
-    num_points = min(_MAX_LOSS_POINTS, -(-len(steps) // _MIN_STEPS_PER_POINT))
-    groups = np.array_split(step_columns, num_points) if num_points else []
+    windows = [window for window in pooled_records(records) if window["loss"] is not None]
+    num_steps = sum(window["num_steps"] for window in windows)
+    length = math.ceil(len(windows) / min(_MAX_LOSS_POINTS, max(num_steps / _MIN_STEPS_PER_POINT, 1)))
     points = np.array(
         [
-            [*group[:, :2].mean(0), group[:, 2].mean(), *np.percentile(group[:, 2], (10, 90))]
-            for group in groups
-        ]
-    ).reshape(-1, 5)
+            [
+                fmean(each["epoch"] for each in group),
+                fmean(each["wall_seconds"] for each in group),
+                merged(group)["loss"],
+            ]
+            for group in batched(windows, max(length, 1), strict=False)
+        ],
+        dtype=float,
+    ).reshape(-1, 3)
     at = np.array(evaluations, dtype=float).reshape(-1, 6)
-    return _Curves(
-        points[:, :2].T, points[:, 2:].T, at[:, :2].T, at[:, 2], at[:, 3], at[:, 4:].T, run_metadata
-    )
+    return _Curves(points[:, :2].T, points[:, 2], at[:, :2].T, at[:, 2], at[:, 3], at[:, 4:].T, run_metadata)

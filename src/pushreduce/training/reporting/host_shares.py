@@ -6,10 +6,9 @@ import math
 import socket
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import NotRequired, TypedDict, get_args
+from typing import NamedTuple, NotRequired, TypedDict, get_args
 
 from pushreduce.algorithms.base.progress import Stats
-from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.engine.join_facts import State
 from pushreduce.training.reporting.pending_losses import StepFacts
 
@@ -31,11 +30,21 @@ class HostShare(TypedDict):
     """One of `STATES`, if the hosts come and go."""
 
 
-class HostShares:
-    """One rank's totals since the last call of `gather`."""
+class RankWork(NamedTuple):
+    """What a rank has done between two evaluations."""
 
-    def __init__(self, communicator: Communicator, stats: Stats) -> None:
-        self._communicator = communicator
+    host: str
+    local_rank: int
+    num_samples: int
+    busy_seconds: float
+    blocked_seconds: float
+
+
+class WorkMeter:
+    """Adds up one rank's work since the last call of `take`."""
+
+    def __init__(self, local_rank: int, stats: Stats) -> None:
+        self._local_rank = local_rank
         self._stats = stats
         # A rank also waits between its steps, for batches and in drains.
         self._samples = 0
@@ -47,34 +56,39 @@ class HostShares:
         self._busy_seconds += facts["loading_seconds"] + facts["compute_seconds"]
         self._busy_seconds += facts["local_update_seconds"] + facts["communication_seconds"]
 
-    def gather(self) -> list[HostShare]:
-        """Returns the figures of all hosts, or nothing if there is only one. It is collective."""
-        ranks = self._communicator
-        if ranks.local_size == ranks.size:
-            return []
+    def take(self) -> RankWork:
         waited = self._stats.blocked_seconds - self._blocked_before
-        own = socket.gethostname(), ranks.local_rank, (self._samples, self._busy_seconds, waited)
+        work = RankWork(socket.gethostname(), self._local_rank, self._samples, self._busy_seconds, waited)
         self._samples = 0
         self._busy_seconds = 0.0
         self._blocked_before = self._stats.blocked_seconds
-        names, local_ranks, totals = zip(*ranks.allgather(own), strict=True)
-        if len(set(names)) < local_ranks.count(0):  # Simulated hosts and cloned machines share a name.
-            names = tuple(accumulate(int(local_rank == 0) for local_rank in local_ranks))
-        by_host: dict[int, list[tuple[int, float, float]]] = {}
-        numbers = {name: number for number, name in enumerate(dict.fromkeys(names))}
-        for name, of_rank in zip(names, totals, strict=True):
-            by_host.setdefault(numbers[name], []).append(of_rank)
-        samples = {host: sum(of_rank[0] for of_rank in its) for host, its in by_host.items()}
-        busiest = {host: max(its, key=lambda item: item[1]) for host, its in by_host.items()}
-        return [
+        return work
+
+
+def shares_of_hosts(work_by_rank: Sequence[RankWork]) -> list[HostShare]:
+    """Returns the figures of all hosts, or nothing if there is only one."""
+    are_first = [work.local_rank == 0 for work in work_by_rank]
+    if sum(are_first) == 1:
+        return []
+    names: list[object] = [work.host for work in work_by_rank]
+    if len(set(names)) < sum(are_first):  # Simulated hosts and cloned machines share a name.
+        names = list(accumulate(are_first, initial=0))[1:]
+    by_host: dict[object, list[RankWork]] = {}
+    for name, work in zip(names, work_by_rank, strict=True):
+        by_host.setdefault(name, []).append(work)
+    shares = []
+    for host, ranks in enumerate(by_host.values()):
+        num_samples = sum(work.num_samples for work in ranks)
+        *_, busy, blocked = max(ranks, key=lambda work: work.busy_seconds)
+        shares.append(
             HostShare(
                 host=host,
-                samples_per_second=samples[host] / busy if busy else 0.0,
-                share_of_samples=samples[host] / (sum(samples.values()) or 1),
+                samples_per_second=num_samples / busy if busy else 0.0,
+                share_of_samples=num_samples / (sum(work.num_samples for work in work_by_rank) or 1),
                 blocked_share=blocked / (busy + blocked or 1.0),
             )
-            for host, (_, busy, blocked) in busiest.items()
-        ]
+        )
+    return shares
 
 
 def have_changed(before: Sequence[HostShare], now: Sequence[HostShare]) -> bool:

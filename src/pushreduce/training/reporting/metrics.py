@@ -1,7 +1,8 @@
 """Writes and reads a rank's metrics file, `metrics.rankN.jsonl`.
 
-Each line is one JSON record of a step, an evaluation or a checkpoint. The first line holds the format version and the
-run's metadata (`RunMetadata`), so that the file can be interpreted on its own.
+Each line is one JSON record of a step or a checkpoint. Rank 0's file also has the figures of the whole job, which are
+the pooled steps of all ranks (`pooling.py`) and the evaluations (`job_figures.py`). The first line holds the format
+version and the run's metadata (`RunMetadata`), so that the file can be interpreted on its own.
 
 `summary.py`, `tensorboard_view.py`, `view.py` and `curves.py` summarise and display the records.
 """
@@ -11,7 +12,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
@@ -129,51 +130,13 @@ class MetricsRecord:
             self.flush()
         return record
 
-    def evaluation(
-        self,
-        *,
-        step: int,
-        samples: int,
-        epoch: float,
-        wall_seconds: float,
-        measured: Mapping[str, float],
-        headline_by_rank: Sequence[float | None],
-        consensus_distance: float,
-        update_norm: float | None,
-        shown: Mapping[str, Any],
-        hosts: Sequence[Mapping[str, Any]] = (),
-    ) -> Record:
-        """Records one evaluation and flushes the file.
+    def pooled(self, **fields: Any) -> Record:
+        """Records the steps of all ranks in one window, and returns the record as `step` does."""
+        return self._append({"kind": "pooled", **fields})
 
-        Args:
-            step, samples, epoch, wall_seconds: The position in the run, as in `StepFacts`. `wall_seconds` is read after
-                the evaluation.
-            measured: `validation_loss` and the workload's metrics for the consensus model on the whole validation set.
-                Each becomes a field of the record.
-            headline_by_rank: The headline metric of each worker's own model, in rank order.
-            consensus_distance: The root mean square of the workers' distances to the consensus model.
-            update_norm: The norm of the workers' mean update from `UpdateSize`, or None if it was not measured. The
-                record stores `consensus_distance / update_norm` as `consensus_distance_updates`.
-            shown: The algorithm's quantities by name, measured on this rank since this process started.
-            hosts: The `HostShare` of each host since the last evaluation. A job on one host has none.
-
-        Returns:
-            The record as it will be read back, with None in place of NaN and infinity.
-        """
-        record = {
-            "kind": "evaluation",
-            "step": step,
-            "samples": samples,
-            "epoch": epoch,
-            "wall_seconds": wall_seconds,
-            **measured,
-            "headline_by_rank": list(headline_by_rank),
-            "consensus_distance": consensus_distance,
-            "consensus_distance_updates": consensus_distance / update_norm if update_norm else None,
-            "shown": dict(shown),
-            **({"hosts": [dict(host) for host in hosts]} if hosts else {}),
-        }
-        record = self._append(record)
+    def evaluation(self, **fields: Any) -> Record:
+        """Records one evaluation, flushes the file, and returns the record as `step` does."""
+        record = self._append({"kind": "evaluation", **fields})
         self.flush()
         return record
 

@@ -1,6 +1,6 @@
 """Warns once per run about a rank that is much slower than the others, and says how long they wait.
 
-Each rank measures its recent steps, and the ranks compare their times at milestones. A rank's time includes its own
+Each rank measures its recent steps, and rank 0 compares their times at evaluations. A rank's time includes its own
 work and any period in which its process was stalled, but not waiting for other ranks. On a GPU, the times are the
 GPU's own (see `compute/step_times.py`).
 """
@@ -20,7 +20,7 @@ _MIN_FACTOR, _MIN_EXTRA_SECONDS = 1.5, 2.0
 differences are usually transient.
 """
 _WINDOW_SECONDS = 60.0
-"""After this much time, the measurement restarts at the next milestone."""
+"""After this much time, the measurement restarts at the next evaluation."""
 
 
 @dataclass
@@ -43,12 +43,12 @@ class Pace:
         self.blocked_seconds += facts["blocked_seconds"]
 
 
-class StragglerDetector:
-    """Measures this rank's steps and compares them with those of the others. All ranks must make the same calls."""
+class PaceMeter:
+    """Measures this rank's recent steps."""
 
     def __init__(self, communicator: Communicator) -> None:
         self._communicator = communicator
-        self._has_begun = self._has_warned = False
+        self._has_begun = False
         self._stalled_before = communicator.stood_still_seconds
         self._pace = Pace(socket.gethostname())
 
@@ -60,20 +60,16 @@ class StragglerDetector:
             self._stalled_before = self._communicator.stood_still_seconds
         self._has_begun = True
 
-    def look(self) -> str:
-        """Returns a warning about a straggler, or "" if there is none. All ranks call it and get the same text."""
-        if self._has_warned or self._communicator.size == 1:
-            return ""
+    def read(self) -> Pace:
+        """Returns the timings so far, and begins anew if they cover enough time."""
         stalled = self._communicator.stood_still_seconds - self._stalled_before
         own = self._pace.own_seconds + stalled
         blocked = max(self._pace.blocked_seconds - stalled, 0.0)
-        paces = self._communicator.allgather(replace(self._pace, own_seconds=own, blocked_seconds=blocked))
-        if max(pace.own_seconds + pace.blocked_seconds for pace in paces) > _WINDOW_SECONDS:
-            self._pace = Pace(self._pace.host)
+        pace = replace(self._pace, own_seconds=own, blocked_seconds=blocked)
+        if own + blocked > _WINDOW_SECONDS:
+            self._pace = Pace(pace.host)
             self._stalled_before += stalled
-        warning = describe_straggler(paces)
-        self._has_warned = bool(warning)
-        return warning
+        return pace
 
 
 def describe_straggler(paces: Sequence[Pace]) -> str:

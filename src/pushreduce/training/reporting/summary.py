@@ -9,7 +9,9 @@ import json
 import sys
 from array import array
 from collections.abc import Iterable, Sequence
+from itertools import accumulate
 from pathlib import Path
+from statistics import fmean
 from typing import Any, TextIO
 
 import numpy as np
@@ -20,9 +22,7 @@ from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.format_version import with_format
 from pushreduce.training.reporting.metrics import Record, RunMetadata
 from pushreduce.training.reporting.migrations import FORMAT_1_DECLARED, migrate_records, migrate_summary
-
-PHASES = ("loading", "compute", "local_update", "communication", "blocked")
-"""The timed phases of an iteration. The remaining time is the loop's own overhead for recording metrics."""
+from pushreduce.training.reporting.pooling import PHASES, merged, pooled_records
 
 MAX_WARM_UP_STEPS = 20
 # A short run must keep enough steps for a median.
@@ -38,10 +38,10 @@ def summarise(
 ) -> Summary:
     """Computes the summary of a run.
 
-    An iteration lasts from the end of one step to the end of the next, and the iterations of all given ranks are
-    pooled. The first `warm_up_steps` of each rank (a tenth of its steps, at most `MAX_WARM_UP_STEPS`) are excluded, as
-    are iterations that contain an evaluation. Means are reported beside medians, because the phases' medians do not add
-    up to the total and an occasional wait has a median of zero.
+    An iteration lasts from the end of one step to the end of the next. The means and the throughput are those of all
+    ranks, and include the drains as blocked time. The medians come from the steps of the given ranks, and an occasional
+    wait has a median of zero. Both leave out the first `warm_up_steps` of each rank, which are a tenth of its steps and
+    at most `MAX_WARM_UP_STEPS`.
 
     Args:
         records: The records of rank 0.
@@ -57,6 +57,8 @@ def summarise(
         - From the last evaluation: `validation_loss`, `consensus_distance`, `consensus_distance_updates` (the distance
           divided by the norm of one mean update), the workload's metrics, and the algorithm's quantities (`<name>_mean`
           for a distribution). `headline` has the name, value and direction of the first metric.
+        - `consensus_distance_mean` and `consensus_distance_updates_mean` over all evaluations.
+        - `training_loss`, the workers' mean loss in the last epoch, and `bytes_sent_per_worker` in the whole run.
         - `first_training_loss`, the ranks' mean loss in the run's first step, and `has_learnt`, which says whether
           `validation_loss` is clearly lower. The fact `validation_loss_before` takes the place of the first loss.
         - `samples_per_second` of all ranks together. `samples_per_second_first_epoch` covers the epoch in which files
@@ -65,8 +67,12 @@ def summarise(
         - `<name>_ms_median` and `<name>_ms_mean` for "iteration" and for each of `PHASES`.
         - `declared`, the run's `RunMetadata`.
     """
+    records = list(migrate_records(records, "the metrics file"))
     ranks = [_RankTimings(records), *(_RankTimings(other) for other in other_ranks)]
     first = ranks[0]
+    windows = pooled_records(records)
+    num_warm_up_steps = _num_warm_up_steps(round(sum(window["num_steps"] for window in windows)))
+    timed = _after(num_warm_up_steps, windows)
     summary: Summary = {
         "samples": first.last.get("samples", 0),
         "epochs": first.last.get("epoch", 0.0),
@@ -74,22 +80,55 @@ def summarise(
         "num_checkpoints": first.num_checkpoints,
         "checkpoint_seconds": first.checkpoint_seconds,
         "steps_per_rank": [rank.num_steps for rank in ranks],
-        **_last_evaluation_entries(first),
-        "samples_per_second": first.samples_per_second(),
-        "samples_per_second_first_epoch": first.samples_per_second(0, 1),
-        "samples_per_second_later": first.samples_per_second(1),
-        "warm_up_steps": first.num_warm_up_steps,
+        **_evaluation_entries(first),
+        **_whole_run_entries(windows),
+        "samples_per_second": _throughput(timed),
+        "samples_per_second_first_epoch": _throughput([window for window in timed if window["epoch"] <= 1]),
+        "samples_per_second_later": _throughput([window for window in timed if window["epoch"] > 1]),
+        "warm_up_steps": num_warm_up_steps,
     }
+    total = merged(timed) if timed else {"num_steps": 0}
     for column, name in enumerate(("iteration", *PHASES)):
         seconds = np.concatenate([rank.seconds[:, column] for rank in ranks])
         summary[f"{name}_ms_median"] = 1000 * float(np.median(seconds)) if seconds.size else None
-        summary[f"{name}_ms_mean"] = 1000 * float(np.mean(seconds)) if seconds.size else None
+        key = "seconds" if name == "iteration" else f"{name}_seconds"
+        summary[f"{name}_ms_mean"] = 1000 * total[key] / total["num_steps"] if total["num_steps"] else None
     iteration = summary["iteration_ms_mean"]
     summary["loading_percent"] = 100 * summary["loading_ms_mean"] / iteration if iteration else None
     losses = [rank.first_loss for rank in ranks if rank.first_loss is not None]
     summary |= {"first_training_loss": sum(losses) / len(losses) if losses else None, **facts}
-    summary["has_learnt"] = _has_learnt(summary) if first.last_evaluation else None
+    summary["has_learnt"] = _has_learnt(summary) if first.evaluations else None
     return with_format(summary)
+
+
+def _num_warm_up_steps(num_steps: int) -> int:
+    return min(MAX_WARM_UP_STEPS, int(_WARM_UP_SHARE * num_steps))
+
+
+def _after(num_steps: int, windows: Sequence[Record]) -> list[Record]:
+    """Returns the pooled records that begin after a mean rank has taken so many steps."""
+    steps_before = accumulate((window["num_steps"] for window in windows), initial=0)
+    return [window for window, before in zip(windows, steps_before, strict=False) if before >= num_steps]
+
+
+def _throughput(windows: Sequence[Record]) -> float | None:
+    seconds = sum(window["seconds"] for window in windows)
+    return sum(window["num_samples"] for window in windows) / seconds if seconds > 0 else None
+
+
+def _whole_run_entries(windows: Sequence[Record]) -> Summary:
+    if not windows:
+        return {"training_loss": None, "bytes_sent_per_worker": None}
+    last_epoch = [window for window in windows if window["epoch"] > windows[-1]["epoch"] - 1]
+    return {
+        "training_loss": merged(last_epoch)["loss"],
+        "bytes_sent_per_worker": round(merged(windows)["bytes_sent"]),
+    }
+
+
+def _mean_of(name: str, evaluations: Sequence[Record]) -> float | None:
+    values = [evaluation[name] for evaluation in evaluations if evaluation.get(name) is not None]
+    return fmean(values) if values else None
 
 
 def _loss_at_start(summary: Summary) -> float | None:
@@ -107,9 +146,9 @@ def _has_learnt(summary: Summary) -> bool | None:
     return after is not None and bool(after < before - margin)
 
 
-def _last_evaluation_entries(rank: _RankTimings) -> Summary:
+def _evaluation_entries(rank: _RankTimings) -> Summary:
     run_metadata = rank.run_metadata
-    evaluation = rank.last_evaluation
+    evaluation = rank.evaluations[-1] if rank.evaluations else {}
     metrics = {metric.name: evaluation.get(metric.name) for metric in run_metadata.metrics}
     headline = run_metadata.headline
     shown: Summary = {}
@@ -131,6 +170,10 @@ def _last_evaluation_entries(rank: _RankTimings) -> Summary:
         "validation_loss": evaluation.get("validation_loss"),
         "consensus_distance": evaluation.get("consensus_distance"),
         "consensus_distance_updates": evaluation.get("consensus_distance_updates"),
+        "consensus_distance_mean": _mean_of("consensus_distance", rank.evaluations),
+        "consensus_distance_updates_mean": _mean_of("consensus_distance_updates", rank.evaluations),
+        "consensus_training_loss": evaluation.get("consensus_training_loss"),
+        "training_error_percent": evaluation.get("training_error_percent"),
         **shown,
         "declared": run_metadata.to_json(),
     }
@@ -144,44 +187,34 @@ class _RankTimings:
         header = next(records, FORMAT_1_DECLARED)  # An empty file has no header.
         self.run_metadata = RunMetadata.from_json(header)
         self.last: Record = {}
-        self.last_evaluation: Record = {}
+        self.evaluations: list[Record] = []
         self.first_loss: float | None = None
         self.num_steps = self.num_checkpoints = 0
         self.checkpoint_seconds = 0.0
-        # Each iteration adds a row with the step's index, the epoch, the samples, the total seconds and the seconds of
-        # each phase. An array is used because there may be millions of rows.
+        # Each iteration adds a row with the step's index, the total seconds and the seconds of each phase. An array is
+        # used because there may be millions of rows.
         rows = array("d")
+        last_step: Record = {}
         for record in records:
-            if record["kind"] == "checkpoint":
-                self.num_checkpoints += 1
-                self.checkpoint_seconds += record["pause_seconds"]
-                continue
-            if record["kind"] == "evaluation":
-                self.last_evaluation = record
-            elif record["kind"] == "step":
-                # A rank that is added later starts with a trained model.
-                if self.num_steps == record["samples"] == 0:
-                    self.first_loss = record["loss"]
-                if self.last.get("kind") == "step" and not record.get("follows_gap"):
-                    seconds = record["wall_seconds"] - self.last["wall_seconds"]
-                    num_samples = record["samples"] - self.last["samples"]
-                    rows.extend((self.num_steps, record["epoch"], num_samples, seconds))
-                    rows.extend(record[f"{phase}_seconds"] for phase in PHASES)
-                self.num_steps += 1
-            self.last = record
-        self.num_warm_up_steps = min(MAX_WARM_UP_STEPS, int(_WARM_UP_SHARE * self.num_steps))
-        iterations: np.ndarray = np.asarray(rows).reshape(-1, 4 + len(PHASES))
-        iterations = iterations[iterations[:, 0] >= self.num_warm_up_steps]
-        self._epochs = iterations[:, 1]
-        self._num_samples = iterations[:, 2]
-        self.seconds = iterations[:, 3:]
-
-    def samples_per_second(self, start: float = 0.0, end: float = np.inf) -> float | None:
-        """Returns the throughput of the iterations between the epochs `start` and `end`, or None if there are none."""
-        chosen = (start <= self._epochs) & (self._epochs < end)
-        seconds = float(self.seconds[chosen, 0].sum())
-        num_samples = float(self._num_samples[chosen].sum())  # Over a few steps, an estimate may have fallen.
-        return num_samples / seconds if seconds > 0 and num_samples >= 0 else None
+            match record["kind"]:
+                case "checkpoint":
+                    self.num_checkpoints += 1
+                    self.checkpoint_seconds += record["pause_seconds"]
+                    last_step = {}  # The next iteration includes the drain.
+                case "evaluation":
+                    self.evaluations.append(record)
+                    self.last = record
+                case "step":
+                    # A rank that is added later starts with a trained model.
+                    if self.num_steps == record["samples"] == 0:
+                        self.first_loss = record["loss"]
+                    if last_step and not record.get("follows_gap"):
+                        rows.extend((self.num_steps, record["wall_seconds"] - last_step["wall_seconds"]))
+                        rows.extend(record[f"{phase}_seconds"] for phase in PHASES)
+                    self.num_steps += 1
+                    self.last = last_step = record
+        iterations: np.ndarray = np.asarray(rows).reshape(-1, 2 + len(PHASES))
+        self.seconds = iterations[iterations[:, 0] >= _num_warm_up_steps(self.num_steps), 1:]
 
 
 def write_summary(path: Path, summary: Summary) -> None:
@@ -227,8 +260,10 @@ _ROWS = (
     ("memory_model_sizes", "extra memory", "{:g} x the model size"),
     ("validation_loss", "validation loss", "{:.4f}"),
     ("validation_loss_before", "  before training", "{:.4f}"),
+    ("training_error_percent", "training error", "{:.2f} %"),
+    ("training_loss", "training loss of the last epoch", "{:.4f}"),
     ("first_training_loss", "training loss of the first step", "{:.4f}"),
-    ("consensus_distance_updates", "consensus distance", "{:.3g} updates"),
+    ("consensus_distance_updates_mean", "consensus distance", "{:.3g} updates"),
     ("epochs", "epochs", "{:.2f}"),
     ("wall_seconds", "training time", "{:.1f} s"),
     ("checkpoint_seconds", "checkpoint pauses", "{:.2f} s"),
@@ -240,7 +275,7 @@ _OF_SEVERAL_WORKERS = {
     "num_workers",
     "payload_model_sizes",
     "memory_model_sizes",
-    "consensus_distance_updates",
+    "consensus_distance_updates_mean",
 }
 _OF_ONE_RANK = {"algorithm", "num_ranks", "checkpoint_seconds"}
 """A run on one rank leaves out these too."""
@@ -258,7 +293,7 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
     lines += [] if is_alone else _costs(summary, width)
     if any(label == "consensus distance" for label, _ in rows):
         lines.append(
-            "  The consensus distance is that of the workers' models from their mean, in steps of the mean."
+            "  The consensus distance is that of the workers' models from their mean during the run, in its steps."
         )
     # Write the table in one call, because horovodrun prefixes every piece of output with the rank.
     stream.write("\n".join([*lines, *_verdict(summary), *_split(summary), "", ""]))
@@ -285,6 +320,8 @@ def _results(
     rows[after:after] = [
         (metric.title + measured, metric.show(summary[metric.name])) for metric in run_metadata.metrics
     ]
+    if has_others and values.get("bytes_sent_per_worker"):
+        rows.append(("sent by a worker", f"{values['bytes_sent_per_worker'] / 1e6:,.1f} MB"))
     form = f"{{}} {run_metadata.sample_noun}/s"
     if speed := summary.get("samples_per_second"):
         rows.append(("throughput", form.format(_speed(speed))))
@@ -327,7 +364,7 @@ def _costs(summary: Summary, width: int) -> list[str]:
     return [
         *lines,
         f"  These times exclude evaluations{warm_up}.",
-        '  "blocked" is the time spent waiting for other workers.',
+        '  "blocked" is the time spent waiting for other workers, also before a checkpoint and at the end.',
     ]
 
 

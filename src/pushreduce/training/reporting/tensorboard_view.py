@@ -4,12 +4,14 @@ This module defines the tags, the chart layout and how often points are written.
 `metrics.py`, which remain the authoritative data. A full disk is an ordinary error, and the event files are truncated
 when a run resumes.
 
-The horizontal axis is the global sample count, except for tags that end in "by wall-clock ms".
+The horizontal axis is the global sample count, except for tags that end in "by epoch" or "by wall-clock ms". That
+clock counts only the training time.
 """
 
 from __future__ import annotations
 
 import html
+import math
 import re
 import time
 from collections import Counter
@@ -25,7 +27,7 @@ from pushreduce.settings.atomic_file import atomic_file
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
 from pushreduce.training.reporting.host_shares import STATES, HostShare
 from pushreduce.training.reporting.metrics import Record, RunMetadata
-from pushreduce.training.reporting.summary import PHASES
+from pushreduce.training.reporting.pooling import PHASES, merged
 from pushreduce.workloads.interface import Samples, TextSamples
 
 if TYPE_CHECKING:
@@ -34,9 +36,15 @@ if TYPE_CHECKING:
 # TensorBoard sorts groups (the part before the slash) by name and opens the first two, which are evaluation and loss.
 # It truncates titles after about thirty characters, and its Custom Scalars page draws nothing for a tag with
 # parentheses.
-_TRAINING_LOSS_BY_TIME = "loss/training, by wall-clock ms"
+_TRAINING_LOSS = "loss/training"
+_VALIDATION_LOSS = "loss/validation"
+_TRAINING_ERROR = "training/error %"
+_CONSENSUS_TRAINING_LOSS = "training/consensus loss"
+_BY_EPOCH = "epoch"
+_BY_TIME = "wall-clock ms"
 _DISTANCE = "workers/L2 distance to consensus"
-_DISTANCE_IN_UPDATES = "evaluation/consensus distance, in updates"
+_DISTANCE_IN_UPDATES = "workers/consensus distance, in updates"
+_TRAFFIC = "speed/MB sent by a worker per step"
 _LEARNING_RATE = "optimizer/learning rate"
 _ITERATION = "speed/iteration, ms"
 _PHASE = "speed/iteration: {}, ms"
@@ -44,6 +52,8 @@ _CHECKPOINT = "speed/pause for a checkpoint, ms"
 
 _NAME = "events.out.tfevents.{}"
 _FLUSH_SECONDS = 5.0
+_EPOCH_TOLERANCE = 0.2
+"""A point counts for an epoch whose end it precedes by this much, because asynchronous workers estimate the count."""
 _MAX_CHARTED = 8
 """With more ranks or hosts than this, only statistics over all of them get charts."""
 
@@ -54,12 +64,7 @@ class _Tags:
     def __init__(self, run_metadata: RunMetadata) -> None:
         noun = run_metadata.sample_noun
         headline = run_metadata.headline
-        self.training_loss = f"loss/training, by {noun}"
-        self.validation_loss = f"loss/validation, by {noun}"
-        self.metrics = {
-            metric.name: f"evaluation/{metric.label}, by {noun}" for metric in run_metadata.metrics
-        }
-        self.headline_by_time = f"evaluation/{headline.label}, by wall-clock ms"
+        self.metrics = {metric.name: f"evaluation/{metric.label}" for metric in run_metadata.metrics}
         self.headline_of_rank = f"workers/{headline.label} of rank {{:03d}}"
         self.headline_of_ranks = f"workers/{headline.label}, mean of ranks"
         self.throughput = f"speed/{noun} per second, all ranks"
@@ -69,31 +74,32 @@ class _Tags:
         """Returns the layout of the Custom Scalars page. Its tags are regular expressions that match a prefix."""
         noun = run_metadata.sample_noun
         headline = run_metadata.headline
-        metrics = {
-            f"{metric.axis} of the consensus model, by {noun}": self.metrics[metric.name]
-            for metric in run_metadata.metrics
-        }
         shown = {
             f"{quantity.title.capitalize()}, {quantity.axis}": self.shown[quantity.name]
             for quantity in run_metadata.shows
-            if quantity.kind != "distribution"
+        }
+        by_axis = {
+            f"By {axis}": {
+                **{
+                    f"{metric.axis} of the consensus model": f"{self.metrics[metric.name]}, by {axis}"
+                    for metric in run_metadata.metrics
+                },
+                "Training and validation loss": f"loss/.*, by {axis}",
+            }
+            for axis in (noun, _BY_EPOCH, _BY_TIME)
         }
         sections = {
-            "Overview": {
-                **metrics,
-                f"{headline.axis} of the consensus model, by wall-clock ms": self.headline_by_time,
-                f"Training and validation loss, by {noun}": f"loss/.*, by {noun}",
-                "Training loss, by wall-clock ms": _TRAINING_LOSS_BY_TIME,
-                "Consensus distance, in updates of the consensus model": _DISTANCE_IN_UPDATES,
-            },
+            **by_axis,
             "Speed": {
                 "Time per iteration and per phase, ms": "speed/iteration.*",
                 f"{noun.capitalize()} per second, all ranks": self.throughput,
+                "Megabytes that a worker sends in a step": _TRAFFIC,
                 "Training pause per checkpoint, ms": _CHECKPOINT,
             },
             "Agreement between workers": {
                 f"{headline.axis} of each rank's own model": f"workers/{headline.label}(, mean)? of rank.*",
                 "Consensus distance (L2 distance of the workers to their mean)": _DISTANCE,
+                "Consensus distance, in updates of the consensus model": _DISTANCE_IN_UPDATES,
                 **shown,
             },
             "Optimizer": {"Learning rate": _LEARNING_RATE},
@@ -137,37 +143,53 @@ class TensorBoardView:
         self._run_metadata = run_metadata
         self._tags = _Tags(run_metadata)
         self._writer.add_custom_scalars(self._tags.layout(run_metadata))
-        self._shown: Record | None = None
+        self._samples = 0
         self._pending: list[Record] = []
+        self._of_epoch: list[Record] = []
+        self._evaluated_epoch = 0
         self._last_counts: dict[str, Counter[int]] = {}
 
-    def step(self, record: Record) -> None:
-        """Adds a step. Each point in a chart is the mean of the steps since the previous point."""
-        if self._shown is None or record.get("follows_gap"):  # The duration of the first step is unknown.
-            self._pending = []
-            self._shown = record
-            self._add(
-                {self._tags.training_loss: record["loss"], _LEARNING_RATE: record["learning_rate"]},
-                record["samples"],
-            )
-            return
+    def pooled(self, record: Record) -> None:
+        """Adds steps of all ranks. Each point in a chart is the mean of the steps since the previous point."""
         self._pending.append(record)
-        waited = record["wall_seconds"] - self._shown["wall_seconds"]
-        if waited >= max(_MIN_INTERVAL_SECONDS, _INTERVAL_SHARE * record["wall_seconds"]):
+        waited = sum(each["seconds"] for each in self._pending)
+        if not self._samples or waited >= max(
+            _MIN_INTERVAL_SECONDS, _INTERVAL_SHARE * record["wall_seconds"]
+        ):
             self._show_steps()
+        if self._of_epoch and math.ceil(record["epoch"]) > math.ceil(self._of_epoch[0]["epoch"]):
+            self._show_epoch()
+        self._of_epoch = [merged([*self._of_epoch, record])]
+
+    def _show_epoch(self) -> None:
+        """Writes the training loss of the epoch that has ended, if it was nearly whole."""
+        steps = self._of_epoch.pop()
+        epoch = math.ceil(steps["epoch"])
+        if steps["epoch"] >= epoch - _EPOCH_TOLERANCE:
+            self._add_by(_BY_EPOCH, {_TRAINING_LOSS: steps["loss"]}, epoch)
 
     def evaluation(self, record: Record) -> None:
         """Writes the results of an evaluation."""
         self._show_steps()
-        self._shown = record  # This keeps the evaluation out of the iteration times.
         samples = record["samples"]
         tags = self._tags
         by_rank = record["headline_by_rank"]
         measured = [value for value in by_rank if value is not None]
+        curves = {
+            _VALIDATION_LOSS: record["validation_loss"],
+            **{tag: record[name] for name, tag in tags.metrics.items()},
+            _TRAINING_ERROR: record.get("training_error_percent"),
+            _CONSENSUS_TRAINING_LOSS: record.get("consensus_training_loss"),
+        }
+        self._add_by(self._run_metadata.sample_noun, curves, samples)
+        self._add_by(_BY_TIME, curves, _milliseconds(record))
+        # TensorBoard's axis has only whole numbers.
+        epoch = round(record["epoch"])
+        if epoch > self._evaluated_epoch and record["epoch"] >= epoch - _EPOCH_TOLERANCE:
+            self._evaluated_epoch = epoch
+            self._add_by(_BY_EPOCH, curves, epoch)
         self._add(
             {
-                tags.validation_loss: record["validation_loss"],
-                **{tag: record[name] for name, tag in tags.metrics.items()},
                 _DISTANCE: record["consensus_distance"],
                 _DISTANCE_IN_UPDATES: record["consensus_distance_updates"],
                 tags.headline_of_ranks: fmean(measured) if len(measured) > 1 else None,
@@ -178,8 +200,6 @@ class TensorBoardView:
             {tags.headline_of_rank.format(rank): value for rank, value in enumerate(by_rank)}, samples
         )
         self.hosts(record.get("hosts", ()), samples)
-        headline = record[self._run_metadata.headline.name]
-        self._add({tags.headline_by_time: headline}, _milliseconds(record))
         for quantity in self._run_metadata.shows:
             self._show_quantity(quantity, record["shown"][quantity.name], samples)
 
@@ -212,7 +232,9 @@ class TensorBoardView:
         match quantity.kind:
             case "distribution":
                 counts: Counter[int] = Counter(value)
-                self._add_histogram(tag, counts - self._last_counts.get(tag, Counter()), samples)
+                if new := counts - self._last_counts.get(tag, Counter()):
+                    self._add_histogram(tag, new, samples)
+                    self._add({f"{tag}, mean": fmean(list(new), list(new.values()))}, samples)
                 self._last_counts[tag] = counts
             case "counter":
                 self._add({tag: value or None}, samples)  # A counter that stays at 0 gets no chart.
@@ -237,43 +259,48 @@ class TensorBoardView:
         """Writes the hyperparameters and the final metrics to the same TensorBoard run, and closes the file.
 
         Args:
-            hparams: The nested settings. They are flattened to dotted names.
+            hparams: The settings by name.
             final_metrics: The values by name. Values that are None are omitted.
         """
         from torch.utils.tensorboard.summary import hparams as hparam_summaries
 
         self._show_steps()
+        if self._of_epoch:
+            self._show_epoch()
         metrics = {f"summary/{name}": value for name, value in final_metrics.items() if value is not None}
         # SummaryWriter.add_hparams would create a separate run in a subdirectory.
         assert self._writer.file_writer is not None
-        for summary in hparam_summaries(_flat(hparams), metrics):
+        plain = {
+            name: value if isinstance(value, int | float) else str(value) for name, value in hparams.items()
+        }
+        for summary in hparam_summaries(plain, metrics):
             self._writer.file_writer.add_summary(summary)
-        self._add(metrics, self._shown["samples"] if self._shown else 0)
+        self._add(metrics, self._samples)
         self._writer.close()
 
     def _show_steps(self) -> None:
-        if not self._pending or self._shown is None:
+        if not self._pending:
             return
-        last = self._pending[-1]
-        number = len(self._pending)
-        losses = [record["loss"] for record in self._pending if record["loss"] is not None]
-        loss = sum(losses) / len(losses) if losses else None
-        seconds = last["wall_seconds"] - self._shown["wall_seconds"]
-        values = {
-            self._tags.training_loss: loss,
-            _LEARNING_RATE: last["learning_rate"],
-            _ITERATION: 1000 * seconds / number,
-        }
-        if seconds > 0:
-            # An asynchronous run estimates its sample count between synchronisations, so the count can decrease.
-            values[self._tags.throughput] = max(0.0, (last["samples"] - self._shown["samples"]) / seconds)
-        for phase in PHASES:
-            total = sum(record[f"{phase}_seconds"] for record in self._pending)
-            values[_PHASE.format(phase.replace("_", " "))] = 1000 * total / number
-        self._add(values, last["samples"])
-        self._add({_TRAINING_LOSS_BY_TIME: loss}, _milliseconds(last))
-        self._shown = last
+        steps = merged(self._pending)
+        samples = steps["samples"]
+        values = {_LEARNING_RATE: steps["learning_rate"]}
+        if num_steps := steps["num_steps"]:
+            values[_ITERATION] = 1000 * steps["seconds"] / num_steps
+            values[_TRAFFIC] = steps["bytes_sent"] / 1e6 / num_steps
+            for phase in PHASES:
+                values[_PHASE.format(phase.replace("_", " "))] = 1000 * steps[f"{phase}_seconds"] / num_steps
+        # With --join, the count includes the other hosts' samples, and may jump or be corrected downwards.
+        has_gap = not self._samples or any(record.get("follows_gap") for record in self._pending)
+        if steps["seconds"] > 0 and not has_gap:
+            values[self._tags.throughput] = max(0.0, (samples - self._samples) / steps["seconds"])
+        self._add(values, samples)
+        self._add_by(self._run_metadata.sample_noun, {_TRAINING_LOSS: steps["loss"]}, samples)
+        self._add_by(_BY_TIME, {_TRAINING_LOSS: steps["loss"]}, _milliseconds(steps))
+        self._samples = samples
         self._pending.clear()
+
+    def _add_by(self, axis: str, values: Mapping[str, float | None], step: int) -> None:
+        self._add({f"{tag}, by {axis}": value for tag, value in values.items()}, step)
 
     def _add(self, values: Mapping[str, float | None], step: int) -> None:
         for tag, value in values.items():
@@ -298,8 +325,6 @@ class TensorBoardView:
         self._writer.file_writer.add_summary(summary_pb2.Summary(value=entries), step)
 
     def _add_histogram(self, tag: str, counts: Counter[int], step: int) -> None:
-        if not counts:
-            return
         steps = range(min(counts), max(counts) + 1)
         self._writer.add_histogram_raw(
             tag,
@@ -327,16 +352,6 @@ def _escape(text: str) -> str:
 
 def _milliseconds(record: Record) -> int:
     return round(1000 * record["wall_seconds"])
-
-
-def _flat(settings: Mapping[str, Any], prefix: str = "") -> dict[str, bool | int | float | str]:
-    flat: dict[str, bool | int | float | str] = {}
-    for key, value in settings.items():
-        if isinstance(value, Mapping):
-            flat.update(_flat(value, f"{prefix}{key}."))
-        else:
-            flat[prefix + key] = value if isinstance(value, (bool, int, float, str)) else str(value)
-    return flat
 
 
 def _draw_grid(images: np.ndarray, captions: Sequence[str]) -> np.ndarray:

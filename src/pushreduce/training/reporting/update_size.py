@@ -82,19 +82,26 @@ class UpdateSize:
         pairs = zip(parameters.buffers, self._chosen_by_buffer, strict=True)
         return torch.cat([buffer[chosen].to(parameters.payload_dtype) for buffer, chosen in pairs])
 
-    def mean_norm(self) -> float | None:
-        """Returns the L2 norm of the workers' mean update, or None if no rank has measured one since the last call.
-
-        Call it on all ranks. Ranks without a measurement are excluded from the mean. For example, if a host is one
-        worker, only its first rank has a measurement.
-        """
-        parameters = self._algorithm.parameters
-        update = self._update
+    def take_message(self) -> torch.Tensor:
+        """Returns the vector whose mean over the ranks `mean_norm` needs, and forgets the measurement."""
+        message = torch.zeros(
+            self._num_chosen + 1, dtype=self._algorithm.parameters.payload_dtype, device="cpu"
+        )
+        if self._update is not None:
+            message[:-1] = self._update * self._scale
+            message[-1] = 1.0
         self._update = None
-        payload = torch.zeros(self._num_chosen + 1, dtype=parameters.payload_dtype, device=parameters.device)
-        if update is not None:
-            torch.mul(update, self._scale, out=payload[:-1])
-            payload[-1] = 1.0
-        self._algorithm.communicator.average(payload, "update", out=payload)
-        share = float(payload[-1])
-        return float(torch.linalg.vector_norm(payload[:-1], dtype=torch.float64)) / share if share else None
+        return message
+
+
+def mean_norm(mean: torch.Tensor) -> float | None:
+    """Returns the L2 norm of the workers' mean update, or None if no rank has measured one.
+
+    Ranks without a measurement are excluded from the mean. For example, if a host is one worker, only its first rank
+    has a measurement.
+
+    Args:
+        mean: The mean of the ranks' results of `UpdateSize.take_message`.
+    """
+    share = float(mean[-1])
+    return float(torch.linalg.vector_norm(mean[:-1], dtype=torch.float64)) / share if share else None

@@ -16,11 +16,11 @@ from typing import Any, TextIO
 from tqdm import tqdm
 
 from pushreduce import algorithms
-from pushreduce.settings.format_version import FORMAT_KEY
+from pushreduce.settings.section import leaves
 from pushreduce.training.reporting.append_only_file import OnFailure
+from pushreduce.training.reporting.comparison import settings_that_apply
 from pushreduce.training.reporting.host_shares import HostShare, describe_hosts, have_changed
 from pushreduce.training.reporting.metrics import Record, RunMetadata, read_records
-from pushreduce.training.reporting.summary import PHASES
 from pushreduce.training.reporting.tensorboard_view import TensorBoardView
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
@@ -31,7 +31,17 @@ logger = logging.getLogger(__name__)
 CONSENSUS_DISTANCE_LIMIT = 4.0
 """The consensus distance, in updates, above which a run warns. See experiments/fashion_mnist for the evidence."""
 
-_PARTS = tuple(f"{phase}_seconds" for phase in PHASES)
+_IN_HPARAMS = (
+    "validation_loss",
+    "wall_seconds",
+    "training_error_percent",
+    "training_loss",
+    "samples_per_second",
+    "blocked_ms_mean",
+    "consensus_distance_updates_mean",
+    "bytes_sent_per_worker",
+)
+"""The entries of the summary that follow the headline metric in TensorBoard's table of hyperparameters."""
 _LINE_FORMAT = "{percentage:3.0f}% {n_fmt}/{total_fmt}{unit} [{elapsed}<{remaining}, {rate_fmt}{postfix}]"
 # Values are smoothed over about this many steps. A single batch or wait then does not make the display jump, and even a
 # short run forgets its first steps.
@@ -39,7 +49,7 @@ _SMOOTHING_STEPS = 20
 
 
 class RunView:
-    """Passes the records of rank 0 to the progress bar and to TensorBoard."""
+    """Passes the job's records to the progress bar and to TensorBoard."""
 
     def __init__(
         self,
@@ -76,9 +86,13 @@ class RunView:
         self._may_warn = not (self._has_outer_step or has_only_worker)
 
     def step(self, record: dict[str, Any]) -> None:
-        """Adds a step. The progress bar and TensorBoard each decide when to display it."""
+        """Moves the progress bar to a step of rank 0."""
         self._bar.step(record)
-        self._tensorboard.step(record)
+
+    def pooled(self, record: dict[str, Any]) -> None:
+        """Adds steps of all ranks. The progress bar and TensorBoard each decide when to display them."""
+        self._bar.pooled(record)
+        self._tensorboard.pooled(record)
 
     def evaluation(self, record: dict[str, Any], samples: Samples | None) -> None:
         """Displays an evaluation and a few samples with the consensus model's predictions."""
@@ -132,15 +146,13 @@ class RunView:
 
     def close(self, final_metrics: dict[str, Any]) -> None:
         self._bar.close()
-        # TensorBoard's hyperparameter table shows the first metrics by default, so put the important ones first.
-        foremost = (self._run_metadata.headline.name, "validation_loss", "wall_seconds")
-        names = sorted(
-            (name for name in final_metrics if name != FORMAT_KEY), key=lambda name: name not in foremost
-        )
-        numbers = {
-            name: final_metrics[name] for name in names if isinstance(final_metrics[name], (int, float))
-        }
-        self._tensorboard.close(asdict(self._settings), numbers)
+        # TensorBoard's hyperparameter table shows only its first columns by default.
+        settings = settings_that_apply(asdict(self._settings))
+        own = [name for name, _ in leaves(self._settings.of_algorithm)] if self._settings.of_algorithm else []
+        foremost = ["algorithm", *own[:2], "learning_rate", "base_lr", "seed"]
+        names = [name for name in [*foremost, *settings] if settings.get(name) is not None]
+        results = {name: final_metrics.get(name) for name in (self._run_metadata.headline.name, *_IN_HPARAMS)}
+        self._tensorboard.close({name: settings[name] for name in names}, results)
 
 
 def _update_norm(record: Record) -> float:
@@ -150,15 +162,16 @@ def _update_norm(record: Record) -> float:
 
 
 class _Smoothed:
-    """A running mean that becomes an exponential moving average after the first `_SMOOTHING_STEPS` values."""
+    """A running mean that becomes an exponential moving average after the first `_SMOOTHING_STEPS` steps."""
 
     def __init__(self) -> None:
         self.value = 0.0
-        self.num_values = 0
+        self.num_steps = 0.0
 
-    def add(self, value: float) -> None:
-        self.num_values += 1
-        self.value += (value - self.value) / min(self.num_values, _SMOOTHING_STEPS)
+    def add(self, value: float, num_steps: float) -> None:
+        """Adds the mean value of some steps."""
+        self.num_steps += num_steps
+        self.value += (value - self.value) * min(num_steps / min(self.num_steps, _SMOOTHING_STEPS), 1.0)
 
 
 class ProgressBar:
@@ -207,20 +220,24 @@ class ProgressBar:
             )
 
     def step(self, record: Record) -> None:
-        """Adds a step, and refreshes the display if that is due."""
+        """Takes the sample count from a step, and refreshes the display if that is due."""
         self._samples = min(record["samples"], self._total)
         if record.get("follows_gap"):
             self._count_rate_from_here()
-        self._step_seconds.add(sum(record[part] for part in _PARTS))
-        self._blocked_seconds.add(record["blocked_seconds"])
-        if record["loss"] is not None:
-            self._loss.add(record["loss"])
         if self._due():
             self._show()
 
+    def pooled(self, record: Record) -> None:
+        """Takes the loss and the waiting of all ranks, for the next refresh."""
+        if num_steps := record["num_steps"]:
+            self._step_seconds.add(record["seconds"] / num_steps, num_steps)
+            self._blocked_seconds.add(record["blocked_seconds"] / num_steps, num_steps)
+        if record["loss"] is not None:
+            self._loss.add(record["loss"], num_steps)
+
     def evaluation(self, record: Record) -> None:
-        """Takes the exact sample count and the headline metric from an evaluation, for the next refresh."""
-        self._samples = min(record["samples"], self._total)
+        """Takes the headline metric and the exact sample count from an evaluation, for the next refresh."""
+        self._samples = min(max(record["samples"], self._samples), self._total)
         self._headline = record[self._run_metadata.headline.name]
 
     def close(self) -> None:
@@ -272,7 +289,7 @@ class ProgressBar:
 
     def _postfix(self) -> str:
         parts = []
-        if self._loss.num_values > 0:
+        if self._loss.num_steps > 0:
             parts.append(f"loss {self._loss.value:.3g}")
         if self._headline is not None:
             headline = self._run_metadata.headline

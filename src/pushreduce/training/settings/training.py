@@ -36,6 +36,10 @@ class TrainingSettings(Section):
     """
     evaluate_every_epochs: float = 1.0
     """The number of epochs between evaluations of the consensus model."""
+    drain_to_evaluate: bool = field(default=False, kw_only=True)
+    """Complete all messages before each evaluation, instead of averaging copies of the weights on the side. That saves
+    the copies' memory and traffic, but makes the workers wait and brings them closer. --fsdp and --join always do so.
+    """
     checkpoint_every_epochs: float | None = 5.0
     """The number of epochs between checkpoints. One is always saved at the end."""
     checkpoint_every_steps: int | None = field(default=None, kw_only=True)

@@ -167,6 +167,10 @@ class ImageClassification(Workload):
         requests = requests_in_order(rows, self.batch_size_per_rank)
         return load_batches(self._validation, requests, self._num_loader_workers, self._skipped_files)
 
+    def scored_train_batches(self) -> Iterator[Batch]:
+        requests = requests_in_order(self.scored_train_rows(self._rank), self.batch_size_per_rank)
+        return load_batches(self._train, requests, self._num_loader_workers, self._skipped_files)
+
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return cross_entropy(model(batch.inputs), batch.targets, label_smoothing=self._label_smoothing)
 

@@ -19,10 +19,11 @@ EVALUATION = {
     "samples": 100,
     "epoch": 1.0,
     "wall_seconds": 1.0,
-    "measured": {"validation_loss": 0.4, "top1_percent": 90.0},
+    "validation_loss": 0.4,
+    "top1_percent": 90.0,
     "headline_by_rank": [89.0],
     "consensus_distance": 0.86,
-    "update_norm": 0.37,
+    "consensus_distance_updates": 0.86 / 0.37,
     "shown": Stats().shown(DECLARED.shows),
 }
 
@@ -49,7 +50,7 @@ def show(tmp_path, caplog):
 @pytest.mark.parametrize("is_resumed", [False, True])
 @pytest.mark.parametrize(("distance", "warns"), [(0.18, False), (1.8, True)])
 def test_a_growing_distance_causes_a_warning_but_shrinking_updates_do_not(show, is_resumed, distance, warns):
-    later = {"consensus_distance": distance, "update_norm": distance / 4.35}
+    later = {"consensus_distance": distance, "consensus_distance_updates": 4.35}
     if is_resumed:
         show({})
         log = show(later, resumed_from_samples=100)

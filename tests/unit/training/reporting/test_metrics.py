@@ -38,10 +38,11 @@ def add_evaluation(record: MetricsRecord, step: int, top1_percent: float = 90.0)
         samples=128 * step,
         epoch=step / 10,
         wall_seconds=0.1 * step + 0.05,
-        measured={"validation_loss": 0.4, "top1_percent": top1_percent},
+        validation_loss=0.4,
+        top1_percent=top1_percent,
         headline_by_rank=[top1_percent, math.nan],
         consensus_distance=0.3,
-        update_norm=None,
+        consensus_distance_updates=None,
         shown={"steps_per_allreduce": {1: 4, 5: 2}, "staleness": {0: 3, 1: 3}, "messages_kept_back": 2},
     )
 

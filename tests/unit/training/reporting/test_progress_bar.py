@@ -28,7 +28,8 @@ def show_run(
     )
     for step in range(initial_steps + 1, num_steps + 1):
         now += seconds_per_step
-        bar.step(step_record(step, losses(step)))
+        bar.pooled(record := step_record(step, losses(step)))
+        bar.step(record)
         if step == num_steps // 2:
             bar.evaluation({"kind": "evaluation", "samples": 128 * step, "top1_percent": 91.5})
     bar.close()
@@ -36,9 +37,7 @@ def show_run(
 
 
 def step_record(step: int, loss: float) -> Record:
-    phases = {"loading": 0.0, "compute": 0.06, "local_update": 0.01, "communication": 0.01, "blocked": 0.02}
-    seconds = {f"{phase}_seconds": value for phase, value in phases.items()}
-    return {"kind": "step", "samples": 128 * step, "loss": loss, **seconds}
+    return {"samples": 128 * step, "loss": loss, "num_steps": 1, "seconds": 0.1, "blocked_seconds": 0.02}
 
 
 def test_a_log_file_gets_few_whole_lines() -> None:
@@ -71,7 +70,8 @@ def test_a_rare_long_wait_counts_with_its_length() -> None:
     stream = io.StringIO()
     bar = ProgressBar(128 * 10, DECLARED, stream=stream, now=lambda: 0.0)
     for step in range(1, 11):  # The steps work for 0.8 s in total, and one of them waits as long.
-        bar.step(step_record(step, 0.25) | {"blocked_seconds": 0.8 if step == 5 else 0.0})
+        waited = 0.8 if step == 5 else 0.0
+        bar.pooled(step_record(step, 0.25) | {"seconds": 0.08 + waited, "blocked_seconds": waited})
     bar.close()
     assert "blocked 50 %" in stream.getvalue()
 

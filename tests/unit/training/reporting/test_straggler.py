@@ -9,7 +9,7 @@ import pytest
 from small_loop import SETTINGS, build
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.reporting.straggler import Pace, StragglerDetector, describe_straggler
+from pushreduce.training.reporting.straggler import Pace, PaceMeter, describe_straggler
 from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
 
 
@@ -40,15 +40,15 @@ def test_small_differences_give_no_warning(paces) -> None:
 
 @pytest.mark.parametrize(("slow_step", "warns"), [(0, False), (1, True)])
 def test_a_long_first_step_is_no_reason_to_warn(slow_step: int, warns: bool) -> None:
-    def body(communicator) -> str:
-        watch = StragglerDetector(communicator)
+    def body(communicator) -> Pace:
+        watch = PaceMeter(communicator)
         for step in range(10):
             is_slow = communicator.rank == 0 and step == slow_step
             facts = {"loading_seconds": 0.1, "local_update_seconds": 0.0, "blocked_seconds": 0.0}
             watch.add({**facts, "compute_seconds": 30.0 if is_slow else 0.1})
-        return watch.look()
+        return watch.read()
 
-    assert [bool(warning) for warning in SimulatedCluster(2).run(body)] == [warns, warns]
+    assert bool(describe_straggler(SimulatedCluster(2).run(body))) == warns
 
 
 @pytest.mark.slow_except("allreduce-*")

@@ -9,9 +9,9 @@ import pytest
 from declared import FIRST_RECORD
 
 from pushreduce.training.reporting.metrics import Record
+from pushreduce.training.reporting.pooling import PHASES
 from pushreduce.training.reporting.summary import (
     MAX_WARM_UP_STEPS,
-    PHASES,
     print_summary,
     read_summary,
     summarise,
@@ -29,25 +29,26 @@ ITERATION_SECONDS = 0.1  # 0.01 more than its phases
 
 
 def make_run(num_steps: int, slow_steps: int = 0, evaluate_every: int | None = None) -> list[Record]:
-    """Returns steps of 128 samples that take ITERATION_SECONDS, or ten times that at first. Evaluations take 10 s."""
+    """Returns the records of steps of 128 samples that take ITERATION_SECONDS, or ten times that at first."""
     records: list[Record] = [FIRST_RECORD]
     wall_seconds = 0.0
     for step in range(1, num_steps + 1):
         slower = 10 if step <= slow_steps else 1
         wall_seconds += slower * ITERATION_SECONDS
         phases = {f"{name}_seconds": slower * seconds for name, seconds in SETTLED.items()}
-        when = {"step": step, "samples": 128 * step, "epoch": step / 10}
-        records.append({"kind": "step", **when, "wall_seconds": wall_seconds, "loss": 1.0, **phases})
+        when = {"step": step, "samples": 128 * step, "epoch": step / 10, "wall_seconds": wall_seconds}
+        sums = {"num_steps": 1, "num_samples": 128, "seconds": slower * ITERATION_SECONDS, "bytes_sent": 1000}
+        records.append({"kind": "step", **when, "loss": 1.0, **phases})
+        records.append({"kind": "pooled", **when, "loss": 1 / step, **phases, **sums})
         if evaluate_every and step % evaluate_every == 0:
-            wall_seconds += 7  # A checkpoint adds another 3 s afterwards.
-            results = {
-                "top1_percent": float(step),
-                "validation_loss": 1 / step,
-                "consensus_distance": 2 / step,
-            }
-            records.append({"kind": "evaluation", **when, "wall_seconds": wall_seconds, **results})
-            wall_seconds += 3
+            results = {"top1_percent": float(step), "validation_loss": 1 / step}
+            distances = {"consensus_distance": 2 / step, "consensus_distance_updates": 40 / step}
+            records.append({"kind": "evaluation", **when, **results, **distances})
     return records
+
+
+def of_kind(kind: str, records: list[Record]) -> list[Record]:
+    return [record for record in records if record["kind"] == kind]
 
 
 def test_warm_up_and_evaluations_are_outside_the_times() -> None:
@@ -64,18 +65,17 @@ def test_warm_up_and_evaluations_are_outside_the_times() -> None:
 
 def test_checkpoint_pauses_are_summed_and_excluded_from_other_times() -> None:
     records = make_run(40, evaluate_every=20)
-    pauses = [{**records[index], "kind": "checkpoint", "pause_seconds": 0.25} for index in (21, 42)]
-    summary = summarise([*records[:22], pauses[0], *records[22:], pauses[1]])
+    pause = {**records[-1], "kind": "checkpoint", "pause_seconds": 0.25}
+    summary = summarise([*records[:42], pause, *records[42:], pause])
     assert (summary.pop("num_checkpoints"), summary.pop("checkpoint_seconds")) == (2, 0.5)
-    assert summary.items() <= summarise(records).items()
+    for key, value in summary.items():
+        assert summarise(records)[key] == (pytest.approx(value) if isinstance(value, float) else value)
 
 
 def test_throughput_is_reported_separately_for_the_first_epoch() -> None:
     records = make_run(30)  # ten steps per epoch
-    for num_slow, record in enumerate(records[1:10], start=1):
-        record["wall_seconds"] += num_slow * ITERATION_SECONDS  # each took twice as long
-    for record in records[10:]:
-        record["wall_seconds"] += 9 * ITERATION_SECONDS
+    for record in of_kind("pooled", records)[:10]:
+        record["seconds"] *= 2
     summary = summarise(records)
     assert summary["samples_per_second_first_epoch"] == pytest.approx(64 / ITERATION_SECONDS)
     assert summary["samples_per_second_later"] == pytest.approx(128 / ITERATION_SECONDS)
@@ -91,6 +91,9 @@ def test_results_are_those_of_the_last_evaluation_and_totals_those_of_the_last_r
         0.05,
     )
     assert summary["headline"] == {"name": "top1_percent", "value": 40, "higher_is_better": True}
+    assert summary["consensus_distance_updates_mean"] == 1.5
+    assert summary["training_loss"] == pytest.approx(sum(1 / step for step in range(31, 41)) / 10)
+    assert summary["bytes_sent_per_worker"] == 40_000
     assert summary["wall_seconds"] == records[-1]["wall_seconds"]
     assert (summary["samples"], summary["epochs"], summary["steps_per_rank"]) == (128 * 40, 4, [40])
 
@@ -107,12 +110,12 @@ def test_rare_waiting_shows_in_the_mean_and_means_add_up() -> None:
     assert summary["iteration_ms_mean"] >= phases
 
 
-def test_times_are_pooled_over_ranks() -> None:
+def test_medians_are_taken_over_all_ranks() -> None:
     fast, slow = make_run(100), make_run(100)
     for record in slow[1:]:
         record["compute_seconds"] *= 3
     summary = summarise(fast, [slow])
-    assert summary["compute_ms_mean"] == pytest.approx(1000 * 2 * SETTLED["compute"])
+    assert summary["compute_ms_median"] == pytest.approx(1000 * 2 * SETTLED["compute"])
     assert summary["steps_per_rank"] == [100, 100]
 
 

@@ -26,14 +26,16 @@ STEP_SECONDS = 0.03
 
 def step_record(step: int) -> Record:
     return {
-        "kind": "step",
+        "kind": "pooled",
         "step": step,
         "samples": 128 * step,
         "epoch": step / 100,
         "wall_seconds": STEP_SECONDS * step,
         "loss": 1 / step,
         "learning_rate": 0.1,
-        "num_samples": 32,
+        "num_samples": 128,
+        "num_steps": 1,
+        "seconds": STEP_SECONDS,
         "loading_seconds": 0.001,
         "compute_seconds": 0.02,
         "local_update_seconds": 0.002,
@@ -65,7 +67,7 @@ def evaluation_record(step: int) -> Record:
 
 def show(view: TensorBoardView, first_step: int, last_step: int) -> None:
     for step in range(first_step, last_step + 1):
-        view.step(step_record(step))
+        view.pooled(step_record(step))
         if step % 100 == 0:
             view.evaluation(evaluation_record(step))
             view.checkpoint({"kind": "checkpoint", "samples": 128 * step, "pause_seconds": 0.25})
@@ -82,9 +84,7 @@ def finished_run(tmp_path: Path) -> EventAccumulator:
     show(view, 1, 400)
     view.samples(ImageSamples(TITLE, [f"said {k}" for k in range(6)], torch.rand(6, 1, 8, 8)), 128 * 400)
     view.samples(ImageSamples(TITLE, ["cat", "dog"], torch.rand(2, 3, 32, 32)), 128 * 401)
-    view.close(
-        {"algorithm": "lasgd", "lasgd": {"tau_max": 5}, "data": {"data_dir": None}}, {"top1_percent": 90.0}
-    )
+    view.close({"algorithm": "lasgd", "tau_max": 5}, {"top1_percent": 90.0})
     return read(tmp_path)
 
 
@@ -118,6 +118,13 @@ def test_the_second_axis_is_the_wall_clock(finished_run: EventAccumulator) -> No
         assert point.step == pytest.approx(1000 * STEP_SECONDS * samples / 128, abs=1)
 
 
+def test_each_epoch_has_one_point(finished_run: EventAccumulator) -> None:
+    for tag in ("loss/training", "loss/validation", "evaluation/top-1 %"):
+        assert [point.step for point in finished_run.Scalars(f"{tag}, by epoch")] == [1, 2, 3, 4]
+    second = finished_run.Scalars("loss/training, by epoch")[1]
+    assert second.value == pytest.approx(sum(1 / step for step in range(101, 201)) / 100)
+
+
 def test_speeds(finished_run: EventAccumulator) -> None:
     for tag, expected in {
         "speed/images per second, all ranks": 128 / STEP_SECONDS,
@@ -126,6 +133,7 @@ def test_speeds(finished_run: EventAccumulator) -> None:
         "speed/iteration: local update, ms": 2.0,
         "speed/iteration: communication, ms": 1.0,
         "speed/iteration: blocked, ms": 5.0,
+        "speed/MB sent by a worker per step": 1e-3,
     }.items():
         assert all(point.value == pytest.approx(expected, rel=1e-3) for point in finished_run.Scalars(tag)), (
             tag
@@ -146,7 +154,7 @@ def test_hyper_parameters_are_in_the_run_itself(finished_run: EventAccumulator, 
     assert all(path.is_file() for path in tmp_path.iterdir())
     assert len(list(tmp_path.iterdir())) == 1
     metadata = finished_run.SummaryMetadata("_hparams_/session_start_info")
-    assert b"lasgd.tau_max" in metadata.plugin_data.content
+    assert b"tau_max" in metadata.plugin_data.content
     assert finished_run.Scalars("summary/top1_percent")[0].value == 90.0
 
 
@@ -202,7 +210,7 @@ def test_a_torn_event_file_is_resumed(tmp_path: Path) -> None:
 def test_a_loss_that_is_not_a_number_leaves_a_gap(tmp_path: Path) -> None:
     view = TensorBoardView(tmp_path, DECLARED, purge_step=None)
     for step in range(1, 100):
-        view.step({**step_record(step), "loss": None})
+        view.pooled({**step_record(step), "loss": None})
     view.close({}, {"top1_percent": None})
     events = read(tmp_path)
     assert LOSS not in events.Tags()["scalars"]

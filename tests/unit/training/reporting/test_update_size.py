@@ -14,7 +14,7 @@ from pushreduce.algorithms.base.progress import Stats
 from pushreduce.algorithms.localsgd.algorithm import LocalSGD
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.reporting.update_size import UpdateSize
+from pushreduce.training.reporting.update_size import UpdateSize, mean_norm
 from pushreduce.training.reporting.view import CONSENSUS_DISTANCE_LIMIT, RunView
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.command_line import parse
@@ -120,7 +120,7 @@ def test_an_update_is_scaled_to_the_highest_recent_rate(rates, expected):
         with size.measuring():
             algorithm.step(1)
         algorithm.finish()
-        return size.mean_norm()
+        return mean_norm(size.take_message())
 
     assert SimulatedCluster(1).run(body)[0] == pytest.approx(expected, rel=1e-3)
 
@@ -129,16 +129,14 @@ def test_a_large_update_is_estimated_without_sending_all_of_it():
     def body(communicator):
         model = torch.nn.Linear(1000, 1000)
         algorithm = LocalSGD(model, torch.optim.SGD(model.parameters(), 1.0), communicator)
-        size, average, sent = UpdateSize(algorithm), communicator.average, []
+        size = UpdateSize(algorithm)
         model.weight.grad = torch.linspace(0, 1 + communicator.rank, 10**6).view(1000, 1000)
         with size.measuring():
             algorithm.step(1)
         algorithm.finish()
-        communicator.average = lambda values, name, out: (
-            sent.append(len(values)) or average(values, name, out=out)
-        )
-        return size.mean_norm(), sent
+        message = size.take_message()
+        return mean_norm(communicator.average(message, "update")), len(message)
 
-    norm, (num_sent,) = SimulatedCluster(2).run(body)[0]
+    norm, num_sent = SimulatedCluster(2).run(body)[0]
     assert norm == pytest.approx(float(torch.linspace(0, 1.5, 10**6).norm()), rel=0.02)
     assert num_sent < 10**5

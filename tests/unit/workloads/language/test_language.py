@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import tracemalloc
 from dataclasses import replace
 from itertools import islice
@@ -16,7 +15,7 @@ from small_loop import build
 
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.evaluate import Evaluation, evaluate
+from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.settings.run import run_settings
 from pushreduce.training.settings.training import TrainingSettings
 from pushreduce.workloads import build_workload
@@ -151,17 +150,16 @@ def test_a_diverged_model_is_evaluated_but_generates_no_text(tmp_path: Path) -> 
         language=replace(OWN, vocabulary_size=None),
     )
 
-    def body(communicator) -> Evaluation:
+    def body(communicator):
         loop = build(settings, communicator, tmp_path)
         for parameter in loop.model.parameters():
             parameter.data.mul_(1e30)  # The weights stay finite, but the activations overflow.
-        own = loop.algorithm.parameters.new_payload()
-        loop.algorithm.parameters.copy_to(own)
-        return evaluate(loop.algorithm, loop.workload, own, batch_norm="mean")
+        assert loop.figures.evaluate_drained(loop.rank_model.copy_weights())
+        loop.record.close()
+        return list(read_records(loop.run_directory.metrics(0)))[-1]
 
-    (result,) = SimulatedCluster(1).run(body)
-    assert math.isnan(result.measured["perplexity"])
-    assert result.samples is None
+    (record,) = SimulatedCluster(1).run(body)
+    assert record["perplexity"] is None
 
 
 def _train(loop) -> float:
