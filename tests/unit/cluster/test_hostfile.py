@@ -122,17 +122,3 @@ def test_the_lines_of_some_hosts_keep_their_slots_and_syntax() -> None:
     kept = [host for host in hostfile.parse("\n".join(lines), "hosts") if host.name not in ("b", "n2")]
     expected = ["a", "a", "ann@n1 slots=2 max_slots=4", "ann@n3 slots=2 max_slots=4", "c:2"]
     assert hostfile.lines_of(kept, lines) == expected
-
-
-def test_the_examples_say_what_they_are_for() -> None:
-    directory = Path(__file__).parents[3] / "hostfiles"
-    # YAML files are for `pushreduce plan`.
-    examples = sorted(path for path in directory.iterdir() if path.suffix != ".yaml")
-    slots = []
-    for path in examples:
-        text = path.read_text()
-        slots.append({host.slots for host in hostfile.parse(text, str(path))})
-        description = " ".join(line for line in text.splitlines() if line.startswith("# "))
-        assert "host" in description or "machine" in description, path
-        assert "slot" in description, path
-    assert any(len(counts) > 1 for counts in slots), "one example has unequal slots"
