@@ -110,6 +110,13 @@ def partition_dirichlet(
     return np.split(np.argsort(owner, kind="stable"), np.cumsum(shard_sizes)[:-1])
 
 
+def count_classes(labels: np.ndarray, shards: Sequence[np.ndarray]) -> dict[int, np.ndarray]:
+    """Returns each shard's number of samples, int64 [ranks], for every class that occurs in `labels`."""
+    classes, columns = np.unique(labels, return_inverse=True)
+    table = np.array([np.bincount(columns[shard], minlength=len(classes)) for shard in shards])
+    return dict(zip(classes.tolist(), table.T, strict=True))
+
+
 def _draw_counts(
     shard_sizes: np.ndarray, class_counts: np.ndarray, alpha: float, rng: np.random.Generator
 ) -> np.ndarray:
