@@ -53,11 +53,11 @@ def measure(cluster: str, algorithm: str, compression: str) -> list[float]:
     # compress its first average, whether at the start or after `finish`.
     if algorithm != "localsgd":
         optimizer.finish()
-    counted_before, reported_before = sent_so_far(cluster), stats.bytes_sent
+    counted_before, reported_before = sent_so_far(cluster), stats.bytes_on_wire
     step()
     if algorithm not in SYNCHRONOUS:
         optimizer.finish()
-    found = [stats.bytes_sent - reported_before, sent_so_far(cluster) - counted_before]
+    found = [stats.bytes_on_wire - reported_before, sent_so_far(cluster) - counted_before]
     optimizer.finish()
     optimizer.close()
     return pushreduce.mean(torch.tensor(found, dtype=torch.float64) / width**2).tolist()

@@ -15,7 +15,7 @@ NUM_HOSTS = 3
 """With two, an all-reduce, an all-gather and a put would all send the same bytes."""
 FORMATS = ("none", "bfloat16", "2bit", "topk:0.03")
 ALL_REDUCING = ("allreduce", "pipesgd", "localsgd")
-"""One algorithm for each place that counts compressed bytes. LASGD counts them with Local SGD's code."""
+"""One algorithm for each place that sends compressed bytes. LASGD sends them with Local SGD's code."""
 CASES = [f"{algorithm}:{name}" for algorithm in ALL_REDUCING for name in FORMATS] + [
     "sgp:none",
     "sgp:bfloat16",
@@ -38,11 +38,7 @@ def test_reported_bytes_are_within_3_percent_of_the_links_count(own, backend):
 
     results = json.loads(own.output(*launch, "env", *settings, *program).splitlines()[-1])
 
-    all_reduce_factor = 2 * (NUM_HOSTS - 1) / NUM_HOSTS
-    ratios = {
-        case: counted / reported / (all_reduce_factor if case.startswith(ALL_REDUCING) else 1)
-        for case, (reported, counted) in results.items()
-    }
+    ratios = {case: counted / reported for case, (reported, counted) in results.items()}
     assert ratios == pytest.approx(dict.fromkeys(CASES, 1.0), abs=0.03), ratios
     for algorithm in ALL_REDUCING:
         plain, half, two_bits, top_k = (results[f"{algorithm}:{name}"][1] for name in FORMATS)

@@ -13,7 +13,6 @@ from experiments.harness.tables.choice_plot import draw_choice, read_points
 from experiments.harness.tables.measured_accuracies import measured_accuracies
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.communication.simulated.exchange import Exchange
 from pushreduce.engine.worker import build_algorithm
 from pushreduce.simulation import accuracy
 
@@ -64,37 +63,24 @@ def test_every_spec_has_the_facts_for_the_tables() -> None:
 
 @pytest.mark.slow_except("allreduce", "lasgd", "sgp", "localsgd", "easgd")
 @pytest.mark.parametrize("name", algorithms.specs())
-def test_the_declared_traffic_matches_the_implementation(name: str, monkeypatch) -> None:
+def test_the_declared_traffic_matches_the_implementation(name: str) -> None:
     num_hosts, num_steps, width = 8, 24, 256
-    sent, put, meet = [], Exchange.put, Exchange.meet
-
-    def counted_put(exchange, source, target, num_bytes, on_arrival):
-        sent.append(num_bytes if source != target else 0)
-        return put(exchange, source, target, num_bytes, on_arrival)
-
-    def counted_meet(exchange, rank, key, kind, value, num_bytes, **more):
-        sent.append(2 * num_bytes)  # The traffic of a large ring.
-        return meet(exchange, rank, key, kind, value, num_bytes, **more)
-
-    monkeypatch.setattr(Exchange, "put", counted_put)
-    monkeypatch.setattr(Exchange, "meet", counted_meet)
 
     def body(communicator) -> int:
         model = torch.nn.Linear(width, width, bias=False)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         algorithm = build_algorithm(name, model, optimizer, communicator, None)
-        at_start = sum(sent)
         for _ in range(num_steps):
             optimizer.zero_grad()
             model(torch.randn(8, width)).square().mean().backward()
             communicator.clock.sleep(1.0)
             algorithm.step(8)
-        in_steps = sum(sent) - at_start
+        in_steps = algorithm.stats.bytes_on_wire
         algorithm.finish()
         return in_steps
 
-    model_sizes = min(SimulatedCluster(num_hosts).run(body)) / (num_hosts * num_steps * 4 * width**2)
-    # An eighth of the sharded data stays on its host, and the last exchange has only begun.
+    model_sizes = sum(SimulatedCluster(num_hosts).run(body)) / (num_hosts * num_steps * 4 * width**2)
+    # An eighth of an all-reduce or of the sharded data stays on its host, and the last exchange has only begun.
     assert model_sizes == pytest.approx(algorithms.spec(name).traffic_model_sizes, rel=0.3)
 
 

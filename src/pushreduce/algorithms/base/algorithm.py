@@ -148,6 +148,7 @@ class Algorithm(ABC):
         """The index of this algorithm among those that this process runs on the communicator."""
         broadcast_model(communicator, model)
         self._set_up_worker(settings, seed)
+        communicator.take_bytes_on_wire()  # The start-up does not count.
 
     # -- methods that a training loop calls ------------------------------------------------------------------------
 
@@ -176,12 +177,14 @@ class Algorithm(ABC):
         self._take_divisor(num_samples, loss_divisor)
         self._step(num_samples)
         self._unfinished.count_step()
+        self.stats.bytes_on_wire += self.communicator.take_bytes_on_wire()
 
     def skip_step(self) -> None:
         """Replaces `step` when this rank has no gradient. The rank still sends what the others wait for."""
         self._begin_step()
         self._skip_step()
         self._unfinished.count_step()
+        self.stats.bytes_on_wire += self.communicator.take_bytes_on_wire()
 
     def accumulating(self) -> AbstractContextManager[None]:
         """Returns a context in which `backward()` only accumulates. Use it for all but a step's last backward pass."""
@@ -517,6 +520,7 @@ class Algorithm(ABC):
     def _end_finish(self) -> None:
         """Runs the checks that may raise, once no other rank waits for this one."""
         self._unfinished.finish()
+        self.stats.bytes_on_wire += self.communicator.take_bytes_on_wire()
         for check in self._finite_checks:
             if (step := check.settle()) is not None:
                 self._refuse_non_finite(step)

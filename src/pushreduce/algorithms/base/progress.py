@@ -55,7 +55,7 @@ class Stats:
     """
 
     bytes_sent: int = 0
-    """The payload bytes passed to the communicator, which may differ from the bytes on the wire."""
+    """The payload bytes passed to the communicator. To compare algorithms, use `bytes_on_wire`."""
     messages: int = 0
     local_update_seconds: float = 0.0
     """The time spent in the optimizer's step, including clipping."""
@@ -69,6 +69,13 @@ class Stats:
     """The algorithm's own histograms. Each maps an integer to the number of its occurrences."""
     gauges: dict[str, float] = field(default_factory=dict)
     """The latest values of the algorithm's own gauges."""
+    bytes_on_wire: int = 0
+    """The bytes that this rank's averages, mailboxes and locked vectors have moved between ranks.
+
+    The communicator counts them, and each step and `finish()` adds what is new. An average counts as a ring all-reduce,
+    or as an all-gather if its format is gathered. Reading another rank's vector counts for the reader. If hosts are
+    workers, the leader counts for its host. Evaluations, broadcasts and the backend's control messages are left out.
+    """
 
     def add_totals(self, earlier: Stats) -> None:
         """Adds the totals that all algorithms have, from one that this algorithm has replaced."""

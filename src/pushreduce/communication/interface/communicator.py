@@ -24,6 +24,9 @@ from pushreduce.communication.interface.side_channel import ByteChannel, SideCha
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
 
+_BESIDE_TRAINING = ("auto.", "consensus.buffers", "consensus.weights", "observer.")
+"""How the names of the averages begin that measure the link, or serve an evaluation or a checkpoint."""
+
 
 class Handle(Protocol):
     """An asynchronous all-reduce in flight. A rank can have at most one outstanding handle per name."""
@@ -175,6 +178,7 @@ class Communicator(ABC):
     """The part of this process's waiting time during which it could not run, because it was suspended or its host was
     overloaded.
     """
+    _untaken_bytes = 0
 
     @abstractmethod
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
@@ -222,6 +226,27 @@ class Communicator(ABC):
         out = torch.empty_like(buffer)
         mean.add(lambda: buffer.copy_(out))
         return self.average_compressed_async(buffer, name, wire_format, out=out)
+
+    def take_bytes_on_wire(self) -> int:
+        """Returns the bytes that have been counted since the last call. See `Stats.bytes_on_wire`."""
+        num_bytes = self._untaken_bytes
+        self._untaken_bytes -= num_bytes  # A background thread may have counted more by now.
+        return num_bytes
+
+    def count_bytes(self, num_bytes: int) -> None:
+        """Counts bytes that travel between ranks. A backend passes it to its mailboxes and locked vectors."""
+        self._untaken_bytes += num_bytes
+
+    def _count_average(self, buffer: torch.Tensor, name: str, wire_format: WireFormat | None = None) -> None:
+        """Counts a rank's part of a ring all-reduce, or of an all-gather. A backend calls it once for each average."""
+        if name.startswith(_BESIDE_TRAINING):
+            return
+        if wire_format is None:
+            payload = buffer.numel() * dtype_of_sum(buffer.dtype).itemsize
+        else:
+            payload = wire_format.num_bytes(buffer.numel())
+        share_per_peer = 1 if wire_format is not None and wire_format.is_gathered else 2 / self.size
+        self.count_bytes(round((self.size - 1) * share_per_peer * payload))
 
     @abstractmethod
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:

@@ -46,6 +46,8 @@ class LockedVectors(ABC):
     rank: int
     num_elements: Sequence[int]
     """The length of each rank's vector, which may be 0."""
+    count_bytes: Callable[[int], None] | None = None
+    """Is told the bytes that this rank's changes move between ranks."""
 
     @abstractmethod
     def change(self, owner: int, function: Function) -> Change:
@@ -65,6 +67,11 @@ class LockedVectors(ABC):
     @abstractmethod
     def free(self) -> None:
         """Waits for all ranks and frees the memory. It is collective and idempotent. No change may be in flight."""
+
+    def _count_change(self, owner: int, num_bytes: int, has_changed: bool) -> None:
+        """Counts the get and any put. The get counts for this rank, because the owner does not learn of it."""
+        if owner != self.rank and self.count_bytes is not None:
+            self.count_bytes(2 * num_bytes if has_changed else num_bytes)
 
 
 def failed(rank: int) -> RuntimeError:

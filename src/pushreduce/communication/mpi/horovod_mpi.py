@@ -78,6 +78,7 @@ class HorovodMPI(RealCommunicator):
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         if self.size == 1:  # Horovod would wait up to a millisecond for its next cycle, only to copy it.
             return SingleRankHandle(buffer.clone() if out is None else out.copy_(buffer))
+        self._count_average(buffer, name)
         result = torch.empty_like(buffer) if out is None else out
         source = buffer
         work = result
@@ -94,6 +95,7 @@ class HorovodMPI(RealCommunicator):
         if self.size == 1:
             return SingleRankHandle(average.run_alone())
         self._claim(name)
+        self._count_average(average.buffer, name, average.wire_format)
         lanes = self._compressed.start(average)
         # Horovod's own time limit covers only the messages that it carries.
         limit = time_limit_seconds(os.environ)

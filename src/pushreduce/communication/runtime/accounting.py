@@ -57,7 +57,9 @@ class Costs(dict[Phase, Cost]):
 
     @classmethod
     def from_json(cls, content: Mapping[Phase, Mapping[str, float]]) -> Costs:
-        return cls({phase: Cost(cost["seconds"], int(cost["bytes_sent"])) for phase, cost in content.items()})
+        return cls(
+            {phase: Cost(cost["seconds"], int(cost.get("bytes_sent", 0))) for phase, cost in content.items()}
+        )
 
     def lines(self, width: int = TITLE_WIDTH) -> list[str]:
         """Returns the table's lines, whose first column has this width."""

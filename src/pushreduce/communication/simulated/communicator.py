@@ -153,6 +153,7 @@ class SimulatedCommunicator(Communicator):
         if out is not None and (out.shape, out.dtype) != (buffer.shape, buffer.dtype):
             raise ValueError(f"rank {self.rank}: average {name!r}: `out` needs the buffer's shape and dtype")
         use = self._claim(name)
+        self._count_average(buffer, name)
         kind = f"average {name!r} (use {use}) of {tuple(buffer.shape)} {buffer.dtype}"
         sent = buffer.detach().clone()
         wire = dtype_of_sum(buffer.dtype)
@@ -179,6 +180,7 @@ class SimulatedCommunicator(Communicator):
 
     def _start_compressed(self, average: CompressedAverage) -> CompressedHandle:
         name = average.name
+        self._count_average(average.buffer, name, average.wire_format)
         return CompressedHandle(
             self._exchange, self._claim(name), average, partial(self._outstanding.remove, name)
         )
@@ -223,6 +225,7 @@ class SimulatedCommunicator(Communicator):
             barrier=self.barrier,
         )
         kind = f"open_mailbox({num_payload_bytes=}, {num_slot_rounds=})"
+        mailbox.count_bytes = self.count_bytes
         mailbox.connect(self._collective(kind, mailbox, 0))
         return mailbox
 
@@ -234,6 +237,7 @@ class SimulatedCommunicator(Communicator):
             put_counter=self._exchange.put_counter,
             barrier=self.barrier,
         )
+        vectors.count_bytes = self.count_bytes
         vectors.connect(self._collective(f"open_vectors({own.dtype})", vectors, 0))
         return vectors
 

@@ -98,6 +98,7 @@ class SimulatedVectors(LockedVectors):
         except Exception as error:
             change.failure = error  # `done()` raises it, and the vector stays locked.
             return
+        change.changer._count_change(self.rank, copy.nbytes, has_changed)
         if has_changed:
             self._vector.fill_(torch.nan)
             self._put(rank, self.rank, copy.nbytes, partial(self._release, copy))

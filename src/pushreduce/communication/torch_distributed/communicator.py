@@ -69,6 +69,7 @@ class TorchDistributed(RealCommunicator):
         if self.mixes_devices and buffer.device.type != "cpu":
             on_host = buffer.cpu()
             return _CopyingBack(self.average_async(on_host, name, out=on_host), (result, on_host))
+        self._count_average(buffer, name)
         return self._post(Operation(name, "average", buffer, result), result)
 
     def _start_compressed(self, average: CompressedAverage) -> Handle:
@@ -85,6 +86,7 @@ class TorchDistributed(RealCommunicator):
                 return _CopyingBack(handle, (out, mean), (buffer, values))
             average.deferred.add(lambda: out.copy_(mean))
             return _CopyingBack(handle, (buffer, values))
+        self._count_average(buffer, name, average.wire_format)
         return self._post(Operation(name, "compressed average", buffer, out, average), out)
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
@@ -119,9 +121,11 @@ class TorchDistributed(RealCommunicator):
         return links.wait_until(predicate, timeout_seconds)
 
     def open_mailbox(self, topology: Topology, *, num_payload_bytes: int, num_slot_rounds: int) -> Mailbox:
-        return PointToPointMailbox(
+        mailbox = PointToPointMailbox(
             self._ranks, topology, num_payload_bytes=num_payload_bytes, num_slot_rounds=num_slot_rounds
         )
+        mailbox.count_bytes = self.count_bytes
+        return mailbox
 
     def open_vectors(self, own: torch.Tensor) -> NoReturn:
         raise NoLockedVectorsError(

@@ -289,7 +289,7 @@ class ChangingRounds(Algorithm):
         channel = self._channel
         channel.polled_at = self._clock.now()
         self.progress.stop_requested = self._stop_wanted
-        self.stats.bytes_sent = self.rounds.bytes_sent
+        self.stats.bytes_sent = self.stats.bytes_on_wire = self.rounds.bytes_sent
         # A step does not wait for the lock, because the outer step of a large model takes a while.
         if not channel.lock.acquire(blocking=not is_stepping):
             return

@@ -66,6 +66,7 @@ def open_mailbox(
         _fail(communicator, mailbox, problem)
     mailbox.restart()
     wait.limit_seconds = math.inf
+    mailbox.count_bytes = communicator.count_bytes
     return mailbox
 
 
@@ -77,6 +78,7 @@ def open_vectors(communicator: Communicator, ranks: MPI.Intracomm, own: torch.Te
         _tested.add(communicator)
     vectors = VectorWindows(ranks, vector, wait_until=communicator.wait_until, view=torch.from_numpy)
     shutdown.before_shut_down(vectors.free)
+    vectors.count_bytes = communicator.count_bytes
     return vectors
 
 

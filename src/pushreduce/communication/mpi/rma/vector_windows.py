@@ -179,6 +179,7 @@ class VectorWindows(LockedVectors):
         except Exception as error:
             change.failure = error  # `done()` raises it, and the vector stays locked.
             return
+        self._count_change(owner, buffer.nbytes, has_changed)
         if has_changed:
             yield from self._transfer(self._vectors.Rput, buffer, owner)
             self._vectors.Flush(owner)
