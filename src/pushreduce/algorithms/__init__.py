@@ -6,9 +6,7 @@ Importing the registry is cheap, because implementations, oracles and cost model
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 from pushreduce.algorithms import (
@@ -27,8 +25,9 @@ from pushreduce.algorithms import (
 )
 from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.algorithms.base.spec import load as load
+from pushreduce.settings import user_file
 from pushreduce.settings.section import SettingsError
-from pushreduce.settings.spelling import meant_name
+from pushreduce.settings.spelling import is_python_file, meant_name
 
 _log = logging.getLogger(__name__)
 _SPECS: dict[str, AlgorithmSpec] = {}
@@ -100,11 +99,8 @@ def register_named_by_user(word: str) -> str:
 
     It executes a Python file, so `word` must never come from stored settings. It raises SettingsError.
     """
-    if word.endswith(".py"):
-        path = Path(os.path.abspath(word))
-        if not os.path.isfile(path):
-            raise SettingsError(f"{path} is not a file: correct --algorithm, or copy the file to every host")
-        found = plugins.from_file(path)
+    if is_python_file(word):
+        found = plugins.from_file(user_file.find(word, "--algorithm"))
         register(found)
         _FILES[found.name] = word
         return found.name

@@ -6,16 +6,13 @@ A plug-in is imported only when its algorithm is asked for, so a broken or slow 
 from __future__ import annotations
 
 import keyword
-import re
-import sys
-import traceback
 from collections.abc import Callable
 from functools import cache
-from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from pushreduce.algorithms.base.spec import AlgorithmSpec, load
+from pushreduce.settings import user_file
 from pushreduce.settings.section import Section, SettingsError, types_of
 
 if TYPE_CHECKING:
@@ -46,23 +43,12 @@ def from_package(name: str) -> AlgorithmSpec:
 @cache
 def from_file(path: Path) -> AlgorithmSpec:
     """Executes the Python file at an absolute path once, and returns its `SPEC`. Raises SettingsError."""
-    # The module must neither replace one that has the file's name, nor that of a file in another directory.
-    found = spec_from_file_location("plugin" + re.sub(r"\W", "_", str(path)), path)
-    assert found is not None
-    assert found.loader is not None
-    loader = found.loader
-
-    def execute() -> object:
-        module = sys.modules[found.name] = module_from_spec(found)
-        loader.exec_module(module)
-        return getattr(module, "SPEC", None)
-
-    return _checked(execute, str(path))
+    return _checked(lambda: getattr(user_file.execute(path), "SPEC", None), str(path))
 
 
 def _checked(import_spec: Callable[[], object], source: str) -> AlgorithmSpec:
     """Imports a spec and its parts, so that the ranks can report a mistake together before they start."""
-    try:
+    with user_file.explaining(f"{source} cannot be loaded", source):
         spec = import_spec()
         if not isinstance(spec, AlgorithmSpec):
             raise TypeError("it must supply SPEC = AlgorithmSpec(...)")
@@ -79,10 +65,4 @@ def _checked(import_spec: Callable[[], object], source: str) -> AlgorithmSpec:
                 raise TypeError(f"its {name} must be a function of the settings")
         if spec.oracle is not None:
             load(spec.oracle)
-    except (Exception, SystemExit) as error:
-        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"]
-        place = f" in line {frames[0].lineno} of {Path(frames[0].filename).name}" if frames else ""
-        raise SettingsError(
-            f"{source} cannot be loaded ({type(error).__name__}{place}: {error}): correct it"
-        ) from error
     return spec

@@ -28,6 +28,7 @@ from pushreduce.settings.command_line import Parser, add_options, with_values
 from pushreduce.settings.section import Section, SettingsError
 from pushreduce.training.settings.run import Settings, check, run_settings
 from pushreduce.workloads.images.settings import ImageSettings
+from pushreduce.workloads.own import files
 from pushreduce.workloads.settings import DataSettings
 
 if TYPE_CHECKING:
@@ -130,6 +131,8 @@ def parse(words: list[str]) -> argparse.Namespace:
 def check_data(chosen: dict[str, object]) -> Settings:
     """Returns the settings of the measured step, checked as for training. The data set defaults to synthetic."""
     chosen = {"dataset": "synthetic", "batch_size_per_rank": 32, **chosen}
+    for flag in files.OPTIONS:
+        files.register_named_by_user(str(chosen.get(flag.removeprefix("--"))), flag)
     images = {name: chosen.pop(name) for name in ("image_size",) if name in chosen}
     try:
         workloads.spec(str(chosen["dataset"]))

@@ -8,14 +8,16 @@ The exit code is 0 if they are equal, 1 if they differ, and 2 if the run is miss
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from pushreduce import algorithms
-from pushreduce.settings.command_line import Parser
+from pushreduce.settings.command_line import Parser, with_values
 from pushreduce.settings.section import BAD_INPUT
+from pushreduce.settings.spelling import is_python_file
 from pushreduce.training.settings.run import load
-from pushreduce.workloads import build_workload
+from pushreduce.workloads import workload_of_rank
+from pushreduce.workloads.own import files
 
 TOLERANCES = {"float64": 1e-9, "float32": 1e-4}
 """The largest relative difference that counts as equal, by the run's dtype.
@@ -34,9 +36,10 @@ def build_parser() -> Parser:
     """Returns the argument parser of the command."""
     parser = Parser("pushreduce replay", description=__doc__)
     parser.add_argument("run", type=Path, metavar="RUN", help="The directory of a run made with --trace.")
-    parser.add_argument(
-        "--algorithm", metavar="FILE.py", help="The file of the run's algorithm, if it came from one."
-    )
+    for name in ("algorithm", "model", "dataset"):
+        parser.add_argument(
+            f"--{name}", metavar="FILE.py", help=f"The file of the run's {name}, if it came from one."
+        )
     return parser
 
 
@@ -44,7 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Runs the command with `arguments`, which default to those of the process, and returns the exit code."""
     given = build_parser().parse_args(arguments)
     try:
-        return _judge(given.run, given.algorithm)
+        return _judge(given.run, given.algorithm, {"model": given.model, "dataset": given.dataset})
     except OSError as error:
         print(f"error: {error.filename}: {error.strerror}; was the run made with --trace?", file=sys.stderr)
     except ValueError as error:
@@ -52,7 +55,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return BAD_INPUT
 
 
-def _judge(run_dir: Path, algorithm: str | None) -> int:
+def _judge(run_dir: Path, algorithm: str | None, data_files: Mapping[str, str | None]) -> int:
     if not run_dir.is_dir():
         raise ValueError(f"{run_dir} is not a directory: give the directory of a run made with --trace")
     # These import torch, which takes seconds that --help should not wait for.
@@ -64,15 +67,21 @@ def _judge(run_dir: Path, algorithm: str | None) -> int:
         raise ValueError(
             f"{run_dir} was trained with {settings.algorithm}, not with {name}: remove --algorithm"
         )
+    for setting, file in data_files.items():
+        if file is None:
+            continue
+        if not (is_python_file(file) and is_python_file(getattr(settings.data, setting))):
+            raise ValueError(
+                f"--{setting} is only for the FILE.py that a run was trained with: remove or correct it"
+            )
+        settings = with_values(settings, {setting: files.register_named_by_user(file, f"--{setting}")})
     dtype = settings.training.dtype
     if dtype not in TOLERANCES:
         raise ValueError(f"{dtype} is too coarse to tell a bug from rounding: trace with --dtype float64")
     size = read_num_ranks(run_dir)
     tolerance = TOLERANCES[dtype]
-    workloads = [
-        build_workload(settings.data, settings.of_workload, seed=settings.seed, rank=rank, size=size)
-        for rank in range(size)
-    ]
+    build = workload_of_rank(settings.data, settings.of_workload, seed=settings.seed, size=size)
+    workloads = [build(rank) for rank in range(size)]
     differences = replay_run(run_dir, settings, workloads)
     print("rank   steps   largest difference   relative")
     for difference in differences:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pushreduce import algorithms, workloads
+from pushreduce import workloads
 from pushreduce.cli.entry import importing
 from pushreduce.communication.encrypted import addresses
 from pushreduce.communication.interface.errors import UsageError
@@ -22,7 +22,7 @@ from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import SIZE_OF_TORCHRUN, has_agent, is_torchrun, this_launch
 from pushreduce.settings.error_text import in_one_line
 from pushreduce.settings.section import SettingsError, documented_option, leaves
-from pushreduce.training.settings.command_line import HOLDS_A_RUN, Request, build_parser
+from pushreduce.training.settings.command_line import HOLDS_A_RUN, Request, build_parser, own_files
 from pushreduce.training.settings.run import Settings, run_settings
 
 if TYPE_CHECKING:  # This import needs torch.
@@ -134,8 +134,8 @@ def _agree_on_settings(request: Request, communicator: Communicator) -> Settings
 def _to_compare(request: Request) -> dict[str, str]:
     """Returns the values that the ranks compare before they look for a run to resume, by option."""
     values = {} if request.must_resume else _by_option(request.unresumed)
-    if file := algorithms.file_of(request.unresumed.algorithm):
-        values["the checksum of the file of --algorithm"] = host_facts.digest(Path(file).read_bytes())
+    for flag, file in own_files(request.unresumed).items():
+        values[f"the checksum of the file of {flag}"] = host_facts.digest(Path(file).read_bytes())
     is_automatic = request.may_resume and not request.must_resume
     return {**values, "--resume": str(request.must_resume), "--auto-resume": str(is_automatic)}
 

@@ -29,7 +29,14 @@ from pushreduce.settings.section import (
     option,
     types_of,
 )
-from pushreduce.settings.spelling import meant_name, meant_value, number_advice, similar_options, without_none
+from pushreduce.settings.spelling import (
+    is_choice,
+    meant_name,
+    meant_value,
+    number_advice,
+    similar_options,
+    without_none,
+)
 
 HOSTFILE_VARIABLE = "PUSHREDUCE_LAUNCH_HOSTFILE"
 """The variable in which `pushreduce launch` tells the ranks the hostfile for the command that resumes their run."""
@@ -269,9 +276,9 @@ def from_word(annotation: Any, word: str) -> Any:
         return None
     if get_origin(inner) is Literal:
         choices = {str(choice): choice for choice in get_args(inner)}
-        if meant not in choices:
+        if not is_choice(meant, choices):
             raise argparse.ArgumentTypeError(f"{word!r} is not one of {', '.join(choices)}")
-        return choices[meant]
+        return choices.get(meant, meant)
     try:
         return inner(str(meant))  # From text, int refuses a fraction instead of cutting it off.
     except ValueError as error:

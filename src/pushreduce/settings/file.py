@@ -21,7 +21,14 @@ from pushreduce.settings import yaml_text
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.format_version import FORMAT_KEY, FormatError, with_format
 from pushreduce.settings.section import Alias, SettingsError, option, types_of
-from pushreduce.settings.spelling import meant_name, meant_value, number_advice, similar_options, without_none
+from pushreduce.settings.spelling import (
+    is_choice,
+    meant_name,
+    meant_value,
+    number_advice,
+    similar_options,
+    without_none,
+)
 from pushreduce.settings.text_file import read_small_text
 
 Migration = Callable[[Any], Any]
@@ -261,7 +268,7 @@ def _convert(value: Any, annotation: Any) -> Any:
         return None if value is None else _convert(value, inner)
     if origin is tuple and type(value) is list:
         return tuple(_convert(element, get_args(annotation)[0]) for element in value)
-    if origin is Literal and type(value) is str and value in get_args(annotation):
+    if origin is Literal and type(value) is str and is_choice(value, get_args(annotation)):
         return value
     if annotation is float and type(value) is int:
         return float(value)

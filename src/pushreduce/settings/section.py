@@ -13,6 +13,7 @@ from functools import cache
 from typing import Any, ClassVar, NamedTuple, get_type_hints
 
 from pushreduce.settings.error_text import listed, without_breaks
+from pushreduce.settings.spelling import is_choice
 
 BAD_INPUT = 2
 """The exit code after a mistake that the user can correct."""
@@ -169,14 +170,14 @@ def _check_only_with(
     values: Mapping[str, Any],
     defaults: Mapping[str, Any],
 ) -> None:
-    if rule.condition not in values or values[rule.condition] in rule.allowed:
+    if rule.condition not in values or is_choice(values[rule.condition], rule.allowed):
         return
     for name in rule.names:
         if values[name] != defaults[name]:
             in_use = {
                 used
                 for other in rules
-                if other.condition == rule.condition and values[rule.condition] in other.allowed
+                if other.condition == rule.condition and is_choice(values[rule.condition], other.allowed)
                 for used in other.names
             }
             if shared := _name_shared_with(settings, name, in_use):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from configparser import ConfigParser
 from contextlib import suppress
 from types import NoneType, UnionType
@@ -24,6 +24,18 @@ _EXACT_INTEGERS = 2**53
 """From here on, a float may differ from the whole number that was written."""
 DOTTED_THOUSANDS = r"[-+]?[1-9][0-9]{0,2}\.000"
 """Matches a number such as 10.000, which is ten thousand in much of Europe and ten elsewhere."""
+PYTHON_FILE = "FILE.py"
+"""The choice that stands for the path of any Python file."""
+
+
+def is_python_file(value: Any) -> bool:
+    """Returns whether the value of a setting is the path of a Python file, and not a name."""
+    return isinstance(value, str) and value.endswith(".py")
+
+
+def is_choice(value: Any, choices: Container[Any]) -> bool:
+    """Returns whether `value` is one of the choices, which may include `PYTHON_FILE`."""
+    return (PYTHON_FILE if is_python_file(value) else value) in choices
 
 
 def without_none(annotation: Any) -> tuple[Any, bool]:
@@ -36,7 +48,7 @@ def without_none(annotation: Any) -> tuple[Any, bool]:
 def meant_name(word: Any, names: Iterable[Any]) -> Any:
     """Returns the one of `names` that equals `word` apart from case, quotes and separators, or else `word`."""
     names = list(names)
-    if not isinstance(word, str) or word in names:
+    if not isinstance(word, str) or word in names or is_python_file(word):
         return word
     folded = _folded(word)
     matches = {name for name in names if isinstance(name, str) and _folded(name) == folded}

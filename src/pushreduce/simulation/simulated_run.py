@@ -6,6 +6,7 @@ share the data set, the log and the signal flag. Neither MPI nor Horovod is need
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import time
@@ -21,9 +22,12 @@ from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCommunicator
 from pushreduce.settings.command_line import program_command
+from pushreduce.settings.error_text import without_breaks
 from pushreduce.training.rank_setup import run_rank
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads import workload_of_rank
+
+logger = logging.getLogger(__name__)
 
 MAX_RECORDED_RANKS = 16
 """The largest number of ranks whose metrics are recorded. More files would add no information."""
@@ -44,9 +48,11 @@ def train_simulated(settings: Settings, model: ClusterModel) -> int:
         make_workload = workload_of_rank(
             settings.data, settings.of_workload, seed=settings.seed, size=num_ranks
         )
+        workloads = [make_workload(rank) for rank in range(num_ranks)]
     except (ValueError, OSError) as error:
         raise AgreedError(str(error)) from error
-    workloads = [make_workload(rank) for rank in range(num_ranks)]
+    for warning in workloads[0].data_warnings:
+        logger.warning("%s", without_breaks(warning))
     del make_workload  # This lets the whole data set be freed if every rank trains on its own shard.
     stop_signal = stop_signals.install_signal_flag(settings.training.grace_seconds, _abort)
     environment = {**describe_process(num_ranks), "simulated": asdict(model)}

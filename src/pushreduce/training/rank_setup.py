@@ -27,6 +27,7 @@ from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.communication.runtime.environment import describe_environment, describe_host
 from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.runtime.launch import is_torchrun
+from pushreduce.settings.spelling import is_python_file
 from pushreduce.training import console, first_look, memory
 from pushreduce.training.adaptation import adapt_to_ranks, without_too_small_batch
 from pushreduce.training.compute.autocast import autocast, precision_on
@@ -42,7 +43,7 @@ from pushreduce.training.model import (
 )
 from pushreduce.training.reporting.append_only_file import disk_failure_handler
 from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.command_line import with_algorithm
+from pushreduce.training.settings.command_line import own_files, with_algorithm
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.same_data import open_same_data
@@ -58,10 +59,12 @@ def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
     Raises:
         AgreedError: on all ranks, if the input is bad.
     """
-    settings = replace(settings, data=workloads.resolve(settings.data))
     device = choose_device(settings.training.device, communicator)
-    data = settings.data
-    if data.num_loader_workers is None:  # It is not saved, as the run may be resumed on another host.
+    data = build_on_all(communicator, partial(workloads.resolve, settings.data))
+    settings = replace(settings, data=data)
+    # A user's data set is often in memory, from where loader processes would only slow it down.
+    if data.num_loader_workers is None and not is_python_file(data.dataset):
+        # It is not saved, as the run may be resumed on another host.
         data = replace(data, num_loader_workers=loader_workers(communicator))
     if settings.evaluate is not None:
         # The training's partition of the data may not fit a different number of ranks.
@@ -118,9 +121,9 @@ def run_rank(
     Raises:
         AgreedError: on all ranks, if the input is bad.
     """
-    if file := algorithms.file_of(settings.algorithm):  # A stored run cannot name a file to execute.
-        start_command += f" --algorithm {shlex.quote(file)}"
     settings = replace(settings, data=workloads.resolve(settings.data))
+    for flag, file in own_files(settings).items():  # A stored run cannot name a file to execute.
+        start_command += f" {flag} {shlex.quote(file)}"
     first_device = torch.device("cpu") if settings.training.fsdp else device
     settings, fallback = without_too_small_batch(settings, communicator.size)
     settings = _completed(settings, communicator, workload, device)

@@ -277,7 +277,7 @@ def _unwritable(path: Path, error: OSError, rank: int = 0) -> ValueError:
 
 def _make_unused(settings: Settings, made: list[Path]) -> str:
     """Creates runs/DATASET-ALGORITHM-TIME and returns its last part. It adds -2, -3, ... if that name is taken."""
-    stem = f"{settings.data.dataset}-{settings.algorithm}-{time.strftime('%Y%m%d-%H%M%S')}"
+    stem = f"{Path(settings.data.dataset).stem}-{settings.algorithm}-{time.strftime('%Y%m%d-%H%M%S')}"
     for number in itertools.count(1):
         path = DEFAULT_PARENT.absolute() / (stem if number == 1 else f"{stem}-{number}")
         try:

@@ -10,7 +10,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from pushreduce.workloads import fine_tuning, images, language, translation
+from pushreduce.settings.spelling import is_choice, is_python_file
+from pushreduce.workloads import fine_tuning, images, language, own, translation
+from pushreduce.workloads.own import files
 from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.workload_spec import WorkloadSpec
 
@@ -38,6 +40,7 @@ register(images.SPEC)
 register(language.SPEC)
 register(translation.SPEC)
 register(fine_tuning.SPEC)
+register(own.SPEC)
 
 
 def specs() -> dict[str, WorkloadSpec]:
@@ -52,16 +55,23 @@ def spec(dataset: str) -> WorkloadSpec:
         ValueError: No workload has a data set of this name.
     """
     for candidate in _SPECS.values():
-        if dataset in candidate.datasets:
+        if is_choice(dataset, candidate.datasets):
             return candidate
     known = ", ".join(name for candidate in _SPECS.values() for name in candidate.datasets)
     raise ValueError(f"no data set is named {dataset}: choose one of {known}")
 
 
 def resolve(settings: DataSettings) -> DataSettings:
-    """Returns the settings with the workload's default model filled in if no model is given."""
+    """Returns the settings with a default if no model is given: that of the data set's file, or of its workload.
+
+    Raises:
+        ValueError: The settings name a file that the user has not named, or that cannot be loaded.
+    """
+    files.refuse_unnamed(settings)
     if settings.model is not None:
         return settings
+    if is_python_file(settings.dataset) and hasattr(files.module_of(settings.dataset), "build_model"):
+        return replace(settings, model=settings.dataset)
     return replace(settings, model=spec(settings.dataset).default_model)
 
 
@@ -101,5 +111,7 @@ def workload_of_rank(
     workload_spec = spec(settings.dataset)
     if own_settings is None and workload_spec.settings is not None:
         own_settings = workload_spec.settings()
+    if is_python_file(settings.model):
+        workload_spec = own.SPEC
     builder: Callable[..., Callable[[int], Workload]] = workload_spec.load_builder()
     return builder(resolve(settings), own_settings, seed=seed, size=size)

@@ -17,7 +17,7 @@ class DataSettings(Section):
     """Name of the data set. It must belong to a registered workload."""
     data_dir: str | None = None
     """Directory that contains the data set's files, or a single file for fine-tuning. The default is data/DATASET in
-    the working directory.
+    the working directory. With --dataset FILE.py, it is passed to build_datasets(data_dir).
     """
     download: bool = False
     """Download fashion-mnist or cifar10 if it is not in the data directory."""
@@ -27,7 +27,8 @@ class DataSettings(Section):
     parameters plus 64 per vocabulary entry), gpt-tiny (1 million plus 128 per entry, the default), gpt-10m or gpt2
     (124 million with GPT-2's vocabulary). For translation, choose transformer-tiny (the default), transformer-micro (a
     third as many weights in its layers), transformer-base or transformer-big. For fine-tuning, give the name or the
-    folder of a Hugging Face causal language model.
+    folder of a Hugging Face causal language model. For images or your own data set, you may also give a FILE.py whose
+    build_model() returns an nn.Module.
     """
     batch_size_per_rank: int | None = None
     """Number of samples in one backward pass on one rank. The default is the smaller of 32 and the smallest shard. For
@@ -48,7 +49,7 @@ class DataSettings(Section):
     """Relative shard sizes, one number per rank (for example, 1 1 2 4). By default, the shards are equally large."""
     num_loader_workers: int | None = None
     """Number of processes per rank that load and augment image files. By default, the ranks of a host share the CPU
-    cores that they leave free, with 1 to 16 processes per rank.
+    cores that they leave free, with 1 to 16 processes per rank. With --dataset FILE.py, the default is 0.
     """
     skip_corrupt: bool = False
     """Skip and count unreadable files instead of stopping at the first one."""

@@ -21,6 +21,7 @@ from pushreduce.training.evaluate import score
 from pushreduce.training.shared_data import SharedOrder
 from pushreduce.workloads.interface import ImageSamples, TextSamples, Workload
 from pushreduce.workloads.language.settings import LanguageSettings
+from pushreduce.workloads.own import files
 from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.translation.settings import TranslationSettings
 
@@ -51,11 +52,17 @@ def chats(directory: Path) -> tuple[DataSettings, Section | None]:
     return DataSettings(dataset="fine-tuning", data_dir=str(data), model=str(model)), None
 
 
+def moons(_: Path) -> tuple[DataSettings, Section | None]:
+    example = Path(__file__).parents[3] / "examples" / "own_model" / "moons.py"
+    return DataSettings(dataset=files.register_named_by_user(str(example), "--dataset")), None
+
+
 SMALL: dict[str, Callable[[Path], tuple[DataSettings, Section | None]]] = {
     "images": digits,
     "language": tokens,
     "translation": sentences,
     "fine_tuning": chats,
+    "own_files": moons,
 }
 """For each workload, a function that writes a small data set to a directory and returns the settings to open it."""
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import argparse
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,7 @@ from pushreduce.training.settings.run import (
     run_settings,
     settings_class,
 )
+from pushreduce.workloads.own import files
 
 DESCRIPTION = f"""\
 Trains a model in one process, or under torchrun, mpirun or horovodrun.
@@ -121,16 +123,23 @@ def build_parser() -> Parser:
 
 
 def _register_plugins(argv: list[str]) -> list[str]:
-    """Registers what --algorithm names, so that the parser has its options. Returns `argv` with names for files."""
+    """Registers the files and plug-ins that the options name, so that the parser has an algorithm's options.
+
+    Returns `argv` with the name of an algorithm in place of its file.
+    """
+    registrars: dict[str, Callable[[str], str]] = {
+        "--algorithm": algorithms.register_named_by_user,
+        **{flag: partial(files.register_named_by_user, option=flag) for flag in files.OPTIONS},
+    }
     words = list(argv)
     for index, word in enumerate(argv):
         flag, equals, value = word.partition("=")
-        if meant_name(flag, ["--algorithm"]) != "--algorithm":
+        if (register := registrars.get(meant_name(flag, registrars))) is None:
             continue
         if equals:
-            words[index] = f"{flag}={algorithms.register_named_by_user(value)}"
+            words[index] = f"{flag}={register(value)}"
         elif index + 1 < len(argv) and not argv[index + 1].startswith("--"):
-            words[index + 1] = algorithms.register_named_by_user(argv[index + 1])
+            words[index + 1] = register(argv[index + 1])
     return words
 
 
@@ -254,6 +263,12 @@ def parse(argv: list[str]) -> Settings:
     return request.settings(request.read_saved_run())
 
 
+def own_files(settings: Settings) -> dict[str, str]:
+    """Returns the user's Python files that a run executes, by the options that must name them at every start."""
+    algorithm = algorithms.file_of(settings.algorithm)
+    return ({"--algorithm": algorithm} if algorithm else {}) | files.by_option(settings.data)
+
+
 def read_saved_run(run_dir: str) -> SavedRun | None:
     """Returns the settings file in `run_dir` on this host, or None if there is none. Raises SettingsError."""
     path = Path(run_dir) / "settings.yaml"
@@ -325,6 +340,7 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
             )
     if settings.chooses_settings:
         _refuse_options_of_algorithms(settings, given)
+    files.refuse_unnamed(settings.data)
     check(settings)
     return settings
 

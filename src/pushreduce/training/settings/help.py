@@ -21,7 +21,7 @@ _USUAL = {
 }
 _OTHER_WORDS = {
     "algorithm": f"{algorithms.AUTO} is recommended, and {algorithms.DEFAULT} the default. See --help algorithm.",
-    "model": "A Hugging Face name or folder for fine-tuning, or a built-in model such as resnet50.",
+    "model": "A Hugging Face name or folder for fine-tuning, a built-in model such as resnet50, or your FILE.py.",
 }
 """The first sentence of these options' help says too little."""
 

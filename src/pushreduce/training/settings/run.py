@@ -19,6 +19,7 @@ from pushreduce.settings import file as settings_file
 from pushreduce.settings import section, yaml_text
 from pushreduce.settings.format_version import FORMAT_KEY, with_format
 from pushreduce.settings.section import OnlyWith, Section, SettingsError, SharedSection, leaves
+from pushreduce.settings.spelling import is_python_file
 from pushreduce.training.settings import known_elsewhere
 from pushreduce.training.settings.migrations import migrate_settings
 from pushreduce.training.settings.optimizer import OptimizerSettings
@@ -131,6 +132,12 @@ class Settings(Section):
             self.algorithm, dict(leaves(self)), needs_local_steps=self._needs_local_steps
         ):
             raise SettingsError(problem)
+        takes_own_model = workloads.spec(self.data.dataset) in (workloads.images.SPEC, workloads.own.SPEC)
+        if is_python_file(self.data.model) and not takes_own_model:
+            raise SettingsError(
+                f"--dataset {self.data.dataset} has models of its own: remove --model {self.data.model}, or give "
+                "images or a FILE.py as --dataset"
+            )
         if self.join is not None:
             self._check_join()
         if self.optimizer.global_batch_size is not None:

@@ -57,8 +57,8 @@ class Normalisation:
 class ImageDataset:
     train: ImageSplit
     validation: ImageSplit
-    image_shape: tuple[int, int, int]
-    """The channels, height and width of the model's input."""
+    image_shape: tuple[int, ...]
+    """The channels, height and width of the model's input. A user's own data may have any shape."""
     class_names: list[str]
     normalisation: Normalisation
     warnings: tuple[str, ...] = ()

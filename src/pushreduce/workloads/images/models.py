@@ -32,7 +32,7 @@ def check_model_name(name: str) -> None:
         raise ValueError(f"unknown model {name!r}; {hint}")
 
 
-def build_model(name: str, image_shape: tuple[int, int, int], num_classes: int) -> nn.Module:
+def build_model(name: str, image_shape: tuple[int, ...], num_classes: int) -> nn.Module:
     """Builds a float32 classifier on the CPU that maps [batch, *image_shape] to logits [batch, num_classes].
 
     The weights are initialised from torch's global generator.
@@ -59,7 +59,7 @@ class SmallCNN(nn.Sequential):
     The last pooling leaves 2 to 5 pixels per side, which keeps the first linear layer small.
     """
 
-    def __init__(self, image_shape: tuple[int, int, int], num_classes: int) -> None:
+    def __init__(self, image_shape: tuple[int, ...], num_classes: int) -> None:
         num_channels, height, width = image_shape
         if min(height, width) < 8:
             raise ValueError(f"the model cnn needs images of 8x8 or more, not {height}x{width}")
@@ -87,7 +87,7 @@ class SmallCNN(nn.Sequential):
         )
 
 
-def _build_mlp(image_shape: tuple[int, int, int], num_classes: int) -> nn.Module:
+def _build_mlp(image_shape: tuple[int, ...], num_classes: int) -> nn.Module:
     """Builds a perceptron with one hidden layer of 64 units (50,890 parameters for 1x28x28 images and 10 classes).
 
     A step takes a fraction of a millisecond, so one CPU can simulate many ranks.
@@ -100,7 +100,7 @@ def _build_mlp(image_shape: tuple[int, int, int], num_classes: int) -> nn.Module
     )
 
 
-def _build_lenet(image_shape: tuple[int, int, int], num_classes: int) -> nn.Module:
+def _build_lenet(image_shape: tuple[int, ...], num_classes: int) -> nn.Module:
     """Builds LeNet-5 (LeCun et al. 1998) with ReLU and max pooling, a convolutional network as fast as the MLP.
 
     It has 61,706 parameters for 1x28x28 images and 10 classes. Images smaller than 12x12 raise a ValueError.
@@ -136,7 +136,7 @@ def _build_resnet18_cifar(num_channels: int, num_classes: int) -> nn.Module:
     return model
 
 
-def _build_torchvision(name: str, image_shape: tuple[int, int, int], num_classes: int) -> nn.Module:
+def _build_torchvision(name: str, image_shape: tuple[int, ...], num_classes: int) -> nn.Module:
     from torchvision import models
 
     if image_shape[0] != 3:

@@ -53,8 +53,22 @@ def partition_images(
     """
     assert settings.model is not None  # The default model has already been filled in.
     models.check_model_name(settings.model)
+    dataset = open_images(settings, own, seed)
+    shards, batch_size = partition_dataset(settings, dataset, seed=seed, size=size)
+    return lambda rank: ImageClassification(settings, own, dataset, shards, batch_size, seed=seed, rank=rank)
+
+
+def open_images(settings: DataSettings, own: ImageSettings, seed: int) -> ImageDataset:
+    """Opens one of the built-in image data sets."""
     open_dataset = resolve_name(f"pushreduce.workloads.images.{_DATASETS[settings.dataset]}")
     dataset: ImageDataset = open_dataset(settings, own, seed)
+    return dataset
+
+
+def partition_dataset(
+    settings: DataSettings, dataset: ImageDataset, *, seed: int, size: int
+) -> tuple[list[np.ndarray], int]:
+    """Returns the indices of each rank's training samples, and the batch size per rank."""
     labels = dataset.train.labels
     shard_sizes = partition.compute_shard_sizes(len(labels), size, settings.shard_proportions)
     batch_size = partition.resolve_batch_size(settings.batch_size_per_rank, shard_sizes)
@@ -62,7 +76,7 @@ def partition_images(
         shards = partition.partition_dirichlet(labels, shard_sizes, settings.dirichlet_alpha, seed)
     else:
         shards = partition.partition_iid(shard_sizes, seed)
-    return lambda rank: ImageClassification(settings, own, dataset, shards, batch_size, seed=seed, rank=rank)
+    return shards, batch_size
 
 
 class ImageClassification(Workload):
@@ -174,10 +188,13 @@ class ImageClassification(Workload):
     def score(self, model: nn.Module, batch: Batch) -> dict[str, float]:
         logits = model(batch.inputs)
         return {
-            "loss_sum": cross_entropy(logits, batch.targets, reduction="sum").item(),
+            "loss_sum": self._loss_sum(logits, batch.targets),
             "num_correct": float((logits.argmax(dim=1) == batch.targets).sum().item()),
             "num_samples": float(batch.num_samples),
         }
+
+    def _loss_sum(self, outputs: Tensor, targets: Tensor) -> float:
+        return cross_entropy(outputs, targets, reduction="sum").item()
 
     def measure(self, sums: Mapping[str, float]) -> dict[str, float]:
         num_samples = sums.get("num_samples", 0.0)
@@ -189,12 +206,14 @@ class ImageClassification(Workload):
         }
 
     @torch.no_grad()
-    def samples(self, model: nn.Module, batch: Batch, num_samples: int) -> ImageSamples:
+    def samples(self, model: nn.Module, batch: Batch, num_samples: int) -> ImageSamples | None:
         inputs = batch.inputs[:num_samples]
         predicted = model(inputs).argmax(dim=1).tolist()
-        names = self._class_names
+        names = dict(
+            enumerate(self._class_names)
+        )  # A user's model may have more outputs than there are classes.
         captions = [
-            f"{names[true]}/{names[guess]}"
+            f"{names[true]}/{names.get(guess, guess)}"
             for true, guess in zip(batch.targets[:num_samples].tolist(), predicted, strict=True)
         ]
         images = self._normalisation.undo(inputs.float().cpu()).clamp(0, 1)
