@@ -11,6 +11,7 @@ from typing import Any
 from pushreduce import algorithms
 from pushreduce.settings.file import load_values
 from pushreduce.settings.section import documented_option, leaves
+from pushreduce.settings.spelling import is_choice
 from pushreduce.training.reporting.metrics import RunMetadata
 from pushreduce.training.reporting.summary import Summary, shown_rows
 from pushreduce.training.settings.migrations import migrate_settings
@@ -80,7 +81,7 @@ def settings_that_apply(tree: dict[str, Any]) -> dict[str, Any]:
     is_plugin = flat.get("algorithm") not in algorithms.BUILT_IN
     used = {name for name, default in leaves(run_settings()) if is_plugin and flat.get(name) != default}
     for unused, condition, allowed in all_rules():
-        if condition in flat and flat[condition] not in allowed:
+        if condition in flat and not is_choice(flat[condition], allowed):
             ignored.update(set(unused) - used if condition == "algorithm" else unused)
     return {key: value for key, value in flat.items() if key not in ignored}
 
