@@ -25,6 +25,7 @@ from pushreduce.engine.join_facts import memory_model_sizes
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.section import leaves, option
 from pushreduce.training import launchers
+from pushreduce.training.class_counts import ClassCounts
 from pushreduce.training.learning_checks import learning_warnings
 from pushreduce.training.replication.saved_run import DEFAULT_PARENT
 from pushreduce.training.reporting.append_only_file import AppendOnlyFile, OnFailure
@@ -138,6 +139,15 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
             "the run evaluates and saves a moving average of the consensus model over about %.3g epochs",
             samples / workload.num_train_samples,
         )
+    if workload.class_counts is not None:
+        counts = ClassCounts(workload.class_counts, run.algorithm.worker_of_rank)
+        write_atomically(run_directory.class_counts_csv, counts.as_csv().encode())
+        run.view.figure("workers/class counts", counts.figure(), run.resumed_from_samples)
+        for line in (
+            *counts.lines(),
+            f"  all workers and classes are in {run_directory.class_counts_csv.name}",
+        ):
+            logger.info("%s", line)
     for line in (
         *learning_warnings(run),
         *_worker_warnings(run),

@@ -96,7 +96,7 @@ class MovingAverage:
         communicator = self._algorithm.communicator
         if differing(communicator, {"moving_average": self._parameters}):
             mean = self._parameters * weight_in_mean(algorithm)
-            communicator.average(mean, "moving_average", out=mean)
+            communicator.average(mean, "observer.moving_average", out=mean)
         else:
             mean = self._parameters.clone()
         algorithm.parameters.swap(mean)

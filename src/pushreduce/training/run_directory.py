@@ -61,6 +61,7 @@ class RunDirectory:
         """The access to the run's other disks. It is None for a run that needs no `RunIdentity`."""
         self.settings_yaml = path / SETTINGS
         self.environment_json = path / "environment.json"
+        self.class_counts_csv = path / "class_counts.csv"
         self.log_txt = path / "log.txt"
         self.tensorboard = path / "tensorboard"
         self.checkpoints = path / "checkpoints"
@@ -120,7 +121,7 @@ class RunDirectory:
     def _of_rank_0(self) -> list[str]:
         """Returns the names of the files, other than its metrics, that the other disks copy from rank 0's directory."""
         paths = (self.settings_yaml, self.environment_json, self.log_txt, self.summary_json, self.curves_png)
-        return [path.name for path in paths]
+        return [path.name for path in (*paths, self.class_counts_csv)]
 
 
 def for_joining(settings: Settings) -> str:

@@ -68,6 +68,8 @@ class Workload(ABC):
     """The number of validation samples of all ranks together."""
     shard_sizes: list[int]
     """The number of training samples of each rank."""
+    class_counts: Mapping[int, np.ndarray] | None = None
+    """If the shards are non-IID, their `partition.count_classes`, which a run shows at its start."""
     batch_size_per_rank: int
     """The number of samples in a training batch. It is an upper bound if samples come in groups, as tokens do."""
     min_batch_size_per_rank: int | None = None

@@ -44,7 +44,10 @@ class DataSettings(Section):
     non-IID and draws each rank's class distribution from a Dirichlet distribution (see --dirichlet-alpha).
     """
     dirichlet_alpha: float = 0.1
-    """Concentration of the class distributions with --shards dirichlet. Smaller values give more skewed shards."""
+    """Concentration of the class distributions with --shards dirichlet. Smaller values give more skewed shards. Each
+    rank draws from Dirichlet(alpha p), where p holds the classes' shares of the data (Hsu et al. 2019). relaysgd and
+    Flower draw per class instead: for about the same skew, multiply their alpha by the number of classes.
+    """
     shard_proportions: tuple[float, ...] | None = None
     """Relative shard sizes, one number per rank (for example, 1 1 2 4). By default, the shards are equally large."""
     num_loader_workers: int | None = None

@@ -115,6 +115,8 @@ class Mailbox(ABC):
         self._open = True
         self.before_free: Callable[[], object] = lambda: None
         """Stops another thread that uses this mailbox. A backend also frees the mailbox when it shuts down."""
+        self.count_bytes: Callable[[int], None] = lambda num_bytes: None
+        """Is told the bytes of the messages that this rank sends."""
 
     # -- sending ---------------------------------------------------------------------------------------------------
 
@@ -152,6 +154,7 @@ class Mailbox(ABC):
         self._outgoing = None
         self._header_of(buffer)[0] = (_MAGIC, round_number, self.rank, weight)
         self._trailer_of(buffer)[0] = _MAGIC ^ round_number
+        self.count_bytes(len(to) * self.num_message_bytes)
         self._put(buffer, round_number, self._slots_of(round_number, to))
 
     def skip(self, round_number: int, to: int) -> None:

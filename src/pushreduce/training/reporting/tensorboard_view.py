@@ -31,6 +31,7 @@ from pushreduce.training.reporting.pooling import PHASES, merged
 from pushreduce.workloads.interface import Samples, TextSamples
 
 if TYPE_CHECKING:
+    from matplotlib.figure import Figure
     from torch.utils.tensorboard import SummaryWriter
 
 # TensorBoard sorts groups (the part before the slash) by name and opens the first two, which are evaluation and loss.
@@ -240,6 +241,10 @@ class TensorBoardView:
                 self._add({tag: value or None}, samples)  # A counter that stays at 0 gets no chart.
             case "gauge":
                 self._add({tag: value}, samples)
+
+    def figure(self, tag: str, figure: Figure, step: int) -> None:
+        """Writes a figure as an image."""
+        self._writer.add_figure(tag, figure, step, close=False)
 
     def samples(self, samples: Samples, step: int) -> None:
         """Writes samples with the model's predictions, as a captioned grid for images and as a table for text.

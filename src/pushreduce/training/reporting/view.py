@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 from tqdm import tqdm
 
@@ -25,6 +25,9 @@ from pushreduce.training.reporting.tensorboard_view import TensorBoardView
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Samples
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 logger = logging.getLogger(__name__)
 
@@ -139,6 +142,10 @@ class RunView:
         self._listed_hosts = hosts
         for line in describe_hosts(hosts, self._run_metadata.sample_noun, self.host_labels):
             logger.info("%s", line)
+
+    def figure(self, tag: str, figure: Figure, samples: int) -> None:
+        """Displays a figure in TensorBoard."""
+        self._tensorboard.figure(tag, figure, samples)
 
     def checkpoint(self, record: dict[str, Any]) -> None:
         """Displays how long training paused for a checkpoint."""

@@ -73,6 +73,8 @@ class SpeedUp:
             }
         )
         entries: dict[str, Any] = {"whole_job": costs.to_json()}
+        if not self._communicator.is_real:  # Simulated ranks have no sockets whose bytes could be counted.
+            entries["whole_job"] = {phase: {"seconds": cost.seconds} for phase, cost in costs.items()}
         if self._has_other_hosts and max(rates) > 0:
             seconds_alone = num_samples / max(rates)
             training = costs["training"].seconds + costs["drains"].seconds

@@ -111,6 +111,8 @@ class ImageClassification(Workload):
         self.num_train_samples = len(dataset.train)
         self.num_validation_samples = len(dataset.validation)
         self.shard_sizes = [len(shard) for shard in shards]
+        if settings.shards != "iid":
+            self.class_counts = partition.count_classes(dataset.train.labels, shards)
         self.batch_size_per_rank = batch_size
         self.data_warnings = dataset.warnings
         self.unused_data = dataset.unused_data
