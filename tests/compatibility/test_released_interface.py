@@ -18,6 +18,7 @@ from stored import PROMISED, RELEASE_NAMES, RELEASES, interface_of
 
 from experiments.harness import experiment
 from pushreduce.simulation.plan_view import CSV_FIELDS
+from pushreduce.training.reporting.comparison import read_settings
 from pushreduce.training.settings import command_line
 
 DUPLICATES = {
@@ -110,8 +111,16 @@ def test_the_documented_algorithm_in_a_file_trains(plugin: Path, tmp_path: Path)
 def test_a_new_run_writes_all_promised_output_keys(run: str, simulate, tmp_path: Path) -> None:
     assert simulate(*interface_of(PROMISED[0])["runs"][run].split(), "--run-dir", tmp_path) == 0
     written = output_keys(tmp_path)
+    # The changelog says that the hosts' charts have moved, and that HParams has only the settings that apply.
+    written["TensorBoard tags"] = [tag.replace("per host/", "hosts/") for tag in written["TensorBoard tags"]]
+    applying = {name for name, value in read_settings(tmp_path).items() if value is not None}
+    assert {key.rpartition(".")[2] for key in written["TensorBoard hyperparameters"]} == applying
     for release in PROMISED:
-        for output, keys in interface_of(release)["output_keys"][run].items():
+        by_output = dict(interface_of(release)["output_keys"][run])
+        by_output["TensorBoard hyperparameters"] = [
+            key for key in by_output["TensorBoard hyperparameters"] if key.rpartition(".")[2] in applying
+        ]
+        for output, keys in by_output.items():
             assert not set(keys) - set(written[output]) - DUPLICATES.get(output, set()), (
                 f"{output} of {release}"
             )

@@ -207,7 +207,7 @@ def test_the_hosts_are_replaced_one_after_the_other(hosts):
     assert "localhost" not in json.dumps(shown)
     charts = EventAccumulator(str(hosts.folder / "c" / "tensorboard")).Reload()
     states = [
-        charts.Scalars(f"hosts/state, 0 lost to 3 training, host {each}")[-1].value for each in range(3)
+        charts.Scalars(f"per host/state, 0 lost to 3 training, host {each}")[-1].value for each in range(3)
     ]
     assert sorted(states) == [0, 3, 3]
     assert all(

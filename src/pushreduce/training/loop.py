@@ -254,10 +254,10 @@ class TrainingLoop(Run):
             self._samples_before_drain = max(self._samples_before_drain, progress.samples)
         with self.account.during("drains"):
             self._own = self._own_parameters() if "evaluate" in self.milestones.next_actions else None
-            bytes_before = self.algorithm.stats.bytes_sent
+            bytes_before = self.algorithm.stats.bytes_on_wire
             with self._counting_wall_time():
                 self._drain()
-            self.figures.add_drain(self.algorithm.stats.bytes_sent - bytes_before)
+            self.figures.add_drain(self.algorithm.stats.bytes_on_wire - bytes_before)
             self._drain_seconds = time.monotonic() - step_started
             self._abort_if_diverged()
 
@@ -347,6 +347,7 @@ class TrainingLoop(Run):
         clock = self.clock
         stats = self.algorithm.stats
         bytes_before = stats.bytes_sent
+        on_wire_before = stats.bytes_on_wire
         samples_before = self._samples_so_far()
         has_rejoined = self._has_rejoined()
         if not has_rejoined:
@@ -384,6 +385,7 @@ class TrainingLoop(Run):
             communication_seconds=0.0,
             blocked_seconds=0.0,
             bytes_sent=stats.bytes_sent - bytes_before,
+            bytes_on_wire=stats.bytes_on_wire - on_wire_before,
         )
         if has_rejoined:
             facts["follows_gap"] = True

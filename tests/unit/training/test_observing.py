@@ -155,6 +155,8 @@ def test_the_pooled_records_count_every_step_and_all_time_once(tmp_path):
     assert pooled[-1]["samples"] == loops[0].algorithm.progress.samples == 8 * len(steps)
     loss_sum = sum(each["loss"] * each["num_samples"] for each in pooled if each["loss"])
     assert loss_sum == pytest.approx(sum(8 * step["loss"] for step in steps))
+    sent = fmean(loop.algorithm.stats.bytes_on_wire for loop in loops)
+    assert sum(each["bytes_on_wire"] for each in pooled) == pytest.approx(sent)
     phases = sum(each["compute_seconds"] + each["blocked_seconds"] for each in pooled)
     assert phases == pytest.approx(fmean(loop.wall_seconds for loop in loops))
 

@@ -99,7 +99,7 @@ def test_streaming_makes_hosts_the_workers_and_balances_them_even_on_a_fast_link
     assert (fast["samples_per_second"], slow["samples_per_second"]) == pytest.approx((8, 8 / 3), rel=0.05)
     assert "  host 0: 8.00 images/s, 7" in (run / "log.txt").read_text()
     tags = EventAccumulator(str(run / "tensorboard")).Reload().Tags()["scalars"]
-    assert "hosts/percent of the work, host 1" in tags
+    assert "per host/percent of the work, host 1" in tags
 
 
 @pytest.mark.parametrize(

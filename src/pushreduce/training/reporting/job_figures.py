@@ -150,7 +150,7 @@ class JobFigures:
         """Evaluates at the next milestone, and returns whether no signal has interrupted that. It is collective."""
         run = self._run
         moment = self._moment(run.wall_seconds)
-        update_norm = mean_norm(self._ranks.average(self.update_size.take_message(), "update"))
+        update_norm = mean_norm(self._ranks.average(self.update_size.take_message(), "observer.update"))
         scores = self._evaluator.evaluate_drained(own)
         part = Part(run.milestones.next, moment, scores, update_norm, run.algorithm.progress.samples)
         self._observer.report(part)
@@ -240,6 +240,8 @@ class JobFigures:
         if self._live_hosts is not None:  # The other hosts' samples are not in the pool.
             fields |= {"samples": run.algorithm.progress.samples, "follows_gap": self._follows_gap}
             self._follows_gap = False
+        # If hosts are workers, each one's leader sends for all its ranks.
+        fields["bytes_on_wire"] *= self._ranks.size / len(set(run.algorithm.worker_of_rank))
         epoch = fields["samples"] / run.workload.num_train_samples
         record = self._record.pooled(step=run.num_steps, epoch=epoch, **fields)
         if run.view:

@@ -44,6 +44,8 @@ class StepFacts(TypedDict):
     blocked_seconds: float
     bytes_sent: int
     """The payload bytes sent in this step."""
+    bytes_on_wire: int
+    """The bytes that have travelled for them. See `Stats.bytes_on_wire`."""
     follows_gap: NotRequired[bool]
     """With --join, the first step after the host has taken over the job's model, whose `samples` may be far ahead."""
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:  # Reading a run's records should not import torch.
 PHASES = ("loading", "compute", "local_update", "communication", "blocked")
 """The timed phases of an iteration. The remaining time is the loop's own overhead for recording metrics."""
 _PHASE_SECONDS = tuple(f"{phase}_seconds" for phase in PHASES)
-_MEANS = ("num_steps", "seconds", *_PHASE_SECONDS, "bytes_sent")
+_MEANS = ("num_steps", "seconds", *_PHASE_SECONDS, "bytes_on_wire")
 """The fields of a pooled record that are means over the ranks."""
 _MIN_WINDOWS = 200
 _MAX_BATCHES_PER_WINDOW = 20
@@ -59,13 +59,14 @@ class OwnWindows:
             num_steps=1,
             loss_sum=loss * facts["num_samples"],
             **{
-                name: values[name] for name in ("num_samples", "learning_rate", "bytes_sent", *_PHASE_SECONDS)
+                name: values[name]
+                for name in ("num_samples", "learning_rate", "bytes_on_wire", *_PHASE_SECONDS)
             },
         )
 
     def add_drain(self, wall_seconds: float, num_bytes: int) -> None:
         """Counts the wait for the other ranks and for the messages in flight, which has ended at this time."""
-        self._add(wall_seconds, blocked_seconds=wall_seconds - self._wall_seconds, bytes_sent=num_bytes)
+        self._add(wall_seconds, blocked_seconds=wall_seconds - self._wall_seconds, bytes_on_wire=num_bytes)
 
     def _add(self, wall_seconds: float, **values: Any) -> None:
         self._sums[self._present].update(values, seconds=wall_seconds - self._wall_seconds)
@@ -148,7 +149,7 @@ def pooled_records(records: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
                 "num_samples": max(record["samples"] - last["samples"], 0),
                 "seconds": record["wall_seconds"] - last["wall_seconds"],
             }
-            of_steps.append(record | differences | {"num_steps": 1})
+            of_steps.append({"num_steps": 1, "bytes_on_wire": 0} | record | differences)
         last = record
     if pooled:
         begin = pooled[0]["wall_seconds"] - pooled[0]["seconds"]

@@ -122,7 +122,7 @@ def _whole_run_entries(windows: Sequence[Record]) -> Summary:
     last_epoch = [window for window in windows if window["epoch"] > windows[-1]["epoch"] - 1]
     return {
         "training_loss": merged(last_epoch)["loss"],
-        "bytes_sent_per_worker": round(merged(windows)["bytes_sent"]),
+        "bytes_sent_per_worker": round(merged(windows)["bytes_on_wire"]),
     }
 
 

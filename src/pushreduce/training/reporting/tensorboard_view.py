@@ -44,7 +44,7 @@ _CONSENSUS_TRAINING_LOSS = "training/consensus loss"
 _BY_EPOCH = "epoch"
 _BY_TIME = "wall-clock ms"
 _DISTANCE = "workers/L2 distance to consensus"
-_DISTANCE_IN_UPDATES = "workers/consensus distance, in updates"
+_DISTANCE_IN_UPDATES = "evaluation/consensus distance, in updates"
 _TRAFFIC = "speed/MB sent by a worker per step"
 _LEARNING_RATE = "optimizer/learning rate"
 _ITERATION = "speed/iteration, ms"
@@ -215,13 +215,14 @@ class TensorBoardView:
             figures["state, 0 lost to 3 training"] = [STATES.index(host["state"]) for host in hosts]
         for title, values in figures.items():
             by_host = {
-                f"hosts/{title}, host {host['host']}": value
+                f"per host/{title}, host {host['host']}": value
                 for host, value in zip(hosts, values, strict=True)
             }
             self._add_of_each(by_host, samples)
             if len(hosts) > _MAX_CHARTED:
                 self._add(
-                    {f"hosts/lowest {title}": min(values), f"hosts/highest {title}": max(values)}, samples
+                    {f"per host/lowest {title}": min(values), f"per host/highest {title}": max(values)},
+                    samples,
                 )
 
     def checkpoint(self, record: Record) -> None:
@@ -278,7 +279,9 @@ class TensorBoardView:
         plain = {
             name: value if isinstance(value, int | float) else str(value) for name, value in hparams.items()
         }
-        for summary in hparam_summaries(plain, metrics):
+        # Without an experiment's summary, TensorBoard takes the columns of all runs, and first those that differ.
+        _, *of_session = hparam_summaries(plain, metrics)
+        for summary in of_session:
             self._writer.file_writer.add_summary(summary)
         self._add(metrics, self._samples)
         self._writer.close()
@@ -291,7 +294,7 @@ class TensorBoardView:
         values = {_LEARNING_RATE: steps["learning_rate"]}
         if num_steps := steps["num_steps"]:
             values[_ITERATION] = 1000 * steps["seconds"] / num_steps
-            values[_TRAFFIC] = steps["bytes_sent"] / 1e6 / num_steps
+            values[_TRAFFIC] = steps["bytes_on_wire"] / 1e6 / num_steps
             for phase in PHASES:
                 values[_PHASE.format(phase.replace("_", " "))] = 1000 * steps[f"{phase}_seconds"] / num_steps
         # With --join, the count includes the other hosts' samples, and may jump or be corrected downwards.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from tqdm import tqdm
 
 from pushreduce import algorithms
-from pushreduce.settings.section import leaves
+from pushreduce.settings.format_version import FORMAT_KEY
 from pushreduce.training.reporting.append_only_file import OnFailure
 from pushreduce.training.reporting.comparison import settings_that_apply
 from pushreduce.training.reporting.host_shares import HostShare, describe_hosts, have_changed
@@ -34,17 +34,6 @@ logger = logging.getLogger(__name__)
 CONSENSUS_DISTANCE_LIMIT = 4.0
 """The consensus distance, in updates, above which a run warns. See experiments/fashion_mnist for the evidence."""
 
-_IN_HPARAMS = (
-    "validation_loss",
-    "wall_seconds",
-    "training_error_percent",
-    "training_loss",
-    "samples_per_second",
-    "blocked_ms_mean",
-    "consensus_distance_updates_mean",
-    "bytes_sent_per_worker",
-)
-"""The entries of the summary that follow the headline metric in TensorBoard's table of hyperparameters."""
 _LINE_FORMAT = "{percentage:3.0f}% {n_fmt}/{total_fmt}{unit} [{elapsed}<{remaining}, {rate_fmt}{postfix}]"
 # Values are smoothed over about this many steps. A single batch or wait then does not make the display jump, and even a
 # short run forgets its first steps.
@@ -153,13 +142,20 @@ class RunView:
 
     def close(self, final_metrics: dict[str, Any]) -> None:
         self._bar.close()
-        # TensorBoard's hyperparameter table shows only its first columns by default.
-        settings = settings_that_apply(asdict(self._settings))
-        own = [name for name, _ in leaves(self._settings.of_algorithm)] if self._settings.of_algorithm else []
-        foremost = ["algorithm", *own[:2], "learning_rate", "base_lr", "seed"]
-        names = [name for name in [*foremost, *settings] if settings.get(name) is not None]
-        results = {name: final_metrics.get(name) for name in (self._run_metadata.headline.name, *_IN_HPARAMS)}
-        self._tensorboard.close({name: settings[name] for name in names}, results)
+        tree = asdict(self._settings)
+        applying = settings_that_apply(tree)
+        hparams = {}
+        for key, entry in tree.items():
+            prefix, section = (f"{key}.", entry) if isinstance(entry, dict) else ("", {key: entry})
+            hparams |= {
+                prefix + name: value for name, value in section.items() if applying.get(name) is not None
+            }
+        numbers = {
+            name: value
+            for name, value in final_metrics.items()
+            if isinstance(value, int | float) and name != FORMAT_KEY
+        }
+        self._tensorboard.close(hparams, numbers)
 
 
 def _update_norm(record: Record) -> float:

@@ -37,7 +37,12 @@ def make_run(num_steps: int, slow_steps: int = 0, evaluate_every: int | None = N
         wall_seconds += slower * ITERATION_SECONDS
         phases = {f"{name}_seconds": slower * seconds for name, seconds in SETTLED.items()}
         when = {"step": step, "samples": 128 * step, "epoch": step / 10, "wall_seconds": wall_seconds}
-        sums = {"num_steps": 1, "num_samples": 128, "seconds": slower * ITERATION_SECONDS, "bytes_sent": 1000}
+        sums = {
+            "num_steps": 1,
+            "num_samples": 128,
+            "seconds": slower * ITERATION_SECONDS,
+            "bytes_on_wire": 1000,
+        }
         records.append({"kind": "step", **when, "loss": 1.0, **phases})
         records.append({"kind": "pooled", **when, "loss": 1 / step, **phases, **sums})
         if evaluate_every and step % evaluate_every == 0:

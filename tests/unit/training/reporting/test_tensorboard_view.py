@@ -41,7 +41,7 @@ def step_record(step: int) -> Record:
         "local_update_seconds": 0.002,
         "communication_seconds": 0.001,
         "blocked_seconds": 0.005,
-        "bytes_sent": 1000,
+        "bytes_on_wire": 1000,
     }
 
 
@@ -247,10 +247,10 @@ def test_many_ranks_and_hosts_get_no_charts_of_their_own_but_keep_their_tags(siz
     events = read(tmp_path)
     assert events.Scalars("workers/top-1 %, mean of ranks")[0].value == 75
     assert events.Scalars(f"workers/top-1 % of rank {size - 1:03}")[0].value == 50
-    assert events.Scalars(f"hosts/images per second, host {size - 1}")[0].value == 9 + size
+    assert events.Scalars(f"per host/images per second, host {size - 1}")[0].value == 9 + size
     without_charts = [
         tag for tag, each in events.summary_metadata.items() if each.plugin_data.plugin_name == "pushreduce"
     ]
     assert len(without_charts) == (0 if size == 8 else 4 * size)
     if size > 8:
-        assert events.Scalars("hosts/highest images per second")[0].value == 9 + size
+        assert events.Scalars("per host/highest images per second")[0].value == 9 + size
