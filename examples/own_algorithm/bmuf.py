@@ -8,7 +8,7 @@ All workers start a block at the global model W, and take local steps to x_i. Th
     D <- eta D + zeta G         (2)
     W <- W + D,   x_i <- W      (3)
 
-An evaluation or a checkpoint ends a block early. A block in which no worker has taken a step changes nothing.
+A checkpoint ends a block early. A block in which no worker has taken a step changes nothing.
 """
 
 from copy import deepcopy

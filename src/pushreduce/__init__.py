@@ -13,6 +13,7 @@ below are imported on first use, so `import pushreduce` is fast and does not sta
 - `mean` averages a number or a tensor over all ranks, for example a loss that you want to log.
 - `time_and_traffic` splits the process's time and traffic among start-up, training, evaluation and other phases.
 - `allreduce`, `allgather`, `broadcast`, `barrier` and their variants are collective calls with Horovod's names.
+- `AlgorithmSpec`, `NeighbourAveraging` and `GraphSettings` are the parts of your own algorithm on a graph.
 
 The subpackages form layers. Each may import only those that are listed before it, which import-linter checks.
 
@@ -39,6 +40,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from pushreduce.algorithms.base.shared_settings import GraphSettings
+    from pushreduce.algorithms.base.spec import AlgorithmSpec
+    from pushreduce.algorithms.families.neighbour_averaging import NeighbourAveraging
     from pushreduce.engine.batches.loss_terms import mark_loss
     from pushreduce.engine.divided_sampler import DividedBatchSampler
     from pushreduce.engine.optimizer import DistributedOptimizer
@@ -71,12 +75,15 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
+    "AlgorithmSpec",
     "Average",
     "CompressionState",
     "DistributedOptimizer",
     "DividedBatchSampler",
+    "GraphSettings",
     "Max",
     "Min",
+    "NeighbourAveraging",
     "Product",
     "SharedBatchSampler",
     "Sum",
@@ -101,9 +108,12 @@ __all__ = [
 ]
 
 _MODULES = {
+    "AlgorithmSpec": "algorithms.base.spec",
     "CompressionState": "integrations.ddp.compression_hook",
     "DistributedOptimizer": "engine.optimizer",
     "DividedBatchSampler": "engine.divided_sampler",
+    "GraphSettings": "algorithms.base.shared_settings",
+    "NeighbourAveraging": "algorithms.families.neighbour_averaging",
     "SharedBatchSampler": "engine.sampler",
     "compression_hook": "integrations.ddp.compression_hook",
     "host_mesh": "engine.process",

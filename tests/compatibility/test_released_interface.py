@@ -36,6 +36,7 @@ DUPLICATES = {
         "summary/images_per_second",
     },
     "TensorBoard hyperparameters": {
+        "sgp.graph",  # It has become topology.graph, as the changelog says.
         "sgp.wire_dtype",
         "data.image_size",
         "data.num_synthetic_samples",

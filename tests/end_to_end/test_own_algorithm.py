@@ -91,3 +91,47 @@ def test_all_ranks_stop_if_one_lacks_the_same_file(cwd: Path, other: str, messag
     assert finished.exit_code == 2, finished.output
     (line,) = finished.error_lines
     assert message in line
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["sgp", "dpsgd"])
+def test_a_run_on_a_graph_from_a_file_equals_its_oracle(cwd: Path, algorithm: str) -> None:
+    (cwd / "edges").write_text("0 1 0.2\n1 2 0.5\n")
+    options = (
+        f"--algorithm {algorithm} --graph edges --model mlp --epochs 1 --dtype float64 --trace --run-dir run"
+    )
+    finished = run(3, options.split(), cwd=cwd, launcher="mpirun")
+    assert finished.exit_code == 0, finished.output
+    assert "equal to" in succeed("replay", "run", cwd=cwd)
+
+
+@pytest.mark.slow
+def test_gradient_tracking_resumes_only_on_the_same_graph(cwd: Path) -> None:
+    (cwd / "edges").write_text("0 1\n1 2\n")
+    algorithm = ["--algorithm", str(ROOT / "examples" / "own_algorithm" / "gradient_tracking.py")]
+    start = "--graph edges --model mlp --schedule constant --warmup-epochs 0"
+    for options in (
+        f"{start} --run-dir parts --epochs 1",
+        "--run-dir parts --resume --epochs 2",
+    ):
+        finished = run(3, [*algorithm, *options.split()], cwd=cwd, launcher="horovodrun")
+        assert finished.exit_code == 0, finished.output
+    (cwd / "edges").write_text("0 1\n0 2\n")
+    refused = run(3, [*algorithm, *"--run-dir parts --resume --epochs 3".split()], cwd=cwd)
+    assert refused.exit_code == 2
+    (line,) = refused.error_lines
+    assert "has changed since the run began" in line
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("other", "message"), [("0 1 0.25\n", "--graph-checksum"), ("0 1\n", "has 2 nodes")])
+def test_all_ranks_stop_if_the_graph_does_not_fit(cwd: Path, other: str, message: str) -> None:
+    (cwd / "host").mkdir()
+    (cwd / "edges").write_text("0 1\n")
+    (cwd / "host" / "edges").write_text(other)
+    train = python(str(TRAIN), "--algorithm", "dpsgd", "--graph", "edges")
+    command = ["mpirun", "-np", "1", *train, ":", "-np", "2", "-wdir", str(cwd / "host"), *train]
+    finished = run_command(command, cwd=cwd)
+    assert finished.exit_code == 2, finished.output
+    (line,) = finished.error_lines
+    assert message in line

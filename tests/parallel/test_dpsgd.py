@@ -14,6 +14,7 @@ from variants import VARIANTS
 from pushreduce import algorithms
 from pushreduce.algorithms.dpsgd.oracle import mixing_matrix
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
+from pushreduce.communication.interface.topology import build_topology
 
 DPSGD = algorithms.spec("dpsgd")
 
@@ -68,11 +69,12 @@ def test_only_d2_reaches_the_optimum_on_non_iid_data(ranks):
         assert ends(DPSGDSettings()) > 0.1
 
 
-@pytest.mark.parametrize("graph", ["undirected-ring", "bipartite-exponential", "complete"])
+@pytest.mark.parametrize("graph", ["undirected-ring", "bipartite-exponential", "complete", "star", "torus"])
 def test_every_mixing_matrix_is_symmetric_and_doubly_stochastic(graph):
     for size in [*range(1, 20), 64, 101]:
         for round_number in range(8):
-            mixing_matrix(graph, size, round_number)  # The function asserts both properties.
+            w = mixing_matrix(build_topology(graph, size), round_number)  # It asserts the sums.
+            np.testing.assert_allclose(w, w.T)
 
 
 def test_d2_forgets_its_history_after_a_reset(ranks):

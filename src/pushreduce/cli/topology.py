@@ -1,11 +1,13 @@
-"""Shows how fast a communication graph of SGP reaches consensus among a number of ranks.
+"""Shows how fast a communication graph reaches consensus among a number of ranks.
 
     pushreduce topology exponential 12 --num-peers 2
+    pushreduce topology edges.txt
 
 The table gives the consensus error after each round, relative to the start, as the root mean square over random starts.
-The last line gives the factor for the worst start, which is the second-largest singular value of the product of the
-mixing matrices over one period. The random graph has no period, so it uses log2(SIZE) rounds, rounded up. No message is
-delayed or lost. The exit code is 2 if there is no such graph.
+The spectral gap is 1 minus the modulus of the mixing matrix's second-largest eigenvalue. For a graph that changes, it
+comes from the product of the matrices over one period, and is given per round. The random graph has no period, so it
+uses log2(SIZE) rounds, rounded up. For doubly stochastic weights, the last line gives the factor for the worst start.
+No message is delayed or lost. The exit code is 2 if the graph is not valid.
 """
 
 from __future__ import annotations
@@ -14,10 +16,11 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from pushreduce.cli.entry import clean_exit
-from pushreduce.communication.interface.topology import GRAPHS, build_topology
+from pushreduce.communication.interface.topology import build_topology
 from pushreduce.settings.command_line import Parser, add_options, with_values
+from pushreduce.settings.graphs import GRAPHS, EdgeList, named_or_read
 from pushreduce.settings.section import Section, check
-from pushreduce.simulation.mixing import consensus_errors, second_singular_value
+from pushreduce.simulation.mixing import consensus_errors, second_singular_value, spectral_gap
 
 MAX_SIZE = 4096  # For more ranks, a matrix takes gigabytes and a product takes minutes.
 
@@ -39,8 +42,12 @@ class _Options(Section):
 def build_parser() -> Parser:
     """Returns the argument parser of the command."""
     parser = Parser("pushreduce topology", description=__doc__)
-    parser.add_argument("graph", metavar="GRAPH", help=f"One of {', '.join(GRAPHS)}.")
-    parser.add_argument("size", type=int, metavar="SIZE", help="The number of ranks.")
+    parser.add_argument(
+        "graph", metavar="GRAPH", help=f"A file with an edge list, or one of {', '.join(GRAPHS)}."
+    )
+    parser.add_argument(
+        "size", type=int, nargs="?", metavar="SIZE", help="The number of ranks. A file needs none."
+    )
     add_options(parser, _Options())
     return parser
 
@@ -49,18 +56,26 @@ def main() -> None:
     """Runs the command with the arguments of the process."""
     with clean_exit("topology"):
         arguments = build_parser().parse_or_raise()
+        graph = named_or_read(arguments.graph)
         size = arguments.size
+        if size is None:
+            if not isinstance(graph, EdgeList):
+                raise ValueError(f"the graph {graph} needs a size: add the number of ranks")
+            size = graph.size
         if size > MAX_SIZE:
             raise ValueError(f"{size} ranks are too many for dense mixing matrices: give at most {MAX_SIZE}")
         check(with_values(_Options(), vars(arguments)))
         topology = build_topology(
-            arguments.graph,
+            graph,
             size,
             num_peers=arguments.num_peers,
             two_peer_rounds=arguments.two_peer_rounds,
             seed=arguments.seed,
         )
 
+    if isinstance(graph, EdgeList):
+        kind = "a directed" if graph.is_directed else "an undirected"
+        print(f"{graph.name} holds {kind} graph of {size} nodes")
     log2_size = (size - 1).bit_length()
     num_rounds = arguments.rounds
     if num_rounds is None:
@@ -73,6 +88,10 @@ def main() -> None:
 
     first_round = topology.num_initial_rounds
     num_factors = topology.period or max(log2_size, 1)
+    print(f"spectral gap: {spectral_gap(topology, first_round, num_factors):.4g}")
+    if not topology.is_doubly_stochastic:
+        print("the weights are not doubly stochastic, so only SGP can use this graph")
+        return
     value = second_singular_value(topology, first_round, num_factors)
     kind = "one period" if topology.period else "log2 n rounds; the graph has no period"
     print(

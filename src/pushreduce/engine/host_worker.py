@@ -146,6 +146,11 @@ class HostWorker(Algorithm):
         return self._inner.updater if self._inner else self._own_updater
 
     @property
+    def inner(self) -> Algorithm | None:
+        """The algorithm that runs among the hosts. Only a leader has one."""
+        return self._inner
+
+    @property
     def leaders(self) -> Communicator | None:
         """The communicator of the hosts' leaders, who alone hold the `common_state`. It is None on other ranks."""
         return self._inner.communicator if self._inner else None

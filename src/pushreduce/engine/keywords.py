@@ -18,6 +18,7 @@ from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.compression.setting import compression_named
 from pushreduce.settings import file, section
 from pushreduce.settings.error_text import listed
+from pushreduce.settings.graphs import GRAPHS
 from pushreduce.settings.section import SettingsError, is_hidden, types_of
 
 P = ParamSpec("P")
@@ -105,6 +106,7 @@ def keyword_spelling(algorithm: str) -> Iterator[None]:
 def _as_keywords(message: str, spec: AlgorithmSpec) -> str:
     hints = types_of(spec.settings) if spec.settings is not None else {}
     choices = {choice for hint in hints.values() for choice in get_args(hint) if isinstance(choice, str)}
+    choices.update(GRAPHS)
 
     def rewrite(match: re.Match[str]) -> str:
         name = match[1].replace("-", "_")

@@ -36,7 +36,7 @@ class OnlyWith(NamedTuple):
 
     names: tuple[str, ...]
     condition: str
-    allowed: tuple[str, ...]
+    allowed: tuple[str | None, ...]
 
 
 class SharedName(NamedTuple):
@@ -191,8 +191,9 @@ def _check_only_with(
             subject = (
                 option(name) if documented_option(settings, name) == option(name) else f"the setting {name}"
             )
+            allowed = listed([str(value) for value in rule.allowed], "or")
             raise SettingsError(
-                f"{subject} has an effect only with {option(rule.condition)} {listed(rule.allowed, 'or')}, "
+                f"{subject} has an effect only with {option(rule.condition)} {allowed}, "
                 f"not with {values[rule.condition]}: {remedy}"
             )
 

@@ -1,4 +1,4 @@
-"""Two measures of how fast a topology mixes, without delays or gradients, computed from its matrices in float64.
+"""Measures of how fast a topology mixes, without delays or gradients, computed from its matrices in float64.
 
 The mixing matrices come from `communication/interface/topology.py`. The cost is cubic in the number of ranks, about 0.1
 s per round for 1024 ranks.
@@ -30,14 +30,25 @@ def consensus_errors(topology: Topology, num_rounds: int) -> list[float]:
     return errors
 
 
-def second_singular_value(topology: Topology, first_round: int, num_rounds: int) -> float:
-    """Returns the second-largest singular value of P(first + num - 1) ... P(first + 1) P(first), or 0 for one rank.
-
-    For doubly stochastic matrices, this is the worst-case factor by which these rounds multiply the consensus distance.
-    """
+def product_of_rounds(topology: Topology, first_round: int, num_rounds: int) -> NDArray[np.float64]:
+    """Returns P(first + num - 1) ... P(first + 1) P(first)."""
     product: NDArray[np.float64] = np.eye(topology.size)
     for round_number in range(first_round, first_round + num_rounds):
         product = topology.mixing_matrix(round_number) @ product
-    if topology.size == 1:
-        return 0.0
-    return float(np.linalg.svd(product, compute_uv=False)[1])
+    return product
+
+
+def second_singular_value(topology: Topology, first_round: int, num_rounds: int) -> float:
+    """Returns the second-largest singular value of `product_of_rounds`, or 0 for one rank.
+
+    For doubly stochastic matrices, this is the worst-case factor by which these rounds multiply the consensus distance.
+    """
+    values = np.linalg.svd(product_of_rounds(topology, first_round, num_rounds), compute_uv=False)
+    return float(max(values[1:], default=0.0))
+
+
+def spectral_gap(topology: Topology, first_round: int, num_rounds: int) -> float:
+    """Returns 1 - |lambda_2|^(1 / num_rounds), for the second-largest eigenvalue of `product_of_rounds`."""
+    moduli = np.sort(np.abs(np.linalg.eigvals(product_of_rounds(topology, first_round, num_rounds))))
+    # The root would make a rounding error look like a real eigenvalue.
+    return float(1 - round(max(moduli[:-1], default=0.0), 13) ** (1 / num_rounds))

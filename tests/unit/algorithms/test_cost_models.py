@@ -27,7 +27,7 @@ from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.dpsgd.algorithm import DPSGD, GRAPH_OF_NEIGHBOURS
+from pushreduce.algorithms.dpsgd.algorithm import DPSGD
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
 from pushreduce.algorithms.easgd.algorithm import AsynchronousEASGD, SynchronousEASGD
 from pushreduce.algorithms.easgd.cost_model import easgd, synchronous_easgd
@@ -448,7 +448,7 @@ def test_pushes_where_a_fast_sender_waits_before_the_next_one(seed: int) -> None
 def test_dpsgd(num_ranks: int, settings: DPSGDSettings) -> None:
     model = replace(MODEL, link_bits_per_second=8 * 4 * NUM_PARAMETERS / 2.0)
     compute = compute_seconds(num_ranks, 3)
-    topology = build_topology(GRAPH_OF_NEIGHBOURS[settings.neighbours], num_ranks)
+    topology = build_topology(settings.graph_name, num_ranks)
     is_ahead = settings.mixing == "beside"
     timeline = gossip(model, 4 * NUM_PARAMETERS, compute, topology, 0, is_ahead=is_ahead)
     ends, _, _, blocked = run_implementation(model, compute, lambda *arguments: DPSGD(*arguments, settings))

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from pushreduce import algorithms
 from pushreduce.settings.file import dataclass_from_yaml, to_yaml
+from pushreduce.settings.graphs import GRAPHS
 from pushreduce.settings.section import SettingsError, documented_option, leaves, option, sections
 from pushreduce.training.settings.run import Settings, all_rules, check, run_settings, settings_class
 
@@ -99,6 +100,7 @@ def test_yaml_is_meant_to_be_read() -> None:
     assert "  decay_epochs: [30.0, 60.0, 80.0]" in lines
     headings = [line.rstrip(":") for line in lines if line.endswith(":")]
     own = [spec.section for spec in algorithms.specs().values() if hasattr(run_settings(), spec.section)]
+    own.insert(own.index("sgp"), "topology")  # A shared section comes before its first user.
     assert headings == [
         "data",
         "optimizer",
@@ -237,6 +239,7 @@ OTHER_VALUES = {
     "elastic_beta": 0.5,
     "gradient_point": 0.5,
     "graph": "ring",
+    "graph_checksum": "a",
     "num_peers": 2,
     "biased": True,
     "wire_dtype": "bfloat16",
@@ -303,7 +306,7 @@ def test_a_setting_that_would_be_ignored_is_refused(
     is_documented = documented_option(run_settings(), name) == option(name)
     subject = option(name) if is_documented else f"the setting {name}"
     conditions = {each: values[0] for setting, each, values in USES if setting == name and each != condition}
-    for value in get_args(HINTS[condition]):
+    for value in (None, *GRAPHS) if condition == "graph" else get_args(HINTS[condition]):
         if value in ("sparseloco", "whitened", "scaled"):
             conditions["compression"] = "topk:0.03" if value == "sparseloco" else "4bit"
         if value in allowed:

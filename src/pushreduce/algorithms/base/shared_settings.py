@@ -6,7 +6,9 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from pushreduce.compression.setting import Compression, compression_named
+from pushreduce.settings.graphs import GRAPHS, EdgeList, named_or_read
 from pushreduce.settings.section import SettingsError, SharedName, SharedSection
+from pushreduce.settings.spelling import meant_name
 
 STALENESS = SharedName(
     "staleness",
@@ -20,6 +22,50 @@ ALLREDUCE_WARMUP_STEPS = SharedName(
     "allreduce_warmup_steps", "The number of initial steps that use synchronous all-reduce SGD."
 )
 RESIDUAL = SharedName("residual", "The treatment of the part of a gradient that compression leaves out.")
+
+
+@dataclass(frozen=True)
+class GraphSettings(SharedSection):
+    """The communication graph, for algorithms that gossip."""
+
+    graph: str | None = field(default=None, kw_only=True)
+    """A file with an edge list, as networkx writes it, or a name. undirected-ring, chain, star, torus and complete are
+    undirected, and ring is directed. exponential, n-peer-exponential, alternating-exponential, bipartite-exponential
+    and random change from round to round. The default is exponential for SGP, and otherwise undirected-ring.
+    """
+    graph_checksum: str | None = field(default=None, kw_only=True)
+    """The checksum that the graph in the file must have. A run saves it, so that it notices a change of the file."""
+
+    SECTION = "topology"
+
+    @property
+    def default_graph(self) -> str:
+        """The name of the graph that the algorithm uses without --graph."""
+        return "undirected-ring"
+
+    @property
+    def graph_name(self) -> str:
+        """The one of `GRAPHS` that is chosen, or else the path of the file."""
+        return str(meant_name(self.graph or self.default_graph, GRAPHS))
+
+    @property
+    def peer_options(self) -> dict[str, int]:
+        """The further arguments of `build_topology`."""
+        return {}
+
+    def load_graph(self) -> str | EdgeList:
+        """Returns the graph's name, or the content of its file.
+
+        Raises:
+            SettingsError: if the file holds no valid graph, or not the one of `graph_checksum`.
+        """
+        graph = named_or_read(self.graph_name)
+        if isinstance(graph, EdgeList) and self.graph_checksum not in (None, graph.checksum):
+            raise SettingsError(
+                f"the graph in {self.graph} has changed since the run began: restore the file. To train on the new "
+                "graph instead, add --graph-checksum None"
+            )
+        return graph
 
 
 @dataclass(frozen=True)

@@ -35,6 +35,7 @@ class AlgorithmSpec:
     """The description of one algorithm. Its parts are "module:name" strings, imported lazily to keep `--help` fast.
 
     Only the manual's tables use `payload_description`, `traffic_model_sizes`, `exact`, `straggler` and `choose_when`.
+    A run of several workers on a graph reports the payload and the memory of that graph, and not those given here.
     """
 
     name: str

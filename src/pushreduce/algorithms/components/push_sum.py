@@ -4,6 +4,9 @@ Only `adding_step` changes the sums of x and w over all workers and messages in 
 message is scaled only once its slot at the receiver is reserved, and the sender keeps whatever it does not send. An
 extra element at the end of x, the canary, is treated like a parameter without a gradient, so it must always equal w.
 The algorithm decides in which rounds to send.
+
+All receivers of a round get the same message, which holds the sender's largest share. One whose edge has a lower weight
+adds only its part of the message, and the sender subtracts just those parts.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ class PushSum:
         stats: the statistics in which times and messages are counted.
         on_apply: called with every message that has been added.
         device_timer, late_reads: those of the algorithm. Without them, a GPU's messages are copied synchronously.
+        length: the length of x without the canary, if x is to hold other values than the parameters.
     """
 
     def __init__(
@@ -58,6 +62,7 @@ class PushSum:
         on_apply: Callable[[Message], None],
         device_timer: DeviceTimer | None = None,
         late_reads: LateReads | None = None,
+        length: int | None = None,
     ) -> None:
         self._parameters = parameters
         self._communicator = communicator
@@ -67,7 +72,7 @@ class PushSum:
         self._counters = counters
         self._stats = stats
         self._on_apply = on_apply
-        self.x = parameters.new_payload(1)
+        self.x = parameters.new_payload(1 if length is None else 1 + length - parameters.num_elements)
         self.weight = 1.0  # w
         self.begin()
         self._wire = Wire(wire_dtype, self.x)
@@ -127,15 +132,14 @@ class PushSum:
     def push(
         self, *, patience_seconds: float | None, kept_share: float = 0.0
     ) -> Waits[tuple[list[int], float]]:
-        """Sends p x and p w to each out-neighbour of the sending round, and keeps the remainder.
+        """Sends each out-neighbour of the sending round its share of x and w, and keeps the remainder.
 
         Args:
             patience_seconds: how long to wait for a receiver's slot. If it is None, there is no limit.
-            kept_share: the share that is set aside before the remainder is split equally among this worker and its
-                out-neighbours.
+            kept_share: the share that is set aside before the remainder is split by the graph's weights.
 
         Returns:
-            The ranks to which the message was sent, and p.
+            The ranks to which the message was sent, and the largest share of any out-neighbour.
         """
         receivers = self._topology.out_neighbours(self._communicator.rank, self.sending_round)
         reserved = []
@@ -144,7 +148,7 @@ class PushSum:
         for to in receivers:
             if (yield from self._reserve(to, patience_seconds)):
                 reserved.append(to)
-        share = (1.0 - kept_share) / (1 + len(receivers))
+        share = (1.0 - kept_share) * self._topology.largest_share(self._communicator.rank, self.sending_round)
         if reserved:
             with self._blocked():
                 memory = self._mailbox.outgoing(self.sending_round, reserved)
@@ -162,14 +166,15 @@ class PushSum:
         """Sends a share of x and w to each rank in `to`. Subtracting the rounded values from x conserves the sum."""
         mailbox = self._mailbox
         weight = share * self.weight
+        num_shares = sum(self._topology.relative_share(self._communicator.rank, each) for each in to)
         if isinstance(mailbox, StagedMailbox):
             sent = self._wire.compressed(self.x, share)
             mailbox.send_later(self.sending_round, to, weight, sent, memory)
-            self.x.sub_(sent, alpha=len(to))
+            self.x.sub_(sent, alpha=num_shares)
         else:
-            self._wire.move_shares(self.x, share, len(to), memory)
+            self._wire.move_shares(self.x, share, num_shares, memory)
             mailbox.send(self.sending_round, to, weight)
-        self.weight -= len(to) * weight
+        self.weight -= num_shares * weight
 
     def _reserve(self, to: int, patience_seconds: float | None) -> Waits[bool]:
         """Waits for a slot at rank `to`, and returns whether the message may be sent.
@@ -215,13 +220,14 @@ class PushSum:
         with self._busy():
             rank = self._communicator.rank
             where = f"from rank {message.source} in sending round {message.round_number}, on rank {rank},"
+            part = self._topology.relative_share(message.source, rank)
             if isinstance(self._mailbox, StagedMailbox):
-                self.x.add_(self._mailbox.decode(message, where))
+                self.x.add_(self._mailbox.decode(message, where), alpha=part)
             else:
                 values = self._wire.decode(message.payload, message.weight, where)
                 for own, received in in_cpu_pieces(self.x, values):
-                    own.add_(received)
-            self.weight += message.weight
+                    own.add_(received, alpha=part)
+            self.weight += part * message.weight
         self._on_apply(message)
 
     # -- finishing -------------------------------------------------------------------------------------------------

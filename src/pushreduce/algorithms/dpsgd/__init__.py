@@ -3,21 +3,10 @@
 from pushreduce.algorithms.base.spec import AlgorithmSpec
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
 
-_NUM_NEIGHBOURS = {"ring": 2, "bipartite-exponential": 1}
-
-
-def _payload_model_sizes(settings: DPSGDSettings) -> float:
-    """Returns the number of neighbours among many workers. For a complete graph it is unknown here, so 2 is used."""
-    return float(_NUM_NEIGHBOURS.get(settings.neighbours, 2))
-
 
 def _memory_model_sizes(settings: DPSGDSettings) -> float:
-    """Returns the memory of the mixed weights, the correction, the neighbours' slots and the buffers, as for SGP."""
-    return (
-        1.0
-        + (settings.correction == "d2")
-        + settings.num_slot_rounds * (_payload_model_sizes(settings) + 1.0)
-    )
+    """Returns the memory of the mixed weights, the correction, and the slots and buffers of a ring."""
+    return 1.0 + (settings.correction == "d2") + 3 * settings.num_slot_rounds
 
 
 SPEC = AlgorithmSpec(
@@ -30,7 +19,7 @@ SPEC = AlgorithmSpec(
     cost_model="pushreduce.algorithms.dpsgd.cost_model:VARIANTS",
     payload_description="the weights, by one-sided puts to each neighbour in every step",
     traffic_model_sizes=2.0,
-    payload_model_sizes=lambda settings, shapes: _payload_model_sizes(settings),
+    payload_model_sizes=lambda settings, shapes: 2.0,
     memory_model_sizes=_memory_model_sizes,
     exact="averaging conserves the mean of all workers' weights",
     straggler="its neighbours wait at once, their neighbours one step later, and so on",

@@ -1,6 +1,6 @@
-"""D-PSGD, decentralised parallel SGD (Lian et al. 2017), and D2 (Tang et al. 2018), on undirected graphs.
+"""D-PSGD, decentralised parallel SGD (Lian et al. 2017), and D2 (Tang et al. 2018).
 
-The mixing matrix W is symmetric and doubly stochastic, with W_ij > 0 only between neighbours. In round k, each worker
+The mixing matrix W is doubly stochastic, with W_ij > 0 only between neighbours. In round k, each worker
 waits for its neighbours' messages of that round and applies one of two rules, which the setting `mixing` selects:
 
     beside   x_i(k+1) = sum_j W_ij x_j(k) - gamma g(x_i(k))          x_i(k) is in flight while g(x_i(k)) is computed
@@ -11,9 +11,9 @@ Here -gamma g stands for the update d of any optimizer. D2 is
     x_i(k+1) = sum_j W~_ij (2 x_j(k) - x_j(k-1) + d_j(k) - d_j(k-1)),    W~ = (I + W) / 2
 
 It differs from `after` by the correction c_j(k) = x_j(k) - x_j(k-1) - d_j(k-1), which is the change that averaging made
-to worker j in the previous round. Adding it again lets workers with non-IID data agree on the optimum. D2 needs
-eigenvalues above -1/3, so it uses W~, as exact diffusion does (Yuan et al. 2018). Since sum_j c_j = 0, only gradients
-move the workers' mean in all three forms.
+to worker j in the previous round. Adding it again lets workers with non-IID data agree on the optimum. D2 needs a
+fixed symmetric matrix with eigenvalues above -1/3, so it uses W~, as exact diffusion does (Yuan et al. 2018). Since
+sum_j c_j = 0, only gradients move the workers' mean in all three forms.
 
 `PushSum` carries the messages, and its weights stay 1 here. The base class finishes by taking rounds without a gradient
 (d = 0).
@@ -29,13 +29,6 @@ from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.push_sum import PushSum
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
 from pushreduce.algorithms.families.gossip import Gossip
-from pushreduce.communication.interface.topology import build_topology
-
-GRAPH_OF_NEIGHBOURS = {
-    "ring": "undirected-ring",
-    "bipartite-exponential": "bipartite-exponential",
-    "complete": "complete",
-}
 
 
 class DPSGD(Gossip):
@@ -49,7 +42,7 @@ class DPSGD(Gossip):
     See `Algorithm` for the other arguments.
 
     Raises:
-        ValueError: on all ranks, if no mailbox can be opened.
+        ValueError: on all ranks, if the graph does not fit the workers or the rule, or no mailbox can be opened.
         FloatingPointError: from `step` or `finish` on one rank, if it receives weights that are not finite.
     """
 
@@ -58,20 +51,14 @@ class DPSGD(Gossip):
         self.settings = settings = settings or DPSGDSettings()
         self._pushed_round = -1  # The last round whose message has been sent.
         self._c: torch.Tensor | None = None
+        topology = self._agree_on_topology(settings, seed)
+        topology.require_doubly_stochastic()
         if self.communicator.size == 1:
             return
-        self._push_sum = PushSum(
-            self.parameters,
-            self.communicator,
-            build_topology(GRAPH_OF_NEIGHBOURS[settings.neighbours], self.communicator.size),
-            wire_dtype="full",
-            biased=False,
+        self._push_sum = self._open_push_sum(
+            topology,
             num_slot_rounds=settings.num_slot_rounds,
-            counters=self._counters,
-            stats=self.stats,
-            on_apply=lambda message: None,
-            device_timer=self.device_timer,
-            late_reads=self._late_reads,
+            num_other_vectors=int(settings.correction == "d2"),
         )
         if settings.correction == "d2":
             self._c = torch.zeros_like(self._push_sum.x)
@@ -106,7 +93,7 @@ class DPSGD(Gossip):
                 self._local_update()
 
     def _push(self, push_sum: PushSum, round_number: int | None = None) -> Waits[None]:
-        """Sends W_ij x to each neighbour j and keeps x <- W_ii x, once per round. The default is round k."""
+        """Sends W_ji x to each neighbour j and keeps x <- W_ii x, once per round. The default is round k."""
         round_number = self._round if round_number is None else round_number
         if round_number > self._pushed_round:
             self._pushed_round = push_sum.sending_round = round_number

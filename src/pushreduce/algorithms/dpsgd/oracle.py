@@ -1,6 +1,6 @@
 """The oracle of D-PSGD and D2, which replays a trace for all workers at once in float64 NumPy, with one W per round.
 
-It must share no code with `algorithm.py` except the graph. Each rank's trace has one event per round k:
+It must share no code with `algorithm.py` except the graph's edges. Each rank's trace has one event per round k:
 
     {"event": "round", "round": k, "step": s, "num_samples": b, "learning_rate": eta}
 
@@ -21,7 +21,8 @@ import numpy as np
 
 from pushreduce.algorithms.dpsgd.settings import DPSGDSettings
 from pushreduce.algorithms.oracles.global_view import Event, Gradient, Rule, Vector, reject
-from pushreduce.communication.interface.topology import build_topology
+from pushreduce.algorithms.oracles.graph_weights import shares_sent
+from pushreduce.communication.interface.topology import Topology, build_topology
 
 
 def replay(
@@ -47,7 +48,7 @@ def replay(
     """
     n = len(events)
     rules = [copy.deepcopy(rule) for _ in range(n)]
-    graph = "undirected-ring" if settings.neighbours == "ring" else settings.neighbours
+    topology = build_topology(settings.load_graph(), n, seed=seed)
     x = np.tile(x0.astype(np.float64), (n, 1))
     x_before = x
     displacements_before = np.zeros_like(x)
@@ -72,8 +73,9 @@ def replay(
                         num_steps[rank] += 1
                 case _:
                     reject(rank, event, "this is not an event of D-PSGD")
-        w = mixing_matrix(graph, n, first + number)
+        w = mixing_matrix(topology, first + number)
         if settings.correction == "d2":
+            assert np.allclose(w, w.T), "W is not symmetric"
             lazy = (np.eye(n) + w) / 2
             later = lazy @ (2 * x - x_before + displacements - displacements_before)
         else:
@@ -84,17 +86,13 @@ def replay(
     return x
 
 
-def mixing_matrix(graph: str, num_workers: int, round_number: int) -> Vector:
-    """Returns a round's W, float64 [n, n], which weights a worker and its neighbours equally.
-
-    Args:
-        graph: see `build_topology`.
-    """
-    topology = build_topology(graph, num_workers)
-    w = np.zeros((num_workers, num_workers))
-    for i in range(num_workers):
-        members = [i, *topology.in_neighbours(i, round_number)]
-        w[i, members] = 1 / len(members)
-    assert (w == w.T).all(), "W is not symmetric"
+def mixing_matrix(topology: Topology, round_number: int) -> Vector:
+    """Returns a round's W, float64 [n, n]. Each worker gives itself the weight that its neighbours leave over."""
+    w = np.zeros((topology.size, topology.size))
+    for j in range(topology.size):
+        for i, share in shares_sent(topology, j, round_number).items():
+            w[i, j] = share
+    w += np.diag(1 - w.sum(axis=1))
+    assert (w >= 0).all(), "W has a negative weight"
     assert np.allclose(w.sum(axis=0), 1.0), "W is not doubly stochastic"
     return w

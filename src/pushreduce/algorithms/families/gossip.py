@@ -8,30 +8,91 @@ send and what to wait for in each round.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from statistics import fmean
 from typing import Any
 
+from pushreduce.algorithms.base.shared_settings import GraphSettings
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.push_sum import PushSum
 from pushreduce.algorithms.components.round_counters import LooselyCoupled
+from pushreduce.communication.interface.agreement import AgreedError, build_on_all
+from pushreduce.communication.interface.mailbox import Message
+from pushreduce.communication.interface.topology import Topology, build_topology
+from pushreduce.settings.graphs import GRAPHS, EdgeList
 
 
 class Gossip(LooselyCoupled):
     """One worker of a gossip algorithm. The arguments are those of `Algorithm`."""
 
+    model_sizes: tuple[float, float] | None = None
+    """The mean payload of a worker in a round and its extra memory on this graph, in place of the spec's figures."""
     _round = -1
     """k, the last round that has been started."""
     _push_sum: PushSum | None = None
-    """This worker's PushSum state, which the subclass creates if there are several workers."""
+    """The PushSum state that holds this worker's model. Without one, the model is just the parameters."""
 
     @abstractmethod
     def _take_round(self, num_samples: int) -> Waits[None]:
         """Runs round k. With 0 samples there is no local step, and the worker only relays what others wait for."""
 
     @abstractmethod
-    def _drain(self, push_sum: PushSum) -> Waits[None]:
-        """Applies the messages in flight, once all ranks have taken the last round in which any had a gradient."""
+    def _drain(self, push_sum: Any) -> Waits[None]:
+        """Applies the messages in flight, once all ranks have taken the last round in which any had a gradient.
+
+        It gets `_push_sum`, and does not run on a single worker.
+        """
+
+    def _agree_on_topology(self, settings: GraphSettings, seed: int) -> Topology:
+        """Returns the graph of the settings. It is collective, and raises ValueError on all ranks for a bad one."""
+        if settings.graph_name in GRAPHS:
+            graph = settings.load_graph()
+        else:
+            graph = build_on_all(self.communicator, settings.load_graph)
+            assert isinstance(graph, EdgeList)
+            if len(set(self.communicator.allgather(graph.checksum))) > 1:
+                raise AgreedError(
+                    f"the graph in {settings.graph} differs between the hosts: copy one file to all"
+                )
+        return build_topology(graph, self.communicator.size, seed=seed, **settings.peer_options)
+
+    def _open_push_sum(
+        self,
+        topology: Topology,
+        *,
+        num_slot_rounds: int,
+        wire_dtype: str = "full",
+        biased: bool = False,
+        on_apply: Callable[[Message], None] = lambda _: None,
+        length: int | None = None,
+        num_other_vectors: int = 0,
+    ) -> PushSum:
+        """Returns a new `PushSum` that reports to this worker's counters and statistics. It is collective.
+
+        Args:
+            num_other_vectors: the number of further vectors of the model's size that the algorithm keeps.
+        """
+        x_size = 1.0 if length is None else length / self.parameters.num_elements
+        message_size = x_size if wire_dtype == "full" else x_size / 2
+        usual_round = topology.num_initial_rounds
+        degree = fmean(len(topology.out_neighbours(rank, usual_round)) for rank in range(topology.size))
+        num_buffers = (topology.max_in_degree + 1) * num_slot_rounds
+        self.model_sizes = degree * message_size, num_other_vectors + x_size + num_buffers * message_size
+        return PushSum(
+            self.parameters,
+            self.communicator,
+            topology,
+            wire_dtype=wire_dtype,
+            biased=biased,
+            num_slot_rounds=num_slot_rounds,
+            counters=self._counters,
+            stats=self.stats,
+            on_apply=on_apply,
+            device_timer=self.device_timer,
+            late_reads=self._late_reads,
+            length=length,
+        )
 
     def _complete_round_in_flight(self) -> Waits[None]:
         """Takes one more round in `_drain`, for algorithms whose steps end by sending the next round's message."""
@@ -58,6 +119,7 @@ class Gossip(LooselyCoupled):
         """Takes a round without a gradient, because other ranks wait for this rank's messages."""
         if self._push_sum:
             self._push_sum.add_parameter_writes()
+        if self.communicator.size > 1:
             self._counters.rounds_begun = self._round + 2
             self._run(self._take_round(0))
             self._counters.advance()
@@ -80,8 +142,9 @@ class Gossip(LooselyCoupled):
             if not has_round_to_take():
                 break
             yield from self._take_round(0)
-        if push_sum:
+        if self.communicator.size > 1:
             yield from self._drain(push_sum)
+        if push_sum:
             yield from push_sum.check_drained(self._name("gossip.weight"))
         yield from counters.report_remaining_samples()
         counters.end_finish()
@@ -90,7 +153,8 @@ class Gossip(LooselyCoupled):
     def _parameters_averaged(self) -> Iterator[None]:
         """Temporarily replaces the parameters by the sum of x divided by the sum of w, which is the number of ranks."""
         if self._push_sum is None:
-            yield
+            with super()._parameters_averaged():
+                yield
             return
         own = self._push_sum.x[: self.parameters.num_elements]
         self.parameters.copy_from(self.communicator.average(own, self._name("consensus.weights")))
@@ -111,7 +175,7 @@ class Gossip(LooselyCoupled):
 
     def _restore(self, state: dict[str, Any]) -> None:
         assert not self._counters.in_flight
-        if self._push_sum and self._round >= 0:
+        if self.communicator.size > 1 and self._round >= 0:
             # The mailbox cannot return to an earlier round.
             raise RuntimeError("the algorithm has taken rounds: load the state into a new instance")
         self._round = state["round"]

@@ -41,7 +41,6 @@ from pushreduce.algorithms.components.round_counters import AlignedCounters
 from pushreduce.algorithms.families.gossip import Gossip
 from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.communication.interface.mailbox import Message
-from pushreduce.communication.interface.topology import build_topology
 
 
 class SGP(Gossip):
@@ -71,28 +70,17 @@ class SGP(Gossip):
             )
         self._gradients = AveragedGradients(self, self._name("averaged.gradients"))
         self._sending_interval = max(1, settings.tau)
+        topology = self._agree_on_topology(settings, seed)
         if self.communicator.size == 1:
             return
         if settings.send_ahead:
             self._counters = AlignedCounters(self.communicator, self.progress, self._name("rounds.tally"))
-        self._push_sum = PushSum(
-            self.parameters,
-            self.communicator,
-            build_topology(
-                settings.graph,
-                self.communicator.size,
-                num_peers=settings.num_peers,
-                two_peer_rounds=settings.two_peer_rounds,
-                seed=seed,
-            ),
+        self._push_sum = self._open_push_sum(
+            topology,
+            num_slot_rounds=settings.num_slot_rounds,
             wire_dtype=settings.wire_dtype,
             biased=settings.biased,
-            num_slot_rounds=settings.num_slot_rounds,
-            counters=self._counters,
-            stats=self.stats,
             on_apply=self._record_message,
-            device_timer=self.device_timer,
-            late_reads=self._late_reads,
         )
 
     @property
@@ -147,7 +135,7 @@ class SGP(Gossip):
         self._record_round(event, num_samples)
 
     def _send(self, push_sum: PushSum, round_number: int) -> Waits[None]:
-        """Sends equal shares of x and w to a round's out-neighbours, and keeps x <- p_ii x and w <- p_ii w."""
+        """Sends shares of x and w to a round's out-neighbours, and keeps x <- p_ii x and w <- p_ii w."""
         push_sum.sending_round = self._sending_round_of(round_number)
         sent_to, share = yield from push_sum.push(patience_seconds=self.settings.slot_patience_seconds)
         self._record(

@@ -18,6 +18,7 @@ from functools import partial
 import numpy as np
 
 from pushreduce.algorithms.oracles.global_view import SGD, Event, Gradient, Rule, Vector, follow, reject
+from pushreduce.algorithms.oracles.graph_weights import shares_sent
 from pushreduce.algorithms.sgp.settings import SGPSettings
 from pushreduce.algorithms.sgp.trace_rules import Message, RankTrace, Rules, check_trace
 from pushreduce.communication.interface.topology import Topology, build_topology
@@ -47,13 +48,7 @@ def replay(
             f"--wire-dtype {settings.wire_dtype} rounds the messages, which the oracle does not model: "
             "record the trace with --wire-dtype full"
         )
-    topology = build_topology(
-        settings.graph,
-        len(events),
-        num_peers=settings.num_peers,
-        two_peer_rounds=settings.two_peer_rounds,
-        seed=seed,
-    )
+    topology = build_topology(settings.load_graph(), len(events), seed=seed, **settings.peer_options)
     by_round = partial(replay_sgp, send_ahead=settings.send_ahead)
     follow = by_round if settings.slot_patience_seconds is None else replay_sgp_by_event
     return follow(
@@ -135,7 +130,7 @@ def replay_sgp(
         sends = {}
         if remainder == 0:
             sends = {t.rank: t.sends[sending_round] for t in traces if sending_round in t.sends}
-        matrix = _mixing_matrix(n, max_delay, sends, traces)
+        matrix = _mixing_matrix(topology, max_delay, sends, traces)
         _assert_column_stochastic(matrix)
         nodes = matrix @ before + (nodes - before) if send_ahead else matrix @ nodes
     assert not nodes[n:, -1].any(), "a message is still in transit"
@@ -143,18 +138,22 @@ def replay_sgp(
     return workers.models(nodes)
 
 
-def _mixing_matrix(n: int, max_delay: int, sends: Mapping[int, Event], traces: Sequence[RankTrace]) -> Vector:
+def _mixing_matrix(
+    topology: Topology, max_delay: int, sends: Mapping[int, Event], traces: Sequence[RankTrace]
+) -> Vector:
     """Returns the square matrix P(k) with n (1 + max_delay) rows, given each rank's send in round k.
 
     Node i + n r is the supplement's virtual node i_r, which holds the mass that rank i will apply r rounds later.
     """
+    n = topology.size
     matrix = np.zeros((n * (1 + max_delay),) * 2)
-    for i in range(n):
-        send = sends.get(i, {"to": [], "share": 0.0})
-        matrix[i, i] = 1 - send["share"] * len(send["to"])
+    matrix[:n, :n] = np.eye(n)
+    for i, send in sends.items():
+        shares = shares_sent(topology, i, send["sending_round"])
+        matrix[i, i] -= math.fsum(shares[j] for j in send["to"])
         for j in send["to"]:
             delay = traces[j].applications[Message(send["sending_round"], i, j)].delay
-            matrix[j + n * delay, i] = send["share"]
+            matrix[j + n * delay, i] = shares[j]
     virtual = np.arange(n, len(matrix))
     matrix[virtual - n, virtual] = 1.0
     return matrix
@@ -199,9 +198,9 @@ def replay_sgp_by_event(
             case "send":
                 m = event["sending_round"]
                 to = event["to"]
-                share = event["share"]
-                kept = 1 - share * len(to)
-                matrix = np.array([[kept]] + [[share]] * len(to))
+                shares = shares_sent(topology, rank, m)
+                kept = 1 - math.fsum(shares[j] for j in to)
+                matrix = np.array([[kept], *([shares[j]] for j in to)])
                 _mix(nodes, matrix, [rank], [rank, *(Message(m, rank, j) for j in to)])
             case "apply":
                 message = Message(event["sending_round"], event["source"], rank)

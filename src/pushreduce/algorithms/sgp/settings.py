@@ -3,32 +3,26 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import ClassVar
 
-from pushreduce.algorithms.base.shared_settings import ALLREDUCE_WARMUP_STEPS, STALENESS, WireSettings
+from pushreduce.algorithms.base.shared_settings import (
+    ALLREDUCE_WARMUP_STEPS,
+    STALENESS,
+    GraphSettings,
+    WireSettings,
+)
 from pushreduce.compression.setting import SIXTEEN_BITS
+from pushreduce.settings.graphs import EXPONENTIAL_GRAPHS, GRAPHS
 from pushreduce.settings.section import Alias, OnlyWith, SettingsError
 
 
 @dataclass(frozen=True)
-class SGPSettings(WireSettings):
+class SGPSettings(WireSettings, GraphSettings):
     """SGP, Stochastic Gradient Push (`--algorithm sgp`)."""
 
     tau: int = 0
     """The paper's name for --staleness: the number of rounds by which a message may be delayed. 0 is synchronous SGP.
     1 or more is Overlap SGP (OSGP), which sends every tau rounds.
-    """
-    graph: Literal[
-        "exponential",
-        "bipartite-exponential",
-        "ring",
-        "complete",
-        "random",
-        "n-peer-exponential",
-        "alternating-exponential",
-    ] = "exponential"
-    """The communication graph. All but ring and complete change from round to round. The SGP authors' code has
-    n-peer-exponential, and alternating-exponential in its job scripts.
     """
     num_peers: int = 1
     """The number of peers that a rank sends to in a round of a directed exponential graph, 1 or 2."""
@@ -58,19 +52,21 @@ class SGPSettings(WireSettings):
         "momentum_correction": "[0, 1)",
         "slot_patience_seconds": "[0, inf)",
     }
-    ONLY_WITH = (
-        OnlyWith(
-            ("num_peers", "two_peer_rounds"),
-            "graph",
-            ("exponential", "n-peer-exponential", "alternating-exponential"),
-        ),
-    )
+    ONLY_WITH = (OnlyWith(("num_peers", "two_peer_rounds"), "graph", (*EXPONENTIAL_GRAPHS, None)),)
 
     def __post_init__(self) -> None:
         """Sets `wire_dtype` from `compression`, because PushSum's messages are described by their dtype alone."""
         if self.compression is not None and self.is_compressed:
             self._refuse_coarse_formats()
             object.__setattr__(self, "wire_dtype", self.chosen_compression.name)
+
+    @property
+    def default_graph(self) -> str:
+        return "exponential"
+
+    @property
+    def peer_options(self) -> dict[str, int]:
+        return {"num_peers": self.num_peers, "two_peer_rounds": self.two_peer_rounds}
 
     @property
     def num_slot_rounds(self) -> int:
@@ -98,5 +94,5 @@ class SGPSettings(WireSettings):
         if self.send_ahead and (self.biased or self.slot_patience_seconds is not None):
             other = "--biased" if self.biased else "--slot-patience-seconds"
             raise SettingsError(f"--send-ahead does not combine with {other}: remove one of them")
-        if self.biased and self.tau == 0 and self.slot_patience_seconds is None:
+        if self.biased and self.tau == 0 and self.slot_patience_seconds is None and self.graph_name in GRAPHS:
             raise SettingsError("--biased has no effect in synchronous SGP, where w is always 1: add --tau 1")

@@ -9,7 +9,7 @@ k = average_rounds + m max(1, tau). The trace has one list of events per rank, i
     {"event": "step", "round": k, "step": s, "num_samples": b, "learning_rate": eta}
         The rank applies its gradient number s, counted from 0, at z. Rounds without a gradient have no such event.
     {"event": "send", "round": k, "sending_round": m, "to": [j, ...], "share": p}
-        The rank sends p x and p w to each j in "to", and keeps the share 1 - p len(to).
+        The rank sends each j in "to" its share of x and w, and keeps the rest. p is the round's largest share.
     {"event": "apply", "round": k, "sending_round": m, "source": i}
         The rank adds rank i's message of sending round m. k is the receiver's own round.
 
@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from pushreduce.algorithms.oracles.global_view import Event, reject
+from pushreduce.algorithms.oracles.graph_weights import shares_sent
 from pushreduce.communication.interface.topology import Topology
 
 
@@ -84,9 +85,8 @@ def check_trace(events: Sequence[Sequence[Event]], rules: Rules) -> list[RankTra
     """Validates the traces of all ranks, and returns them indexed by round.
 
     Steps, warm-up rounds and sending rounds must count up without gaps, and the last two must end at the same number on
-    every rank. A rank sends the share 1 / (1 + number of out-neighbours) to each out-neighbour, or to some of them if
-    it may skip. Every message is applied once by its receiver, between 0 and tau rounds after the round in which it was
-    sent.
+    every rank. A rank sends the graph's shares to its out-neighbours, or to some of them if it may skip. Every message
+    is applied once by its receiver, between 0 and tau rounds after the round in which it was sent.
 
     Raises:
         ValueError: if one of these rules is broken. The message names the rank and the event.
@@ -210,5 +210,6 @@ def _check_send(trace: RankTrace, event: Event, m: int, to: list[int], share: fl
         reject(
             trace.rank, event, f"{sorted(set(scheduled) - set(to))} left out, but this policy waits for all"
         )
-    if to and not math.isclose(share, 1 / (1 + len(scheduled)), rel_tol=1e-15):
-        reject(trace.rank, event, f"the share with {len(scheduled)} receivers is 1/{1 + len(scheduled)}")
+    largest = max(shares_sent(rules.topology, trace.rank, m).values(), default=1.0)
+    if to and not math.isclose(share, largest, rel_tol=1e-15):
+        reject(trace.rank, event, f"the share with {len(scheduled)} receivers is 1/{1 / largest:g}")

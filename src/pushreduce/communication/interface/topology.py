@@ -1,4 +1,4 @@
-"""SGP's communication graphs, which give each rank's senders and receivers in each round.
+"""The communication graphs of gossip, which give each rank's senders, receivers and shares in each round.
 
 This is pure arithmetic, shared by the algorithms, the mailbox and the oracles. The rounds of sending are counted
 from 0 on all ranks. Steps in which an algorithm all-reduces gradients and pushes nothing are not counted.
@@ -7,11 +7,15 @@ from 0 on all ranks. Steps in which an algorithm all-reduces gradients and pushe
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from functools import lru_cache
 
 import numpy as np
 from numpy.typing import NDArray
+
+from pushreduce.settings.graphs import GRAPHS, Edge, EdgeList
 
 Hops = tuple[int, ...]
 
@@ -27,6 +31,8 @@ class Topology(ABC):
     """
 
     size: int
+    is_doubly_stochastic = True
+    """Whether every rank receives as much as it sends, so that mixing needs no PushSum weight."""
 
     @property
     @abstractmethod
@@ -54,28 +60,43 @@ class Topology(ABC):
     def in_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
         """Returns the ranks that send to `rank` in this round, in a fixed order."""
 
+    def largest_share(self, rank: int, round_number: int) -> float:
+        """Returns the largest share of its values that `rank` sends to one out-neighbour in this round."""
+        return 1 / (1 + len(self.out_neighbours(rank, round_number)))
+
+    def relative_share(self, sender: int, receiver: int) -> float:
+        """Returns the share that travels along an edge, as a fraction of the sender's `largest_share`."""
+        return 1.0
+
     def mixing_matrix(self, round_number: int) -> NDArray[np.float64]:
         """Returns the round's column-stochastic matrix P, as float64 [size, size]. Without delays, x <- P x.
 
-        Column i describes how rank i distributes its mass. It sends the uniform share 1 / (1 + number of
-        out-neighbours) to each out-neighbour and keeps one share.
+        Column i describes how rank i distributes its mass. It keeps what it does not send.
         """
         matrix = np.zeros((self.size, self.size))
         for rank in range(self.size):
-            receivers = [rank, *self.out_neighbours(rank, round_number)]
-            matrix[receivers, rank] = 1 / len(receivers)
+            largest = self.largest_share(rank, round_number)
+            for to in self.out_neighbours(rank, round_number):
+                matrix[to, rank] = largest * self.relative_share(rank, to)
+        np.fill_diagonal(matrix, 1 - matrix.sum(axis=0))
         return matrix
+
+    def require_doubly_stochastic(self) -> None:
+        """Raises ValueError if plain averaging on this graph would not conserve the mean."""
+        if not self.is_doubly_stochastic:
+            raise ValueError(
+                "this algorithm needs doubly stochastic weights, but some workers of the directed graph receive more "
+                "than they send: balance the weights, make the graph undirected, or use SGP"
+            )
 
 
 def build_topology(
-    graph: str, size: int, *, num_peers: int = 1, two_peer_rounds: int = 0, seed: int = 0
+    graph: str | EdgeList, size: int, *, num_peers: int = 1, two_peer_rounds: int = 0, seed: int = 0
 ) -> Topology:
     """Builds the topology of a run. With a single rank, every graph is empty.
 
     Args:
-        graph: "exponential" (directed), "bipartite-exponential" (undirected), "ring" (directed), "complete",
-            "random" (a new permutation in each round), "n-peer-exponential" and "alternating-exponential" (the
-            directed graphs of the SGP authors' code), or "undirected-ring".
+        graph: one of `GRAPHS`, or the content of a file.
         size: the number of ranks, at least 1.
         num_peers: 1 or 2 out-neighbours per round. Only the directed exponential graphs support 2, and two ranks still
             have one each.
@@ -83,9 +104,13 @@ def build_topology(
         seed: the non-negative seed of "random", which must be the same on all ranks. The other graphs ignore it.
 
     Raises:
-        ValueError: if the graph is unknown, a number is out of range, or the arguments contradict each other.
+        ValueError: if the graph is unknown or has another size, a number is out of range, or the arguments
+            contradict each other.
     """
-    if graph not in GRAPHS:
+    edges = None
+    if isinstance(graph, EdgeList):
+        edges, graph = graph, graph.name
+    elif graph not in GRAPHS:
         raise ValueError(f"unknown graph {graph!r}: choose one of {', '.join(GRAPHS)}")
     if size < 1:
         raise ValueError(f"a graph cannot have {size} ranks: there must be at least 1")
@@ -101,9 +126,19 @@ def build_topology(
         raise ValueError("two_peer_rounds needs num_peers 1; with num_peers 2 every round has two already")
     if seed < 0:
         raise ValueError(f"seed {seed} is negative: give 0 or more")
+    if edges is not None and edges.size != size:
+        raise ValueError(
+            f"the graph {graph} has {edges.size} nodes, but the number of workers is {size}: give a graph with one "
+            "node for each worker"
+        )
 
     if size == 1:
         return Circulant(1, [()])
+    if edges is not None:
+        return FixedGraph(edges)
+    if graph in _EDGES_OF_GRAPH:
+        pairs = [(u, v) for u, v in _EDGES_OF_GRAPH[graph](size) if u != v]
+        return FixedGraph(EdgeList(graph, size, False, dict.fromkeys([*pairs, *((v, u) for u, v in pairs)])))
     if graph in _HOPS_OF_GRAPH:
         hops = _HOPS_OF_GRAPH[graph]
         later = Circulant(size, hops(size, num_peers))
@@ -121,17 +156,18 @@ def build_topology(
     return RandomPermutation(size, seed)
 
 
-GRAPHS = (
-    "exponential",
-    "bipartite-exponential",
-    "ring",
-    "complete",
-    "random",
-    "n-peer-exponential",
-    "alternating-exponential",
-    "undirected-ring",
-)
-"""The graph names that `build_topology` accepts."""
+def _torus_edges(size: int) -> list[Edge]:
+    """Returns the edges of the most nearly square grid that wraps around. For a prime size, that is a ring."""
+    width = size // max(rows for rows in range(1, math.isqrt(size) + 1) if size % rows == 0)
+    in_rows = [(rank, rank - rank % width + (rank + 1) % width) for rank in range(size)]
+    return in_rows + [(rank, (rank + width) % size) for rank in range(size)]
+
+
+_EDGES_OF_GRAPH: dict[str, Callable[[int], list[Edge]]] = {
+    "chain": lambda size: [(rank - 1, rank) for rank in range(1, size)],
+    "star": lambda size: [(0, rank) for rank in range(1, size)],
+    "torus": _torus_edges,
+}
 
 
 def exponential_hops(size: int, num_peers: int) -> list[Hops]:
@@ -215,6 +251,54 @@ class Circulant(Topology):
 
     def _hops(self, round_number: int) -> Hops:
         return self._hops_by_round[round_number % self.period]
+
+
+class FixedGraph(Topology):
+    """A graph with the same edges in every round, and with shares that may differ from edge to edge.
+
+    Without given weights, an undirected graph gets Metropolis weights, which are doubly stochastic for any degrees. On
+    a directed one, a rank divides its values equally among itself and its out-neighbours.
+    """
+
+    def __init__(self, edges: EdgeList) -> None:
+        self.size = edges.size
+        self.edges = edges
+        self._receivers: list[list[int]] = [[] for _ in range(self.size)]
+        self._senders: list[list[int]] = [[] for _ in range(self.size)]
+        for sender, receiver in sorted(edges.weights):
+            self._receivers[sender].append(receiver)
+            self._senders[receiver].append(sender)
+        self._shares = {edge: given or self._default_share(*edge) for edge, given in edges.weights.items()}
+        sent = [[self._shares[rank, to] for to in self._receivers[rank]] for rank in range(self.size)]
+        received = [[self._shares[by, rank] for by in self._senders[rank]] for rank in range(self.size)]
+        self._largest = [max(shares) for shares in sent]
+        self.is_doubly_stochastic = np.allclose(
+            list(map(sum, sent)), list(map(sum, received)), rtol=0, atol=1e-13
+        )
+
+    def _default_share(self, sender: int, receiver: int) -> float:
+        ends = [sender] if self.edges.is_directed else [sender, receiver]
+        return 1 / (1 + max(len(self._receivers[end]) for end in ends))
+
+    @property
+    def max_in_degree(self) -> int:
+        return max(map(len, self._senders))
+
+    @property
+    def period(self) -> int:
+        return 1
+
+    def out_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
+        return tuple(self._receivers[rank])
+
+    def in_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
+        return tuple(self._senders[rank])
+
+    def largest_share(self, rank: int, round_number: int) -> float:
+        return self._largest[rank]
+
+    def relative_share(self, sender: int, receiver: int) -> float:
+        return self._shares[sender, receiver] / self._largest[sender]
 
 
 class BipartiteExponential(Topology):

@@ -14,6 +14,7 @@ from pushreduce.algorithms.base.shared_settings import (
     WireSettings,
 )
 from pushreduce.algorithms.base.spec import AlgorithmSpec
+from pushreduce.settings.graphs import GRAPHS
 from pushreduce.settings.section import documented_option, leaves, types_of
 
 _SHARED_VALUES = {STALENESS: 2, COMPRESSION_RANK: 2, ALLREDUCE_WARMUP_STEPS: 3}
@@ -84,6 +85,8 @@ def _variants(defaults: Any) -> Iterator[Any]:
     for item in fields(defaults):
         if get_origin(annotations[item.name]) is Literal:
             changes += [(item.name, choice) for choice in get_args(annotations[item.name])]
+        elif item.name == "graph":
+            changes += [(item.name, graph) for graph in GRAPHS if graph != defaults.default_graph]
         elif item.name == "forecast":
             changes.append((item.name, True))
     for name, value in changes:
