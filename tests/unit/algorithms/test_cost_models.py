@@ -376,7 +376,7 @@ def test_pushes(num_ranks: int, tau: int, weights_seconds: float) -> None:
         SGPSettings(graph="complete"),
         SGPSettings(graph="random"),
     ],
-    ids=lambda settings: f"{settings.graph}-{settings.num_peers}-{settings.two_peer_rounds}",
+    ids=lambda settings: f"{settings.graph_name}-{settings.num_peers}-{settings.two_peer_rounds}",
 )
 @pytest.mark.parametrize("num_ranks", [2, 5])
 def test_pushes_on_other_graphs(num_ranks: int, settings: SGPSettings, tau: int) -> None:
@@ -394,7 +394,9 @@ def test_pushes_with_several_ranks_per_host(num_peers: int, tau: int) -> None:
 def test_pushes_that_are_sent_ahead() -> None:
     compute = compute_seconds(5, 3)
     settings = SGPSettings(tau=1, send_ahead=True, graph="alternating-exponential")
-    timeline = gossip(MODEL, 4 * NUM_PARAMETERS, compute, build_topology(settings.graph, 5), 0, is_ahead=True)
+    timeline = gossip(
+        MODEL, 4 * NUM_PARAMETERS, compute, build_topology(settings.graph_name, 5), 0, is_ahead=True
+    )
     ends, _, _, _ = run_implementation(MODEL, compute, lambda *arguments: SGP(*arguments, settings))
     np.testing.assert_allclose(timeline.end_seconds, ends, rtol=1e-9)
 
@@ -569,7 +571,7 @@ def test_recursive_and_event_based_models_handle_1024_workers() -> None:
 def check_pushes(model: ClusterModel, num_ranks: int, settings: SGPSettings) -> None:
     compute = compute_seconds(num_ranks, settings.tau)
     topology = build_topology(
-        settings.graph,
+        settings.graph_name,
         num_ranks,
         num_peers=settings.num_peers,
         two_peer_rounds=settings.two_peer_rounds,

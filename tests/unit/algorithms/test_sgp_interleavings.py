@@ -99,7 +99,7 @@ def run(drawn, chosen, learning_rate=0.1):
 
 def replay(function, results, chosen):
     topology = build_topology(
-        chosen.graph,
+        chosen.graph_name,
         len(results),
         num_peers=chosen.num_peers,
         two_peer_rounds=chosen.two_peer_rounds,

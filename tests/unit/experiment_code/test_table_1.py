@@ -77,5 +77,5 @@ def test_both_series_train_the_same_methods_with_the_authors_sgp():
     short = read_plan(analyse.FOLDER)["variants"]
     longer = read_plan(analyse.FOLDER / "longer")["variants"]
     assert longer == {variant: short[variant] for variant in analyse.VARIANT_OF_METHOD.values()}
-    sgp = parse(short[analyse.VARIANT_OF_METHOD["SGP"]].split()).sgp
+    sgp = parse(short[analyse.VARIANT_OF_METHOD["SGP"]].split()).of_algorithm
     assert (sgp.tau, sgp.send_ahead, sgp.graph) == (1, True, "alternating-exponential")
