@@ -58,7 +58,7 @@ class Wire:
         return sent
 
     def move_shares(
-        self, x: torch.Tensor, share: float, num_receivers: int, memory: NDArray[np.uint8]
+        self, x: torch.Tensor, share: float, num_receivers: float, memory: NDArray[np.uint8]
     ) -> None:
         """Runs `encode`, and subtracts from `x` what all receivers will read. It raises the errors of `encode`."""
         for piece, place in in_cpu_pieces(x, self.view(memory)):

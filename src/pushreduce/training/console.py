@@ -20,7 +20,9 @@ from tqdm import tqdm
 from pushreduce import algorithms
 from pushreduce.algorithms.auto.candidates import too_many_workers
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.families.gossip import Gossip
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.engine.host_worker import HostWorker
 from pushreduce.engine.join_facts import memory_model_sizes
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.section import leaves, option
@@ -215,12 +217,16 @@ def options_by_default(settings: Settings, num_workers: int) -> list[str]:
 def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]:
     """Returns the size of a worker's message and the worker's extra memory, both as multiples of the model's size.
 
-    The extra memory excludes the model, the gradients and the optimizer state. The algorithm's spec declares both.
+    The extra memory excludes the model, the gradients and the optimizer state. The algorithm's spec declares both,
+    unless they depend on the graph.
     """
     spec = algorithms.spec(settings.algorithm)
     own = settings.for_workers(algorithm.progress.size).of_algorithm
     shapes = [parameter.shape for parameter in algorithm.parameters.parameters]
     has_average = settings.optimizer.ema_decay is not None
+    worker = algorithm.inner if isinstance(algorithm, HostWorker) else algorithm
+    if isinstance(worker, Gossip) and (sizes := worker.model_sizes) is not None:
+        return sizes[0], sizes[1] + has_average
     memory = spec.memory_model_sizes(own) if settings.join is None else memory_model_sizes(own.num_fragments)
     return spec.payload_model_sizes(own, shapes), memory + has_average
 

@@ -39,7 +39,7 @@ from pushreduce.training.replication.run_identity import (
 )
 from pushreduce.training.replication.saved_run import DEFAULT_PARENT
 from pushreduce.training.settings.command_line import HOLDS_A_RUN
-from pushreduce.training.settings.migrations import FORMER_SEQUENCE_LENGTH
+from pushreduce.training.settings.migrations import FORMER_SEQUENCE_LENGTH, with_former_graph
 from pushreduce.training.settings.run import Settings, to_text
 
 _LOCK_TIMEOUT_SECONDS = 120.0
@@ -168,7 +168,7 @@ def _as_known_to(run: RunDirectory, settings: Settings) -> dict[str, Any]:
     if "allow_other_data" not in known and "fine_tuning" in content:
         section = content["fine_tuning"]
         section["sequence_length"] = section["sequence_length"] or FORMER_SEQUENCE_LENGTH
-    return content
+    return content if "topology" in known else with_former_graph(content)
 
 
 def _find_disks(path: Path, communicator: Communicator, made: list[Path]) -> Disks:

@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from pushreduce import algorithms, recipes
+from pushreduce.algorithms.base.shared_settings import GraphSettings
 from pushreduce.settings.command_line import Parser, add_settings, from_word, help_of, metavar_of, with_values
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.file import UnreadableFileError, read_text, values_from_yaml
+from pushreduce.settings.graphs import EdgeList
 from pushreduce.settings.section import (
     Alias,
     SettingsError,
@@ -315,6 +317,8 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
             base = with_values(base, {name: None})  # Otherwise the file's value would silently win.
     if given.get("global_batch_size") is not None:
         base = with_values(base, {"accumulation_steps": 1})
+    if "graph" in given and given["graph"] != dict(leaves(base))["graph"]:
+        base = with_values(base, {"graph_checksum": None})  # It was that of another file.
     is_evaluation = given.get("evaluate") is not None
     if is_evaluation:
         base = replace(base, trace=False)  # The saved value applied to the training.
@@ -342,7 +346,14 @@ def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None)
         _refuse_options_of_algorithms(settings, given)
     files.refuse_unnamed(settings.data)
     check(settings)
-    return settings
+    return settings if is_evaluation else _with_graph_checksum(settings)
+
+
+def _with_graph_checksum(settings: Settings) -> Settings:
+    """Checks the file of --graph, and adds its checksum, which the hosts compare and the run saves."""
+    own = settings.of_algorithm
+    graph = own.load_graph() if isinstance(own, GraphSettings) else None
+    return with_values(settings, {"graph_checksum": graph.checksum if isinstance(graph, EdgeList) else None})
 
 
 def _refuse_options_of_algorithms(settings: Settings, given: Mapping[str, Any]) -> None:

@@ -39,7 +39,7 @@ def migrate_settings(content: Any, source: object = "the file") -> Any:
     is_format_1 = any(name in _section(content, old) for name, old, _ in _MOVED_IN_FORMAT_2)
     version = check_format(content, source, unversioned=1 if is_format_1 else 2)
     content = {key: value for key, value in content.items() if key != FORMAT_KEY}
-    return _without_unused_length(migrate(content, version, _MIGRATIONS))
+    return _with_shared_graph(_without_unused_length(migrate(content, version, _MIGRATIONS)))
 
 
 def _section(content: Content, name: str) -> Content:
@@ -54,6 +54,24 @@ def _without_unused_length(content: Content) -> Content:
     if dataset == "fine-tuning" or section.get("sequence_length") != FORMER_SEQUENCE_LENGTH:
         return content
     return content | {"fine_tuning": section | {"sequence_length": None}}
+
+
+def _with_shared_graph(content: Content) -> Content:
+    """Moves the graph out of SGP's section, where every earlier run has saved it, if only as the default."""
+    own = dict(_section(content, "sgp"))
+    if "graph" not in own:
+        return content
+    graph = own.pop("graph")
+    if graph == "exponential":
+        return content | {"sgp": own}
+    if _section(content, "topology").get("graph") is not None:
+        raise FormatError("sgp.graph and topology.graph are the same setting: remove sgp.graph")
+    return content | {"sgp": own, "topology": _section(content, "topology") | {"graph": graph}}
+
+
+def with_former_graph(content: Content) -> Content:
+    """Returns a run's settings with the default graph in the place where earlier releases had it."""
+    return content | {"sgp": {"tau": content["sgp"]["tau"], "graph": "exponential"} | content["sgp"]}
 
 
 def _from_format_1(content: Content) -> Content:
