@@ -301,12 +301,13 @@ class Shares:
         """Each rank's share of a typical batch at about this step. It is the same on all ranks."""
         return [rows / self.typical_rows for rows in self._divide(self.typical_rows, self._agreed_speeds)]
 
-    def by_agreed_speeds(self, num_rows: int) -> tuple[int, ...]:
-        """Returns each rank's rows of an evaluation, which has none of a step's fixed costs.
+    def by_latest_speeds(self, num_rows: int) -> tuple[int, ...]:
+        """Returns each rank's rows of an evaluation, which has none of a step's fixed costs."""
+        return self._divide(num_rows, _per_row(self._divisions[-1].speeds))
 
-        All ranks get the same result after the same step.
-        """
-        return self._divide(num_rows, tuple(Speed(speed.seconds_per_row) for speed in self._agreed_speeds))
+    def by_agreed_speeds(self, num_rows: int) -> tuple[int, ...]:
+        """Works like `by_latest_speeds`, but gives all ranks the same result after the same step."""
+        return self._divide(num_rows, _per_row(self._agreed_speeds))
 
     def _divide(self, num_rows: int, speeds: tuple[Speed, ...]) -> tuple[int, ...]:
         """Returns each rank's number of rows. It ignores `speeds` if one worker must compute all rows."""
@@ -545,3 +546,7 @@ class Shares:
                 self._divisions.pop()
             self._divisions.append(_Division(first_step, speeds if is_better else old_speeds, retried))
         self._step_seconds = new_seconds  # This follows the new speeds even if the old division stays.
+
+
+def _per_row(speeds: Sequence[Speed]) -> tuple[Speed, ...]:
+    return tuple(Speed(speed.seconds_per_row) for speed in speeds)

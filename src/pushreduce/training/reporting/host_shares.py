@@ -70,7 +70,7 @@ def shares_of_hosts(work_by_rank: Sequence[RankWork]) -> list[HostShare]:
     are_first = [work.local_rank == 0 for work in work_by_rank]
     if sum(are_first) == 1:
         return []
-    names: list[object] = [work.host for work in work_by_rank]
+    names: Sequence[object] = [work.host for work in work_by_rank]
     if len(set(names)) < sum(are_first):  # Simulated hosts and cloned machines share a name.
         names = list(accumulate(are_first, initial=0))[1:]
     by_host: dict[object, list[RankWork]] = {}

@@ -69,7 +69,7 @@ class OwnWindows:
         self._add(wall_seconds, blocked_seconds=wall_seconds - self._wall_seconds, bytes_on_wire=num_bytes)
 
     def _add(self, wall_seconds: float, **values: Any) -> None:
-        self._sums[self._present].update(values, seconds=wall_seconds - self._wall_seconds)
+        self._sums[self._present].update(values | {"seconds": wall_seconds - self._wall_seconds})
         self._wall_seconds = wall_seconds
 
     def take_sums(self) -> Sums:
@@ -103,7 +103,7 @@ class Pool:
 
     def add(self, rank: int, sums: Sums) -> None:
         for window, values in sums.by_window:
-            self._sums[window].update(values)  # type: ignore[arg-type]
+            self._sums[window].update(values)
         self._present[rank] = sums.present
 
     def take_complete(self) -> Iterator[dict[str, Any]]:

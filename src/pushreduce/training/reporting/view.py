@@ -144,7 +144,7 @@ class RunView:
         self._bar.close()
         tree = asdict(self._settings)
         applying = settings_that_apply(tree)
-        hparams = {}
+        hparams: dict[str, Any] = {}
         for key, entry in tree.items():
             prefix, section = (f"{key}.", entry) if isinstance(entry, dict) else ("", {key: entry})
             hparams |= {
