@@ -22,6 +22,7 @@ nav:
       - Troubleshooting: docs/troubleshooting.md
   - Research:
       - Comparing algorithms: docs/comparing.md
+      - Sweeps: docs/sweeps.md
       - Algorithms: docs/algorithms.md
       - Forecasts: docs/forecast.md
       - Compression: docs/compression.md

@@ -30,7 +30,7 @@ AREAS = {
     "mpi": "*/mpi/* *mpirun* *mailbox* *horovod* end_to_end/test_sgp* end_to_end/test_startup.py",
     "hosts": "multi_host/* unit/cluster/*",
     "manual": "unit/project/* end_to_end/test_documents.py *examples* *first_hour* *installed_package* *combinations*",
-    "experiments": "unit/experiment_code/* *soak* *benchmark*",
+    "experiments": "unit/experiment_code/* unit/sweep/* *soak* *benchmark*",
     "simulation": "*simulat* *test_plan* *calibrate* *replay* *self_test*",
     "workloads": "unit/workloads/* *fine_tuning* *imagenet*",
     "train": "unit/training/* end_to_end/*",

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import matplotlib
@@ -25,11 +25,11 @@ import matplotlib.pyplot as plt
 from matplotlib.ticker import FixedLocator, NullLocator, StrMethodFormatter
 
 from experiments.harness.experiment import read_plan, read_results
-from experiments.harness.experiment_runs import Run, train
 from experiments.harness.tables.point_labels import Named, name_points
+from pushreduce.cli.sweep import sweep
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 from pushreduce.training.reporting.intervals import half_width_95
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.training.reporting.summary import read_summary
 from pushreduce.training.reporting.view import CONSENSUS_DISTANCE_LIMIT
 
 FOLDER = Path(__file__).resolve().parent
@@ -58,11 +58,13 @@ class Row:
     workers: str
     variant: str
     updates_apart: float
-    """The consensus distance after one epoch, in updates of the mean model."""
+    """The consensus distance, in updates of the mean model."""
     points: float
     half_width: float
     """The half-width of the 95 % interval of `points`."""
     seeds: int
+    when: str = "after one epoch"
+    """When the distance was measured. The default is for stored rows without this column."""
 
 
 def main() -> None:
@@ -76,9 +78,9 @@ def main() -> None:
 
 def report(folder: Path) -> None:
     """Writes the table and the plot from the stored distances."""
-    types = (str, str, float, float, float, int)
+    types = (str, str, float, float, float, int, str)
     rows = [
-        Row(*(convert(text) for convert, text in zip(types, row.values(), strict=True)))
+        Row(*(convert(text) for convert, text in zip(types, row.values(), strict=False)))
         for row in read_rows(folder / "consensus_distance.csv")
     ]
     write_table(folder / "consensus_distance.md", table(rows))
@@ -89,22 +91,15 @@ def measure(experiment: str, group: str, variants: Sequence[str], workers: str) 
     """Trains the runs that are missing, and yields one row per variant."""
     folder = EXPERIMENTS / experiment
     plan, results = read_plan(folder), read_results(folder)
-    settings = plan["groups"][group]
-    settings = {**settings, "options": f"{settings.get('options', '')} {OPTIONS}"}
-    for variant in variants:
-        run = Run(
-            own_results.folder_of(FOLDER) / "consensus_distance" / experiment.replace("/", "-"),
-            group,
-            variant,
-            seed=0,
-        )
-        if run.summary is None:
-            train(folder, run, plan, settings)
-        *_, last = (
-            record
-            for record in read_records(run.path / "metrics.rank0.jsonl")
-            if record["kind"] == "evaluation"
-        )
+    output = own_results.folder_of(FOLDER) / "consensus_distance" / experiment.replace("/", "-")
+    runs = [
+        replace(run, folder=output, options=(*run.options, *OPTIONS.split()))
+        for run in plan.choose([group], variants, [0])
+    ]
+    shortened = replace(plan, runs=runs, folder=output)
+    sweep(shortened, runs, num_jobs=1, replaces_changed=False, report=lambda *_: None)
+    for run in runs:
+        variant = run.variant
         differences = [
             float(row["top1_percent"]) - float(results[group, BASELINE, seed]["top1_percent"])
             for (of_group, name, seed), row in results.items()
@@ -113,17 +108,18 @@ def measure(experiment: str, group: str, variants: Sequence[str], workers: str) 
         yield Row(
             workers,
             NAMES.get(variant, variant) if workers == "32 workers" else variant,
-            round(last["consensus_distance_updates"], 2),
+            round(read_summary(run.path)["consensus_distance_updates_mean"], 2),
             round(statistics.mean(differences), 2),
             round(half_width_95(differences), 2),
             len(differences),
+            when="averaged over the first epoch",
         )
 
 
 def table(rows: Sequence[Row]) -> str:
     """Returns the Markdown table, sorted by consensus distance."""
     lines = [
-        "| Workers | Variant | Consensus distance after one epoch (updates) "
+        f"| Workers | Variant | Consensus distance {rows[0].when} (updates) "
         "| Final top-1 minus SGD-AR's (points) | Seeds |",
         "|---|---|---|---|---|",
     ]
@@ -150,7 +146,7 @@ def draw(rows: Sequence[Row], png: Path) -> None:
         axes.axhline(0, color="black", linewidth=0.8)
         axes.axvline(CONSENSUS_DISTANCE_LIMIT, color="black", linestyle=":", label="warning threshold")
         axes.set_xscale("log")
-        axes.set_xlabel("Consensus distance after one epoch (in updates of the mean model)")
+        axes.set_xlabel(f"Consensus distance {rows[0].when} (in updates of the mean model)")
         axes.set_ylabel(f"Final top-1 minus {BASELINE}'s (points, with 95 % interval)")
         axes.xaxis.set_major_locator(FixedLocator([2, 3, 4, 5, 10, 20, 50]))
         axes.xaxis.set_minor_locator(NullLocator())

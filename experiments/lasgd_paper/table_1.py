@@ -17,6 +17,7 @@ import psutil
 from experiments.harness import experiment, own_results
 from experiments.harness.checkout import ROOT
 from experiments.lasgd_paper.accuracy import analyse
+from pushreduce.cli import sweep
 from pushreduce.cli.entry import clean_exit, run
 from pushreduce.workloads.images.arrays import open_fashion_mnist
 from pushreduce.workloads.images.settings import ImageSettings
@@ -29,22 +30,21 @@ def main() -> None:
     parser = own_results.argument_parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="train only the first seed")
     num_fitting = max(1, psutil.virtual_memory().available // _BYTES_PER_RUN)
-    experiment.add_jobs_option(parser, default=min(len(os.sched_getaffinity(0)), num_fitting))
+    sweep.add_training_options(parser, num_jobs=min(len(os.sched_getaffinity(0)), num_fitting))
     arguments = parser.parse_args()
     with clean_exit("error"), own_results.beside(analyse.FOLDER, ["table_1.md"], publish=False) as folder:
         fetch_data()
-        runs = experiment.compute(
-            analyse.FOLDER,
-            variants=list(analyse.VARIANT_OF_METHOD.values()),
-            seeds=[0] if arguments.quick else None,
-            num_jobs=arguments.jobs,
+        plan = experiment.read_plan(analyse.FOLDER)
+        variants = list(analyse.VARIANT_OF_METHOD.values())
+        experiment.compute(
+            plan, plan.choose(variants=variants, seeds=[0] if arguments.quick else []), arguments
         )
-        analyse.store_curves(runs, folder)
+        analyse.store_curves(plan.runs, folder)
         analyse.report(folder)
     print(f"{analyse.LEGEND}\n\nYour learning curves: {folder / 'figure_paper.png'}")
     if arguments.publish:
-        experiment.publish(analyse.FOLDER, runs)
-        analyse.store_curves(runs, analyse.FOLDER)
+        experiment.publish(analyse.FOLDER, plan)
+        analyse.store_curves(plan.runs, analyse.FOLDER)
         analyse.main()
 
 

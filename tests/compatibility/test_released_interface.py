@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import json
 import shutil
 from pathlib import Path
 
@@ -16,8 +14,9 @@ from slow_cases import slow_except
 from stopped_jobs import SMALL
 from stored import PROMISED, RELEASE_NAMES, RELEASES, interface_of
 
-from experiments.harness import experiment
 from pushreduce.simulation.plan_view import CSV_FIELDS
+from pushreduce.sweep.plan import make_plan
+from pushreduce.sweep.results import rows_of
 from pushreduce.training.settings import command_line
 
 DUPLICATES = {
@@ -123,15 +122,12 @@ def test_a_plan_has_all_promised_columns(release: str) -> None:
 
 
 @pytest.mark.parametrize("release", slow_except(RELEASE_NAMES, RELEASE_NAMES[0], RELEASE_NAMES[-1]))
-def test_a_stored_run_fills_the_table_of_an_experiment(release: str, runs_of, tmp_path: Path) -> None:
-    run = experiment.Run(tmp_path, "", "lasgd", 0)
-    shutil.copytree(runs_of(release) / "lasgd", run.path)
-    shutil.copy(run.path / "settings.yaml", tmp_path)
-    experiment.write_results(tmp_path, [run], None)
-    (row,) = csv.DictReader((tmp_path / "results.csv").read_text().splitlines())
-    commit = json.loads((run.path / "summary.json").read_text())["commit"]
-    empty = [name for name, value in row.items() if not value]
-    assert empty == (["group"] if commit else ["group", "commit"])
+def test_a_stored_run_fills_the_row_of_a_sweep(release: str, runs_of, tmp_path: Path) -> None:
+    plan = make_plan({"num_ranks": 2, "target": 0}, tmp_path / "sweep.yaml", tmp_path)
+    shutil.copytree(runs_of(release) / "lasgd", plan.runs[0].path)
+    (row,) = rows_of(plan)
+    assert [name for name, value in row.items() if value in (None, "")] == ["group"]
+    assert {"top1_percent", "validation_loss", "iteration_ms_mean", "samples_per_second"} <= row.keys()
 
 
 def test_every_recorded_release_is_listed() -> None:

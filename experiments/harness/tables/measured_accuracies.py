@@ -15,9 +15,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from experiments.harness.experiment import read_plan, read_results
+from experiments.harness.experiment import KNOWN_TO_PLAN, read_results
 from pushreduce import algorithms
 from pushreduce.simulation.planning import variants
+from pushreduce.sweep.plan import read_content
+from pushreduce.sweep.table import has_finished
 from pushreduce.training.reporting.intervals import half_width_95
 from pushreduce.training.settings.command_line import parse
 from pushreduce.training.settings.run import Settings
@@ -44,11 +46,14 @@ def measured_accuracies(experiments: Path) -> str:
 
 def _rows(experiment: Path) -> Iterator[tuple[Any, ...]]:
     """Yields the rows of one experiment, without its name."""
-    plan, results = read_plan(experiment), read_results(experiment)
-    if not plan.get("known_to_plan"):
+    plan = read_content(experiment / "runs.yaml")
+    if not plan.get(KNOWN_TO_PLAN):
         return
+    results = read_results(experiment)
+    if not all(map(has_finished, results.values())):
+        raise ValueError(f"a mean would hide the diverged runs of {experiment}: remove its {KNOWN_TO_PLAN}")
     planned = [each.options for each in variants() if each.options and not each.worker_is_host]
-    for group, content in plan["groups"].items():
+    for group, content in plan.get("groups", {"": {}}).items():
         options = {variant: _options(each) for variant, each in plan["variants"].items()}
         top1: dict[str, dict[int, float]] = {variant: {} for variant in options}
         num_workers = {}
@@ -59,7 +64,7 @@ def _rows(experiment: Path) -> Iterator[tuple[Any, ...]]:
         (baseline,) = (
             variant for variant, own in options.items() if algorithms.spec(_parsed(own).algorithm).is_baseline
         )
-        data = "skewed" if "--shards dirichlet" in content.get("options", "") else "alike"
+        data = "skewed" if "--shards dirichlet" in _options(content) else "alike"
         for variant, own in options.items():
             seeds = top1[variant].keys() & top1[baseline].keys()
             differences = [top1[variant][seed] - top1[baseline][seed] for seed in sorted(seeds)]
@@ -75,8 +80,8 @@ def _rows(experiment: Path) -> Iterator[tuple[Any, ...]]:
                     yield each, count, data, *numbers
 
 
-def _options(variant: str | Mapping[str, Any]) -> str:
-    return variant if isinstance(variant, str) else variant["options"]
+def _options(part: str | Mapping[str, Any]) -> str:
+    return part if isinstance(part, str) else part.get("options", "")
 
 
 @cache

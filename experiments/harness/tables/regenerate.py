@@ -59,7 +59,7 @@ def regenerate() -> None:
     """Writes every table and plot that can be computed quickly from the stored data."""
     for plan in sorted(EXPERIMENTS.rglob("runs.yaml")):
         if rows := list(experiment.read_results(plan.parent).values()):
-            experiment.report(plan.parent, rows, experiment.read_plan(plan.parent).get("baseline"))
+            experiment.report(plan.parent, rows, experiment.read_plan(plan.parent).baseline)
     speed_tables.write(EXPERIMENTS / "speed")
     network_tables.write(EXPERIMENTS / "speed" / "networks")
     for name in _WITH_REPORT:

@@ -11,6 +11,7 @@ It also copies the tables into the pages that show them. README.md has the comma
 from __future__ import annotations
 
 import statistics
+from bisect import bisect_right
 from collections import defaultdict
 from pathlib import Path
 
@@ -18,11 +19,12 @@ import matplotlib
 import numpy as np
 
 from experiments.harness.experiment import read_results
-from experiments.harness.experiment_runs import Run
 from experiments.harness.readme_tables import copy_tables
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.lasgd_paper.accuracy.hours import predicted_hours
 from experiments.lasgd_paper.times import paper
+from pushreduce.sweep.plan import Run
+from pushreduce.sweep.results import FINISHED, status_of
 
 matplotlib.use("Agg")
 
@@ -162,7 +164,7 @@ def store_curves(runs: list[Run], folder: Path) -> None:
     """Writes the curves of the finished runs of table 1 into curves.csv, in place of earlier curves of those runs."""
     curves = []
     for run in runs:
-        if run.variant in VARIANT_OF_METHOD.values() and run.summary is not None:
+        if run.variant in VARIANT_OF_METHOD.values() and status_of(run) == FINISHED:
             curves += read_curve(run.path, dict(zip(RUN_COLUMNS, map(str, run.key), strict=True)))
     replace_rows(folder / "curves.csv", curves, RUN_COLUMNS)
 
@@ -170,13 +172,12 @@ def store_curves(runs: list[Run], folder: Path) -> None:
 def read_curve(run: Path, key: dict[str, str]) -> list[dict[str, str]]:
     """Returns one row per evaluation, with the mean training loss of all recorded ranks since the previous one."""
     evaluations = [r for r in read_records(run / "metrics.rank0.jsonl") if r["kind"] == "evaluation"]
+    epochs = [evaluation["epoch"] for evaluation in evaluations]
     sums = [[0.0, 0] for _ in evaluations]
     for path in run.glob("metrics.rank*.jsonl"):
-        index = 0
         for record in read_records(path):
-            if record["kind"] == "evaluation":
-                index += 1
-            elif record["kind"] == "step" and index < len(sums):
+            # Only rank 0's file has the evaluations.
+            if record["kind"] == "step" and (index := bisect_right(epochs, record["epoch"])) < len(sums):
                 sums[index][0] += record["loss"]
                 sums[index][1] += 1
     return [

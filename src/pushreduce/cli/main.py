@@ -29,6 +29,7 @@ COMMANDS = {
     "train": Command("Train a model, in one process or under torchrun, mpirun or horovodrun."),
     "recipes": Command("List the ready-made settings files, or print one."),
     "compare": Command("Compare finished runs in a table and a plot."),
+    "sweep": Command("Train a grid of options and seeds, and write a table and mean curves."),
     "simulate": Command("Train on a simulated cluster, in one process and in virtual time."),
     "plan": Command("Predict which algorithm reaches a good model first on a cluster."),
     "calibrate": Command("Measure a cluster, for use by `simulate` and `plan`."),

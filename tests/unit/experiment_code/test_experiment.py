@@ -6,13 +6,17 @@ import json
 import shutil
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from experiments.harness import experiment, experiment_runs, own_results
+from experiments.harness import experiment, own_results
 from experiments.harness.experiment_plot import draw_differences
 from experiments.harness.readme_tables import documents, insert_table
+from pushreduce import workloads
+from pushreduce.settings.format_version import with_format
+from pushreduce.sweep import processes
+from pushreduce.training.reporting.metrics import RunMetadata
+from pushreduce.training.settings.run import load
 from pushreduce.workloads.workload_spec import Metric
 
 ROOT = Path(__file__).parents[3]
@@ -68,36 +72,7 @@ def test_differences_are_drawn_where_a_seed_has_both(tmp_path: Path) -> None:
     assert png.stat().st_size > 0
 
 
-@pytest.mark.parametrize(
-    ("text", "words"),
-    [
-        ("seeds: [0", "runs.yaml: while parsing"),
-        ("{seeds: [0], variants: {a: ''}, num_ranks: 2, basline: a}", "did you mean baseline"),
-        ("{seeds: [0], variants: {a: '', a: ''}, num_ranks: 2}", "twice"),
-        ("- 1", "needs `seeds` and `variants`"),
-        ("{seeds: [0], num_ranks: 2}", "needs `seeds` and `variants`"),
-        ("{seeds: [0], variants: {a: --tau 1}}", "runs.yaml: the plan needs num_ranks"),
-        ("{seeds: [0], variants: {a: --tau 1}, cluster: c, num_ranks: 2}", "the plan needs num_hosts"),
-        (
-            "{seeds: [0], variants: {a: --tau 1}, groups: {large: {num_hosts: 2}}}",
-            "group large needs num_ranks",
-        ),
-        ("{seeds: [0], variants: {a: --tau 1}, groups: {large: }}", "group large needs num_ranks"),
-        ("{seeds: [0], variants: {a: --tau 1}, groups: [large]}", "groups must be a mapping"),
-        ("{seeds: [0], variants: {a: --tau 1}, num_ranks: 2, baseline: b}", "baseline b is not one"),
-        ("{seeds: 3, variants: {a: --tau 1}, num_ranks: 2}", "seeds must be a list"),
-        ("{seeds: [0], variants: {}, num_ranks: 2}", "at least one variant"),
-        ("{seeds: [0], variants: {a: }, num_ranks: 2}", "variant a needs"),
-    ],
-)
-def test_mistakes_in_a_plan_are_one_line(text, words, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(experiment, "ROOT", tmp_path)
-    (folder := tmp_path / "experiments" / "new").mkdir(parents=True)
-    (folder / "settings.yaml").touch()
-    (folder / "runs.yaml").write_text(text)
-    with pytest.raises(ValueError, match=words) as caught:
-        experiment.read_plan(folder)
-    assert "\n" not in str(caught.value)
+def test_a_folder_that_is_not_an_experiment_is_refused(tmp_path) -> None:
     with pytest.raises(ValueError, match="name an experiment's directory"):
         experiment.read_plan(tmp_path)
 
@@ -109,6 +84,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.setattr(own_results, "EXPERIMENTS", tmp_path / "experiments")
     monkeypatch.setattr(own_results, "RUNS", tmp_path / "runs")
     (folder := tmp_path / "experiments" / "new").mkdir(parents=True)
+    (tmp_path / "README.md").touch()
     (folder / "settings.yaml").write_text("{data: {dataset: digits, model: mlp}, training: {epochs: 2}}")
     shutil.copy(ROOT / "hostfiles" / "ten_gigabit.yaml", folder / "c.yaml")
     (folder / "runs.yaml").write_text(PLAN)
@@ -129,23 +105,23 @@ def trained_seeds(monkeypatch):
     """Replaces the training command by one that only writes a summary, and lists the seeds that it has run."""
     seeds = []
 
-    def run(command, **_):
-        seeds.append(int(command[command.index("--seed") + 1]))
-        (path := Path(command[-1])).mkdir()
-        (path / "settings.yaml").touch()
-        summary = {
-            "num_ranks": 2,
-            "seed": seeds[-1],
-            "top1_percent": 91.0,
-            "wall_seconds": 2.5,
-            "commit": "ours",
-        }
-        (path / "summary.json").write_text(json.dumps(summary))
-        return SimpleNamespace(returncode=0)
+    def train(runs, *_):
+        for run, definition in runs.items():
+            definition.store(run)
+            seeds.append(run.seed)
+            finish(run, top1_percent=91.0)
+        return []
 
-    monkeypatch.setattr(experiment_runs, "subprocess", SimpleNamespace(run=run))
+    monkeypatch.setattr(processes, "train", train)
     monkeypatch.setattr(experiment, "draw_curves", lambda *_: None)
     return seeds
+
+
+def finish(run, **results):
+    run.path.mkdir(parents=True)
+    declared = RunMetadata((Metric("top1_percent", "top-1", "%"),), (), "images").to_json()
+    summary = with_format({"declared": declared, "validation_loss": 0.5, **results})
+    (run.path / "summary.json").write_text(json.dumps(summary))
 
 
 def accuracies(folder):
@@ -181,25 +157,11 @@ def test_a_new_experiment_gets_its_results_without_publishing(folder, call, trai
     assert (folder / "results.csv").read_text() == PUBLISHED
 
 
-@pytest.mark.slow
-def test_a_run_of_a_plugin_resumes_unless_its_file_has_changed(folder, call, capsys):
-    plugin = Path(shutil.copy(ROOT / "examples" / "own_algorithm" / "bmuf.py", folder))
-    (folder / "runs.yaml").write_text(PLAN.replace("sgp", str(plugin)))
-    call("--seeds", "0")
-    (summary := own_results.folder_of(folder) / "a-seed0" / "summary.json").unlink()
-    call("--seeds", "0")
-    assert summary.exists()
-    plugin.write_text(plugin.read_text() + "CHANGED = True\n")
-    with pytest.raises(SystemExit, match="2"):
-        call()
-    assert "the plug-in of" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize(
     ("plan", "options", "words"),
     [
-        (PLAN.replace("sgp", "lasgd"), [], "changed after it started"),
-        (PLAN.replace("{a:", "{a b: '', a-b:"), [], "rename one"),
+        (PLAN.replace("sgp", "lasgd"), [], "--algorithm is not the same"),
+        (PLAN.replace("{a:", "{a b: '', a-b:"), [], "would both use"),
         (PLAN, ["--variants", "b"], "choose from ['a']"),
         (PLAN, ["--jobs", "0"], "give 1 or more"),
     ],
@@ -224,8 +186,11 @@ def test_two_runs_really_train_at_once(folder, call):
 @pytest.mark.parametrize(
     "path", sorted(ROOT.glob("experiments/**/runs.yaml")), ids=lambda path: path.parent.name
 )
-def test_plans_of_this_repository_are_complete(path: Path) -> None:
-    assert experiment.read_plan(path.parent)["groups"]
+def test_published_tables_are_drawn_from_their_rows(path: Path) -> None:
+    rows = list(experiment.read_results(path.parent).values())
+    headline = workloads.spec(load(path.parent / "settings.yaml").data.dataset).metrics[0]
+    table = experiment.table(rows, experiment.read_plan(path.parent).baseline, headline)
+    assert table == (path.parent / "results.md").read_text()
 
 
 def test_differences_to_the_baseline_are_paired_by_seed_within_a_group():
@@ -249,22 +214,20 @@ def test_differences_to_the_baseline_are_paired_by_seed_within_a_group():
     assert len({line.count("|") for line in lines}) == 1
 
 
-def test_new_runs_are_merged_into_older_results(tmp_path, monkeypatch):
-    """Older results have the median iteration time instead of the mean."""
-    monkeypatch.setattr(experiment, "ROOT", tmp_path)
-    (tmp_path / "settings.yaml").write_text("data: {dataset: digits}")
-    (tmp_path / "README.md").touch()
-    earlier = "group,variant,num_ranks,seed,top1_percent,iteration_ms_median\n4 ranks,new,4,0,90.0,58.25\n"
-    (tmp_path / "results.csv").write_text(earlier)
-    runs = [experiment.Run(tmp_path, f"{ranks} ranks", "new", 0) for ranks in (4, 8)]
-    runs[1].path.mkdir()
-    summary = {"num_ranks": 8, "seed": 0, "top1_percent": 91.0, "iteration_ms_mean": 60.5}
-    (runs[1].path / "summary.json").write_text(json.dumps(summary))
+def test_new_runs_are_merged_into_older_results(folder):
+    """Older results have the median iteration time instead of the mean, and no status."""
+    (folder / "runs.yaml").write_text("{variants: {a: '', b: '', c: ''}, num_ranks: 4, baseline: a}")
+    earlier = "group,variant,num_ranks,seed,top1_percent,iteration_ms_median\n,a,4,0,90.0,58.25\n"
+    (folder / "results.csv").write_text(earlier)
+    plan = experiment.read_plan(folder)
+    finish(plan.runs[1], top1_percent=91.0, iteration_ms_mean=60.5)
+    finish(plan.runs[2], validation_loss=None)
     for _ in range(2):
-        experiment.write_results(tmp_path, runs, baseline=None)
-        before, after = experiment.read_results(tmp_path).values()
+        experiment.publish(folder, plan)
+        before, after, _ = experiment.read_results(folder).values()
         assert (before["iteration_ms_median"], after["iteration_ms_mean"]) == ("58.25", "60.5")
-    *_, first, last = (tmp_path / "results.md").read_text().splitlines()
+    *_, first, last, diverged = (folder / "results.md").read_text().splitlines()
+    assert "| 1, 1 diverged | diverged |" in diverged
     assert first.endswith("| - |")
     assert "| 60.5 " in last
 

@@ -3,11 +3,11 @@
 import pytest
 import yaml
 
-from experiments.harness.experiment import read_plan
 from experiments.lasgd_paper.accuracy import analyse
 from experiments.lasgd_paper.accuracy.learning_curves import figures
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.simulation.simulated_run import train_simulated
+from pushreduce.sweep.plan import read_content
 from pushreduce.training.settings.command_line import parse
 
 
@@ -74,8 +74,8 @@ def test_a_further_series_has_the_settings_of_table_1(copy: str, original: str) 
 
 
 def test_both_series_train_the_same_methods_with_the_authors_sgp():
-    short = read_plan(analyse.FOLDER)["variants"]
-    longer = read_plan(analyse.FOLDER / "longer")["variants"]
+    short = read_content(analyse.FOLDER / "runs.yaml")["variants"]
+    longer = read_content(analyse.FOLDER / "longer" / "runs.yaml")["variants"]
     assert longer == {variant: short[variant] for variant in analyse.VARIANT_OF_METHOD.values()}
     sgp = parse(short[analyse.VARIANT_OF_METHOD["SGP"]].split()).sgp
     assert (sgp.tau, sgp.send_ahead, sgp.graph) == (1, True, "alternating-exponential")

@@ -25,6 +25,7 @@ matplotlib.use("Agg")
 import matplotlib.pyplot as plt
 from matplotlib.ticker import LogLocator
 
+from pushreduce.cli import sweep
 from pushreduce.cli.entry import clean_exit, run
 from pushreduce.training.reporting.curves import STYLE, use_logarithmic_scale
 from pushreduce.training.reporting.metrics import read_records
@@ -35,14 +36,14 @@ NUM_NODES = 32
 
 def main() -> None:
     parser = own_results.argument_parser(__doc__)
-    experiment.add_jobs_option(parser, default=1)
+    sweep.add_training_options(parser, num_jobs=1)
     arguments = parser.parse_args()
     files = ["results.csv", "results.md", "differences.png", "curves.csv", "figures_4_and_5.png"]
     with clean_exit("error"), own_results.beside(FOLDER, files, publish=arguments.publish) as folder:
         fetch_data()
-        path_of_variant = {
-            trained.variant: trained.path for trained in experiment.compute(FOLDER, num_jobs=arguments.jobs)
-        }
+        plan = experiment.read_plan(FOLDER)
+        experiment.compute(plan, plan.runs, arguments)
+        path_of_variant = {trained.variant: trained.path for trained in plan.runs}
         rows = [
             {"method": method, **row}
             for method, variant in VARIANT_OF_METHOD.items()

@@ -1,0 +1,194 @@
+"""Trains every combination of options and seeds in a file, and writes a CSV file, a table and mean curves.
+
+    cluster: cluster.yaml
+    options: --model mlp --epochs 5
+    seeds: [0, 1, 2]
+    grid: {learning-rate: [0.05, 0.1]}
+    variants:
+      LASGD: --algorithm lasgd
+      SGP: {options: --algorithm sgp, grid: {tau: [0, 1]}}
+
+After Ctrl-C or SIGTERM, the same command resumes. A run that diverges is a row of the results. The exit code is 2 if
+the file has a mistake or a run has failed. Paths in the file are relative to it.
+
+keys of the file:
+  options         the options of `pushreduce train` that all runs share
+  settings        their settings file (default: settings.yaml, if it is there)
+  seeds           a list of whole numbers (default: [0])
+  grid            a list of values for each option, of which all combinations are trained
+  variants        the things to compare, as `name: options`
+  groups          the conditions under each of which all variants are compared, as `name: options`
+  cluster         a cluster file, on which the runs are simulated. num_hosts and ranks_per_host override it.
+  launcher        mpirun (the default), horovodrun or torchrun, with any of its options, for real ranks
+  num_ranks       the number of ranks of a run
+  baseline        a variant, to which the table shows the differences at equal seeds
+  target          a value of the metric, such as 95 for top-1, to which the table shows the time
+
+A variant or a group can also be a mapping with options, grid, cluster, num_ranks, num_hosts and ranks_per_host.
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import shutil
+from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import chdir
+from pathlib import Path
+
+from pushreduce import workloads
+from pushreduce.cli import simulate
+from pushreduce.cli.entry import clean_exit
+from pushreduce.settings.command_line import Parser
+from pushreduce.settings.error_text import in_one_line
+from pushreduce.sweep import processes, results, table
+from pushreduce.sweep.definitions import Definition
+from pushreduce.sweep.plan import Plan, Run, make_plan, read_content
+from pushreduce.training.reporting.metrics import RunMetadata
+from pushreduce.training.reporting.summary import read_summary
+from pushreduce.training.settings import command_line
+from pushreduce.workloads.workload_spec import Metric
+
+
+def build_parser() -> Parser:
+    """Returns the argument parser of the command."""
+    parser = Parser("pushreduce sweep", description=__doc__)
+    parser.add_argument("file", type=Path, metavar="FILE", help="The YAML file of the sweep.")
+    parser.add_argument(
+        "--output",
+        type=Path,
+        metavar="FOLDER",
+        help="The folder of the runs and the results. (default: runs/NAME beside the file NAME.yaml)",
+    )
+    add_choice_options(parser)
+    add_training_options(parser, num_jobs=1)
+    return parser
+
+
+def add_choice_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that give the arguments of `Plan.choose`."""
+    for name, kind, metavar in (("groups", str, "NAME"), ("variants", str, "NAME"), ("seeds", int, "N")):
+        text = f"Train only these {name}. The results still cover all runs."
+        parser.add_argument(f"--{name}", nargs="+", type=kind, default=[], metavar=metavar, help=text)
+
+
+def add_training_options(parser: argparse.ArgumentParser, *, num_jobs: int) -> None:
+    """Adds the options that give the keyword arguments of `sweep`."""
+    parser.add_argument(
+        "--jobs",
+        type=int,
+        default=num_jobs,
+        metavar="N",
+        help="Train N runs at once. This changes no simulated result, but real runs slow each other down. "
+        "(default: %(default)s)",
+    )
+    parser.add_argument(
+        "--replace-changed",
+        action="store_true",
+        help="Delete the runs whose options or files have changed since they started, and train them again.",
+    )
+
+
+def main() -> None:
+    """Trains the missing runs, writes the results, and prints the main columns of the table."""
+    given = build_parser().parse_args()
+    with clean_exit("error"):
+        folder = given.output or given.file.parent / "runs" / given.file.stem
+        plan = make_plan(read_content(given.file), given.file, folder)
+        chosen = plan.choose(given.groups, given.variants, given.seeds)
+        sweep(plan, chosen, num_jobs=given.jobs, replaces_changed=given.replace_changed, report=_report)
+
+
+def sweep(
+    plan: Plan,
+    chosen: Sequence[Run],
+    *,
+    num_jobs: int,
+    replaces_changed: bool,
+    report: Callable[[Plan, Metric], None],
+) -> None:
+    """Checks all runs of the plan, and trains the unfinished ones among those chosen.
+
+    Args:
+        report: writes the results, given the headline metric. It is also called after a failure or a signal, so that
+            no earlier results stay in the folder.
+
+    Raises:
+        ValueError: if a run has wrong options or has changed since it started, or at the end if one has failed.
+    """
+    if num_jobs < 1:
+        raise ValueError(f"--jobs {num_jobs} would train nothing: give 1 or more")
+    definitions = _check(plan)
+    headline, *others = {each.headline.name: each.headline for each in definitions.values()}.values()
+    if others:
+        raise ValueError(f"{headline.title} and {others[0].title} cannot be compared: make a sweep for each")
+    changed = {run: name for run in plan.runs if (name := definitions[run].change_since_start(run))}
+    if changed and not replaces_changed:
+        run, name = next(iter(changed.items()))
+        raise ValueError(
+            f"{name} is not the same as when {run.path} started: undo the change, or add --replace-changed to delete "
+            f"the affected runs ({len(changed)} of {len(plan.runs)}) and train them again"
+        )
+    plan.folder.mkdir(parents=True, exist_ok=True)
+    for run in changed:
+        shutil.rmtree(run.path)
+    missing = {run: definitions[run] for run in chosen if results.status_of(run) == results.UNFINISHED}
+    print(f"{len(missing)} of {len(chosen)} runs are left to train in {plan.folder}", flush=True)
+    try:
+        failures = processes.train(missing, plan.working_directory, num_jobs)
+    finally:
+        # The workload of a user's own data knows its metric only once it has been built.
+        if finished := next((run for run in plan.runs if results.status_of(run) == results.FINISHED), None):
+            headline = RunMetadata.from_json(read_summary(finished.path)["declared"]).headline
+        report(plan, headline)
+    if failures:
+        raise ValueError(f"{failures[0]}; the same command tries the failed runs ({len(failures)}) again")
+
+
+def _check(plan: Plan) -> dict[Run, Definition]:
+    """Returns the definition of each run, or raises ValueError for the first one whose options are wrong."""
+    # Plug-ins register their names and options for a whole process, and two versions of one would clash.
+    by_plugins: dict[frozenset[str], list[Run]] = {}
+    first_seed = plan.runs[0].seed
+    for run in plan.runs:
+        if run.seed == first_seed:
+            files = frozenset(word for word in run.options if ".py" in word)
+            by_plugins.setdefault(files, []).append(run)
+    found = {}
+    for runs in by_plugins.values():
+        with (
+            chdir(plan.working_directory),
+            ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool,
+        ):
+            found |= {run.key[:2]: each for run, each in zip(runs, pool.map(_define, runs), strict=True)}
+    return {run: found[run.key[:2]] for run in plan.runs}
+
+
+def _define(run: Run) -> Definition:
+    command, *arguments = run.arguments
+    try:
+        settings = simulate._parse(arguments)[0] if command == "simulate" else command_line.parse(arguments)
+        workloads.spec(settings.data.dataset).check_paths(settings.data, settings.of_workload)
+        return Definition.of(run, settings)
+    except (ValueError, OSError) as error:
+        raise ValueError(
+            f"{': '.join(filter(None, [run.group, run.variant]))}: {in_one_line(error)}"
+        ) from error
+
+
+def _report(plan: Plan, headline: Metric) -> None:
+    # --help should not have to wait a second for matplotlib.
+    from pushreduce.sweep.curves import draw_curves
+
+    rows = results.rows_of(plan)
+    results.write_csv(plan.folder / "results.csv", rows)
+    headline_columns = table.headline_columns(rows, headline, plan.baseline)
+    times = table.time_columns(plan.clock, headline, plan.target)
+    whole = table.cells(rows, [*headline_columns, *times, *table.further_columns(rows)])
+    (plan.folder / "results.md").write_text(table.markdown(whole), encoding="utf-8")
+    draw_curves(plan, headline)
+    lines = table.cells(rows, [headline_columns[0], *times])
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    print("", *("  ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in lines), sep="\n")
+    print(f"{table.footnote(lines)}\nThe whole table, results.csv and the figures are in {plan.folder}")

@@ -1,0 +1,81 @@
+"""Records what each run of a sweep was started with, so that its results never appear under other options."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from dataclasses import asdict, dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from pushreduce import workloads
+from pushreduce.communication.simulated.cluster.model import load_cluster_model
+from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.settings.section import leaves, option
+from pushreduce.sweep.plan import Run, values_of
+from pushreduce.training.settings.run import Settings, run_settings
+from pushreduce.workloads.workload_spec import Metric
+
+
+@dataclass(frozen=True)
+class Definition:
+    """What determines the results of a run, apart from its seed."""
+
+    facts: dict[str, Any]
+    """JSON values by the words that a message uses for them. They do not depend on how an option is spelt."""
+    modified_ns: dict[Path, int]
+    """The modification time of each file that the run reads when it starts."""
+    headline: Metric
+
+    @classmethod
+    def of(cls, run: Run, settings: Settings) -> Definition:
+        """Returns the definition of a run with these settings. Call it in the run's working directory."""
+        defaults = dict(leaves(run_settings(seed=run.seed)))
+        values = {name: value for name, value in leaves(settings) if value != defaults[name]}
+        given = {name: words[0] for name, words in values_of(run.options).items()}
+        files = {
+            name: Path(value).absolute()
+            for name, value in (values | given).items()
+            if isinstance(value, str) and os.path.isfile(value)
+        }
+        facts = {
+            **{option(name): value for name, value in values.items()},
+            **{
+                f"the file of {option(name)}": _digest(file)
+                for name, file in files.items()
+                if name != "settings"
+            },
+            "the number of ranks": (run.num_ranks, run.ranks_per_host),
+            "the launcher": run.launcher,
+            "the cluster": run.cluster and asdict(load_cluster_model(run.cluster)),
+        }
+        modified = {file: file.stat().st_mtime_ns for file in (*files.values(), run.cluster) if file}
+        return cls(json.loads(json.dumps(facts)), modified, workloads.spec(settings.data.dataset).metrics[0])
+
+    def store(self, run: Run) -> None:
+        """Records that the run starts now. Raises ValueError if it would no longer read the files that were checked."""
+        for file, modified_ns in self.modified_ns.items():
+            if file.stat().st_mtime_ns != modified_ns:
+                raise ValueError(f"{file} was changed during the sweep: run the command again")
+        write_atomically(_file_of(run), json.dumps(self.facts, indent=2).encode())
+
+    def change_since_start(self, run: Run) -> str | None:
+        """Returns the name of something that differs from when the run was started, or None."""
+        if not run.path.exists():
+            return None
+        if not _file_of(run).exists():
+            return "the record of its options"
+        stored = json.loads(_file_of(run).read_bytes())
+        return next((name for name in self.facts | stored if self.facts.get(name) != stored.get(name)), None)
+
+
+def _file_of(run: Run) -> Path:
+    return Path(f"{run.path}.json")
+
+
+@cache
+def _digest(file: Path) -> str:
+    with file.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()

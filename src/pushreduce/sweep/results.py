@@ -1,0 +1,109 @@
+"""Collects one row for each run of a sweep, and writes the rows as CSV."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from pushreduce.sweep.plan import Plan, Run, values_of
+from pushreduce.training import divergence
+from pushreduce.training.reporting.comparison import read_settings, show
+from pushreduce.training.reporting.metrics import Record, RunMetadata, read_records
+from pushreduce.training.reporting.summary import read_summary
+from pushreduce.workloads.workload_spec import Metric
+
+Row = Mapping[str, Any]
+FINISHED, DIVERGED, UNFINISHED = "finished", "diverged", "unfinished"
+_FROM_SUMMARY = (
+    "validation_loss",
+    "has_learnt",
+    "training_loss",
+    "training_error_percent",
+    "consensus_distance_updates_mean",
+    "bytes_sent_per_worker",
+    "wall_seconds",
+    "iteration_ms_mean",
+    "compute_ms_mean",
+    "blocked_ms_mean",
+    "samples_per_second",
+    "num_workers",
+    "commit",
+)
+
+
+def status_of(run: Run) -> str:
+    """Returns FINISHED, DIVERGED or UNFINISHED."""
+    if (run.path / "summary.json").exists():
+        # Finite weights can still be so large that the loss overflows.
+        return DIVERGED if read_summary(run.path).get("validation_loss") is None else FINISHED
+    return DIVERGED if divergence.marker_of(run.path).exists() else UNFINISHED
+
+
+def records_of(run: Run) -> list[Record]:
+    """Returns the records that describe the whole job, which are the evaluations and the pooled steps."""
+    records = read_records(run.path / "metrics.rank0.jsonl")
+    return [record for record in records if record["kind"] in ("evaluation", "pooled")]
+
+
+def rows_of(plan: Plan) -> list[Row]:
+    """Returns each run's name, status, options and results.
+
+    Every option that any run gives has a column. A run that does not give it shows the value that it has used, unless
+    the option has no effect on it.
+    """
+    names = dict.fromkeys(["algorithm", *(name for run in plan.runs for name in values_of(run.options))])
+    rows: list[Row] = []
+    for run in plan.runs:
+        status = status_of(run)
+        first = {"group": run.group, "variant": run.variant, "seed": run.seed, "status": status}
+        first |= {"num_ranks": run.num_ranks}
+        if run.cluster is not None:
+            first |= {"ranks_per_host": run.ranks_per_host, "cluster": run.cluster.name}
+        results = _results(run, plan.target) if status == FINISHED else {}
+        used = read_settings(run.path) if (run.path / "settings.yaml").exists() else {}
+        given = values_of(run.options)
+        options = {}
+        for name in names:
+            value = given.get(name, used.get(name))
+            words = value if isinstance(value, list) else [] if value is None else [value]
+            # A plug-in may call its option anything.
+            column = f"option_{name}" if name in (*first, *_FROM_SUMMARY) else name
+            options[column] = " ".join(map(show, words)).removeprefix(f"{plan.working_directory}/")
+        rows.append(first | options | results)
+    return rows
+
+
+def _results(run: Run, target: float | None) -> dict[str, Any]:
+    summary = read_summary(run.path)
+    metadata = RunMetadata.from_json(summary["declared"])
+    results = {metric.name: summary.get(metric.name) for metric in metadata.metrics}
+    if target is not None:
+        first = _first_to_reach(target, metadata.headline, records_of(run))
+        results |= {"seconds_to_target": first.get("wall_seconds"), "epochs_to_target": first.get("epoch")}
+    return results | {name: summary[name] for name in _FROM_SUMMARY if summary.get(name) is not None}
+
+
+def _first_to_reach(target: float, metric: Metric, records: Sequence[Record]) -> Record:
+    for record in records:
+        value = record.get(metric.name) if record["kind"] == "evaluation" else None
+        if value is not None and (value >= target if metric.higher_is_better else value <= target):
+            return record
+    return {}
+
+
+def write_csv(path: Path, rows: Sequence[Row]) -> None:
+    """Writes a column for every key that any row has."""
+    columns = dict.fromkeys(name for row in rows for name in row)
+    with path.open("w", newline="", encoding="utf-8") as file:
+        writer = csv.DictWriter(file, list(columns), lineterminator="\n")
+        writer.writeheader()
+        writer.writerows({name: _without_formula(value) for name, value in row.items()} for row in rows)
+
+
+def _without_formula(value: Any) -> Any:
+    """Adds an apostrophe to text that a spreadsheet would compute."""
+    is_formula = isinstance(value, str) and re.match(r"[=@]|[-+](?![\d.e+-]*$)", value)
+    return f"'{value}" if is_formula else value

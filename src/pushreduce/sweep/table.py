@@ -1,0 +1,149 @@
+"""Summarises the rows of a sweep over their seeds, in a table with one line for each group and variant.
+
+The rows may come from a CSV file, so their numbers may be text.
+"""
+
+from __future__ import annotations
+
+import re
+import statistics
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from pushreduce.sweep.results import DIVERGED, FINISHED, UNFINISHED, Row
+from pushreduce.training.reporting.intervals import format_interval
+from pushreduce.workloads.workload_spec import Metric
+
+_MARK = "†"
+_FOOTNOTE = f"{_MARK} This leaves out the seeds with which a run diverged, so it is biased."
+_FURTHER = (
+    ("validation_loss", "Validation loss", 1, "{:.4f}"),
+    ("training_loss", "Training loss", 1, "{:.4f}"),
+    ("training_error_percent", "Training error (%)", 1, "{:.2f}"),
+    ("consensus_distance_updates_mean", "Mean consensus distance (updates)", 1, "{:.2f}"),
+    ("bytes_sent_per_worker", "Sent by a worker (MB)", 1e-6, "{:,.1f}"),
+)
+"""Each entry has the key of a row, a heading, a factor and a format."""
+
+
+class Column(NamedTuple):
+    """A column of figures."""
+
+    heading: str
+    cell: Callable[[Sequence[Row]], str]
+    """Returns the text for the finished runs of one line, of which there is at least one."""
+
+
+def has_finished(row: Row) -> bool:
+    """Returns whether the row has results. One that is published without a status has them."""
+    return (row.get("status") or FINISHED) == FINISHED
+
+
+def numbers(rows: Sequence[Row], name: str) -> list[float]:
+    """Returns the values of the rows that have one."""
+    return [float(row[name]) for row in rows if row.get(name) not in (None, "")]
+
+
+def headline_columns(rows: Sequence[Row], headline: Metric, baseline: str | None) -> list[Column]:
+    """Returns the columns of the headline metric and, with a baseline, of the differences at equal seeds."""
+    columns = [Column(f"{headline.label}, mean ± std. dev. (min … max)", partial(_with_range, headline.name))]
+    if baseline is None:
+        return columns
+    partners = {(row["group"], int(row["seed"])): row for row in rows if row["variant"] == baseline}
+
+    def difference(name: str, factor: float, num_digits: int, own: Sequence[Row]) -> str:
+        others = [partners.get((row["group"], int(row["seed"])), {}) for row in own]
+        pairs = [numbers(pair, name) for pair in zip(own, others, strict=True)]
+        differences = [factor * (pair[0] - pair[1]) for pair in pairs if len(pair) == 2]
+        if own[0]["variant"] == baseline or not differences:
+            return ""
+        is_biased = any(other.get("status") == DIVERGED for other in others)
+        return format_interval(differences, num_digits) + (f" {_MARK}" if is_biased else "")
+
+    interval = "mean [95 % interval]"
+    return [
+        *columns,
+        Column(
+            f"Difference to {baseline}, paired by seed, {interval}", partial(difference, headline.name, 1, 2)
+        ),
+        Column(
+            f"Validation loss minus {baseline}'s (x 1000), {interval}",
+            partial(difference, "validation_loss", 1000, 1),
+        ),
+    ]
+
+
+def time_columns(clock: str, headline: Metric, target: float | None) -> list[Column]:
+    """Returns the columns of the training time and, with a target, of the time to it."""
+    whole = Column(f"{clock} (s)", partial(_spread, "wall_seconds", 1, "{:,.1f}"))
+    if target is None:
+        return [whole]
+
+    def to_target(own: Sequence[Row]) -> str:
+        # A mean of only those that got there would make the least reliable variant look fastest.
+        if (num := len(numbers(own, "seconds_to_target"))) < len(own):
+            return f"reached by {num} of {len(own)}"
+        return _spread("seconds_to_target", 1, "{:,.1f}", own)
+
+    return [Column(f"Time to {f'{target:g} {headline.unit}'.rstrip()} (s)", to_target), whole]
+
+
+def further_columns(rows: Sequence[Row]) -> list[Column]:
+    """Returns the columns of the other figures that any run has recorded."""
+    return [
+        Column(heading, partial(_spread, name, factor, form))
+        for name, heading, factor, form in _FURTHER
+        if numbers(rows, name)
+    ]
+
+
+def cells(rows: Sequence[Row], columns: Sequence[Column]) -> list[list[str]]:
+    """Returns the headings, and then the cells of each line."""
+    by_line: dict[tuple[str, str], list[Row]] = {}
+    for row in rows:
+        by_line.setdefault((row["group"], row["variant"]), []).append(row)
+    lines = [["Variant", "Ranks", "Seeds", *(column.heading for column in columns)]]
+    for names, own in by_line.items():
+        finished = [row for row in own if has_finished(row)]
+        counts = Counter(row.get("status") for row in own)
+        remarks = {
+            DIVERGED: counts[DIVERGED],
+            "learnt nothing": sum(str(row.get("has_learnt")) == "False" for row in finished),
+            UNFINISHED: counts[UNFINISHED],
+        }
+        seeds = ", ".join([str(len(own)), *(f"{num} {remark}" for remark, num in remarks.items() if num)])
+        if finished:
+            figures = [column.cell(finished) for column in columns]
+        else:
+            figures = [DIVERGED if counts[DIVERGED] else "-", *["-"] * (len(columns) - 1)]
+        if finished and counts[DIVERGED]:
+            figures = [text and f"{text.removesuffix(f' {_MARK}')} {_MARK}" for text in figures]
+        lines.append([": ".join(filter(None, names)), str(own[0]["num_ranks"]), seeds, *figures])
+    return lines
+
+
+def footnote(lines: Sequence[Sequence[str]]) -> str:
+    """Returns the paragraph that belongs below these cells, or ""."""
+    return f"\n{_FOOTNOTE}\n" if any(text.endswith(_MARK) for line in lines for text in line) else ""
+
+
+def markdown(lines: Sequence[Sequence[str]]) -> str:
+    """Returns the result of `cells` as a Markdown table, in which names stay plain text."""
+    markup = re.compile(r"[\\|<&*`~$]|(?<=\])[(\[]|\b_|_\b")
+    first, *others = (f"| {' | '.join(markup.sub(r'\\\g<0>', text) for text in line)} |\n" for line in lines)
+    return "".join([first, "|" + "---|" * len(lines[0]) + "\n", *others, footnote(lines)])
+
+
+def _with_range(name: str, rows: Sequence[Row]) -> str:
+    values = numbers(rows, name)
+    return f"{_spread(name, 1, '{:.2f}', rows)} ({min(values):.2f} … {max(values):.2f})" if values else "-"
+
+
+def _spread(name: str, factor: float, form: str, rows: Sequence[Row]) -> str:
+    values = [factor * value for value in numbers(rows, name)]
+    if not values:
+        return "-"
+    deviation = form.format(statistics.stdev(values)) if len(values) > 1 else "-"
+    return f"{form.format(statistics.mean(values))} ± {deviation}"

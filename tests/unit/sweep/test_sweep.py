@@ -1,0 +1,263 @@
+"""Tests `pushreduce sweep`: its plans, its refusals, its results, and how it starts and stops runs."""
+
+from __future__ import annotations
+
+import csv
+import os
+import shutil
+import signal
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from experiments.harness.checkout import PUSHREDUCE, ROOT
+from experiments.harness.jobs import Job
+from pushreduce.cli import sweep as command
+from pushreduce.settings import yaml_text
+from pushreduce.sweep import curves, processes, results, table
+from pushreduce.sweep.plan import make_plan
+from pushreduce.training.reporting.summary import read_summary
+from pushreduce.workloads.workload_spec import Metric
+
+CLUSTER = "num_hosts: 2\nlink_bits_per_second: 1.0e+9\nround_trip_ms: 1\nstep_seconds: 0.1\n"
+SIMULATED = "cluster: c.yaml\noptions: --model mlp --epochs 2\n"
+TOP_1 = Metric("top1_percent", "top-1", "%")
+FAKE_TRAINER = """
+import json, pathlib, sys
+
+words = sys.argv[1:]
+seed, run = int(words[words.index("--seed") + 1]), pathlib.Path(words[-1])
+run.mkdir(exist_ok=True)
+(run / "settings.yaml").write_text("algorithm: " + ("sgp" if "sgp" in words else "lasgd") + "\\nsgp: {tau: 0}")
+with open("trained", "a") as file:
+    print(run.name, file=file)
+if "1000000" in words and seed == 1:
+    sys.exit("error: rank 1: the loss is nan: lower --learning-rate, or add --warmup-epochs or --max-grad-norm")
+if "--trace" in words:
+    sys.exit("error: the disk is full")
+declared = {"metrics": [{"name": "top1_percent", "title": "top-1", "unit": "%"}], "shows": [], "sample_noun": ""}
+records = [{"kind": "declared", "format": 3, "step": 0, **declared}]
+for epoch in (1, 2):
+    at = {"step": epoch, "epoch": epoch, "wall_seconds": 10.0 * epoch + seed}
+    records += [{"kind": "pooled", "loss": 1 / epoch, "num_samples": 8, **at}]
+    records += [{"kind": "evaluation", "top1_percent": 45 * epoch + seed, "validation_loss": 1 / epoch, **at}]
+(run / "metrics.rank0.jsonl").write_text("".join(json.dumps(each) + "\\n" for each in records))
+summary = {"format": 3, "declared": declared, "bytes_sent_per_worker": 2_000_000, **records[-1]}
+(run / "summary.json").write_text(json.dumps(summary))
+"""
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    (folder := tmp_path / "my study").mkdir()
+    (folder / "c.yaml").write_text(CLUSTER)
+    return folder
+
+
+@pytest.fixture
+def call(folder, monkeypatch, capsys):
+    """Runs a sweep from another directory, and returns its error, which is "" after a success."""
+    monkeypatch.chdir(folder.parent)
+
+    def run(text: str, *options: str) -> str:
+        (folder / "s.yaml").write_text(text)
+        monkeypatch.setattr("sys.argv", ["sweep", "my study/s.yaml", *options])
+        try:
+            command.main()
+        except SystemExit as ending:
+            code = ending.code
+        else:
+            return ""
+        assert code == 2
+        (line,) = capsys.readouterr().err.splitlines()
+        return line
+
+    return run
+
+
+@pytest.fixture
+def trained(folder, monkeypatch):
+    """Replaces training by a quick program and leaves out the figures. Returns a function that lists the runs."""
+    monkeypatch.setattr(processes, "_PROGRAM", [sys.executable, "-S", "-c", FAKE_TRAINER])
+    monkeypatch.setattr(curves, "draw_curves", lambda *_: None)
+    (folder / "trained").touch()
+    return lambda: (folder / "trained").read_text().split()
+
+
+def plan_of(text: str, folder: Path):
+    return make_plan(yaml_text.parse(text), folder / "s.yaml", folder / "runs" / "s")
+
+
+def rows_in(folder: Path) -> list[dict[str, str]]:
+    return list(csv.DictReader((folder / "runs/s/results.csv").read_text().splitlines()))
+
+
+def test_the_files_grid_makes_groups_and_a_variants_grid_makes_variants(folder):
+    text = "grid: {num_hosts: [2, 4]}\nvariants: {a: '', b: {options: --algorithm sgp, grid: {tau: [0, 1]}}}"
+    runs = plan_of(SIMULATED + text, folder).runs
+    assert [run.variant for run in runs] == ["a", "b, tau 0", "b, tau 1"] * 2
+    assert (runs[-1].group, runs[-1].num_ranks) == ("num_hosts 4", 4)
+    assert " ".join(runs[-1].options) == "--model mlp --epochs 2 --algorithm sgp --tau 1"
+
+
+def test_a_grid_alone_makes_variants_of_switches_and_lists(folder):
+    (run,) = plan_of("num_ranks: 2\ngrid: {nesterov: [false], --decay-epochs: [[1, 2.5]]}", folder).runs
+    assert (run.group, run.variant) == ("", "nesterov false, decay-epochs 1 2.5")
+    assert run.options == ("--no-nesterov", "--decay-epochs", "1", "2.5")
+    assert run.launcher == ("mpirun", "-np", "2")
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("seeds: [0", "s.yaml, line 1"),
+        ("- 1", "Expected `object`"),
+        ("epochs: 3", "unknown field `epochs`"),
+        ("variants: {a: '', a: ''}", "twice"),
+        ("seeds: 3", "$.seeds"),
+        ("seeds: [0]", "give `cluster` to simulate"),
+        ("{num_ranks: 2, launcher: bash}", "not a launcher"),
+        ("{num_ranks: 2, launcher: mpirun -np 4}", "remove it from `launcher`"),
+        ("{num_ranks: 2, launcher: /nowhere/mpirun}", "not installed"),
+        ("{num_ranks: 2, variants: {a: '', b: {cluster: c.yaml}}}", "virtual and real"),
+        (SIMULATED + "launcher: mpirun", "remove one"),
+        (SIMULATED + "seeds: [1, 1]", "would both use"),
+        (SIMULATED + "variants: {a b: '', a-b: ''}", "would both use"),
+        (SIMULATED + "variants: {a: sgp}", "does not start with an option"),
+        (SIMULATED + "baseline: b", "baseline b is not one"),
+        (SIMULATED + "grid: {seed: [1, 2]}", "under `seeds`"),
+        (SIMULATED + "grid: {epochs: [1, 2]}", "also given elsewhere"),
+        (SIMULATED + "grid: {num_hosts: [0]}", "num_hosts"),
+        (SIMULATED + f"grid: { ({name: list(range(50)) for name in 'abcdefgh'}) }", "more than 10,000"),
+        (SIMULATED + "variants: {a: '', last: --algorithm lasgd --tau 1}", "last: --tau"),
+        (SIMULATED + "variants: {a: '', last: --algorithm missing.py}", "my study/missing.py"),
+        (SIMULATED + "variants: {a: '', last: --device cuda}", "last: --device cuda"),
+    ],
+)
+def test_a_mistake_is_one_line_before_any_training(call, trained, text, words):
+    assert words in call(text)
+    assert trained() == []
+
+
+def test_a_diverged_run_is_a_row_that_no_mean_hides(folder, call, trained):
+    text = SIMULATED + "seeds: [0, 1]\ntarget: 46\ngrid: {learning-rate: [1e6, 0.1]}"
+    assert call(text) == call(text) == ""
+    assert len(trained()) == 4
+    assert [row["status"] for row in rows_in(folder)] == ["finished", "finished", "diverged", "finished"]
+    _, _, high, low, _, note = (folder / "runs/s/results.md").read_text().splitlines()
+    assert "| 2, 1 diverged | 90.00 ± - (90.00 … 90.00) † | 20.0 ± - † |" in high
+    assert "| 2 | 90.50 ± 0.71 (90.00 … 91.00) | 15.5 ± 6.4 | 20.5 ± 0.7 |" in low
+    assert low.endswith("| 2.0 ± 0.0 |")
+    assert note.startswith("†")
+
+
+def test_a_failed_run_does_not_block_the_others_and_is_tried_again(folder, call, trained):
+    for _ in range(2):
+        assert "a-seed0 has failed: the disk is full" in call(SIMULATED + "variants: {a: --trace, b: ''}")
+    assert trained() == ["a-seed0", "b-seed0", "a-seed0"]
+    assert [row["status"] for row in rows_in(folder)] == ["unfinished", "finished"]
+
+
+def test_each_option_has_a_column_and_names_stay_text(folder, call, trained):
+    variants = "variants: {'=a|*': '', b: --algorithm sgp, c: --algorithm sgp --tau=1}"
+    assert call(SIMULATED + variants, "--jobs", "2") == ""
+    rows = [(row["variant"], row["algorithm"], row["tau"]) for row in rows_in(folder)]
+    assert rows == [("'=a|*", "lasgd", ""), ("b", "sgp", "0"), ("c", "sgp", "1")]
+    assert r"| =a\|\* |" in (folder / "runs/s/results.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new", "words"),
+    [
+        ("s.yaml", "--epochs 2", "--epochs 3", "--epochs is not"),
+        ("settings.yaml", "0.5", "0.6", "--momentum is not"),
+        ("c.yaml", "0.1", "0.2", "the cluster is not"),
+    ],
+)
+def test_changed_runs_are_refused_or_replaced(folder, call, trained, name, old, new, words):
+    (folder / "settings.yaml").write_text("optimizer: {momentum: 0.5}")
+    assert call(SIMULATED + "seeds: [0]") == ""
+    assert call("cluster: c.yaml\noptions: --epochs 2 --model=mlp\nseeds: [0, 1]") == ""
+    assert len(trained()) == 2
+    (folder / name).write_text((folder / name).read_text().replace(old, new))
+    text = (folder / "s.yaml").read_text()
+    assert words in call(text)
+    assert call(text, "--replace-changed", "--seeds", "1") == ""
+    assert [row["status"] for row in rows_in(folder)] == ["unfinished", "finished"]
+
+
+def test_a_file_that_is_edited_during_the_sweep_stops_it(folder, call, trained, monkeypatch):
+    editing = FAKE_TRAINER + "import os; os.utime('c.yaml', (1, 1))"
+    monkeypatch.setattr(processes, "_PROGRAM", [sys.executable, "-S", "-c", editing])
+    assert "c.yaml was changed during the sweep" in call(SIMULATED + "seeds: [0, 1]")
+    assert len(trained()) == 1
+
+
+def test_the_time_to_a_target_needs_all_seeds():
+    rows = [{"seconds_to_target": 1.0}, {"seconds_to_target": None}]
+    assert table.time_columns("Time", TOP_1, 90.0)[0].cell(rows) == "reached by 1 of 2"
+    records = [{"kind": "evaluation", "perplexity": value} for value in (None, 30, 20, 10)]
+    lower = Metric("perplexity", "perplexity", higher_is_better=False)
+    assert results._first_to_reach(20, lower, records) == records[2]
+
+
+def test_a_difference_is_marked_if_the_baseline_has_diverged():
+    rows = [
+        {"group": "", "variant": variant, "seed": seed, "num_ranks": 2, "top1_percent": 90}
+        for variant in "ab"
+        for seed in (0, 1)
+    ]
+    rows[0] |= {"status": "diverged", "top1_percent": ""}
+    assert table.cells(rows, table.headline_columns(rows, TOP_1, "a"))[2][4] == "0.00 †"
+
+
+def test_a_mean_curve_has_the_seeds_mean_time_and_range():
+    seeds = [np.array([[1, 2], [10, 20], [50, 90]]), np.array([[1, 2], [20, 40], [70, 80]])]
+    assert curves.mean_curve(seeds).tolist() == [[1, 2], [15, 30], [60, 85], [50, 80], [70, 90]]
+
+
+def test_the_figures_are_written_as_pdf_and_png(folder, call, monkeypatch):
+    monkeypatch.setattr(processes, "_PROGRAM", [sys.executable, "-S", "-c", FAKE_TRAINER])
+    assert call(SIMULATED + r"variants: {'$\x$': ''}") == ""
+    for stem in ("metric", "validation_loss", "training_loss"):
+        assert b"/Type3" not in (folder / f"runs/s/{stem}.pdf").read_bytes()
+        assert (folder / f"runs/s/{stem}.png").stat().st_size > 0
+
+
+@pytest.mark.slow
+def test_two_versions_of_a_plugin_and_a_diverging_run_really_train(folder, call):
+    for name in ("one.py", "two.py"):
+        shutil.copy(ROOT / "examples/own_algorithm/bmuf.py", folder / name)
+    text = SIMULATED + "variants: {high: --learning-rate 1e6, a: --algorithm one.py, b: --algorithm two.py}"
+    assert call(text) == ""
+    rows = [(row["algorithm"], row["status"]) for row in rows_in(folder)]
+    assert rows == [("lasgd", "diverged"), ("one.py", "finished"), ("two.py", "finished")]
+    with (folder / "two.py").open("a") as file:
+        file.write("CHANGED = True\n")
+    assert "the file of --algorithm is not the same" in call(text)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("where", "number"),
+    [
+        ("cluster: c.yaml", signal.SIGINT),
+        *((f"launcher: {name}", signal.SIGTERM) for name in ("mpirun", "horovodrun", "torchrun")),
+    ],
+)
+def test_a_stopped_sweep_resumes_from_a_checkpoint(folder, call, where, number):
+    text = f"{where}\nnum_ranks: 2\noptions: --model mlp --epochs 40 --evaluate-every-epochs 2"
+    (folder / "s.yaml").write_text(text)
+    run = folder / "runs/s/default-seed0"
+    job = Job([str(PUSHREDUCE), "sweep", "s.yaml"], folder, {}, folder / "output")
+    metrics = run / "metrics.rank0.jsonl"
+    job.wait_until(lambda: metrics.exists() and '"step"' in metrics.read_text().partition("\n")[2])
+    os.killpg(job.pid, number)
+    assert job.finish().exit_code == -number
+    assert [row["status"] for row in rows_in(folder)] == ["unfinished"]
+    assert "To resume" in Path(f"{run}.log").read_text().replace("to resume", "To resume")
+    assert call(text) == ""
+    summary = read_summary(run)
+    assert (summary["num_ranks"], round(summary["epochs"])) == (2, 40)
