@@ -119,7 +119,11 @@ def _figure(
             axis.set_xlim(left=0)
             axis.xaxis.set_major_locator(MaxNLocator(6, steps=(1, 2, 5, 10)))
             if target is not None:
-                axis.axhline(target, color="0.4", linewidth=0.7, linestyle=":")
+                axis.axhline(target, color="0.5", linewidth=0.6, zorder=1)
+                place = axis.get_yaxis_transform()
+                axis.text(
+                    0.99, target, "target", transform=place, ha="right", va="bottom", color="0.4", size=7
+                )
         axes[0].set_ylabel(label)
         axes[0].set_title(group, loc="left", fontsize="medium")
         if is_logarithmic:

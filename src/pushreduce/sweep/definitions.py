@@ -6,7 +6,6 @@ import hashlib
 import json
 import os
 from dataclasses import asdict, dataclass
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,8 @@ from pushreduce.settings.section import leaves, option
 from pushreduce.sweep.plan import Run, values_of
 from pushreduce.training.settings.run import Settings, run_settings
 from pushreduce.workloads.workload_spec import Metric
+
+_SAVED = "the run's own settings.yaml"
 
 
 @dataclass(frozen=True)
@@ -41,6 +42,7 @@ class Definition:
             if isinstance(value, str) and os.path.isfile(value)
         }
         facts = {
+            "the cluster": run.cluster and asdict(load_cluster_model(run.cluster)),
             **{option(name): value for name, value in values.items()},
             **{
                 f"the file of {option(name)}": _digest(file)
@@ -49,7 +51,6 @@ class Definition:
             },
             "the number of ranks": (run.num_ranks, run.ranks_per_host),
             "the launcher": run.launcher,
-            "the cluster": run.cluster and asdict(load_cluster_model(run.cluster)),
         }
         modified = {file: file.stat().st_mtime_ns for file in (*files.values(), run.cluster) if file}
         return cls(json.loads(json.dumps(facts)), modified, workloads.spec(settings.data.dataset).metrics[0])
@@ -61,6 +62,10 @@ class Definition:
                 raise ValueError(f"{file} was changed during the sweep: run the command again")
         write_atomically(_file_of(run), json.dumps(self.facts, indent=2).encode())
 
+    def seal(self, run: Run) -> None:
+        """Records the settings with which the run has stopped, as a user might resume it by hand with others."""
+        write_atomically(_file_of(run), json.dumps(self.facts | _saved_settings(run), indent=2).encode())
+
     def change_since_start(self, run: Run) -> str | None:
         """Returns the name of something that differs from when the run was started, or None."""
         if not run.path.exists():
@@ -68,14 +73,19 @@ class Definition:
         if not _file_of(run).exists():
             return "the record of its options"
         stored = json.loads(_file_of(run).read_bytes())
-        return next((name for name in self.facts | stored if self.facts.get(name) != stored.get(name)), None)
+        facts = self.facts | (_saved_settings(run) if _SAVED in stored else {})
+        return next((name for name in facts | stored if facts.get(name) != stored.get(name)), None)
 
 
 def _file_of(run: Run) -> Path:
     return Path(f"{run.path}.json")
 
 
-@cache
+def _saved_settings(run: Run) -> dict[str, str]:
+    file = run.path / "settings.yaml"
+    return {_SAVED: _digest(file)} if file.exists() else {}
+
+
 def _digest(file: Path) -> str:
     with file.open("rb") as stream:
         return hashlib.file_digest(stream, "sha256").hexdigest()

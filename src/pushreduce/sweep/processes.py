@@ -47,6 +47,7 @@ def train(runs: Mapping[Run, Definition], working_directory: Path, num_jobs: int
             time.sleep(_POLL_SECONDS)
             for job in [job for job in running if job.process.poll() is not None]:
                 running.remove(job)
+                runs[job.run].seal(job.run)
                 if failure := job.conclude():
                     failures.append(failure)
                 print(f"  {failure or f'{job.run.path.name} has {status_of(job.run)}'}", flush=True)
@@ -55,6 +56,8 @@ def train(runs: Mapping[Run, Definition], working_directory: Path, num_jobs: int
                 print("  " + ", ".join(job.progress() for job in running), flush=True)
     finally:
         _stop(running)
+        for job in running:
+            runs[job.run].seal(job.run)
     return failures
 
 

@@ -23,7 +23,7 @@ _FURTHER = (
     ("training_loss", "Training loss", 1, "{:.4f}"),
     ("training_error_percent", "Training error (%)", 1, "{:.2f}"),
     ("consensus_distance_updates_mean", "Mean consensus distance (updates)", 1, "{:.2f}"),
-    ("bytes_sent_per_worker", "Sent by a worker (MB)", 1e-6, "{:,.1f}"),
+    ("bytes_sent_per_worker", "Sent by a worker (MB)", 1e-6, "{:,.2f}"),
 )
 """Each entry has the key of a row, a heading, a factor and a format."""
 
@@ -77,7 +77,7 @@ def headline_columns(rows: Sequence[Row], headline: Metric, baseline: str | None
 
 def time_columns(clock: str, headline: Metric, target: float | None) -> list[Column]:
     """Returns the columns of the training time and, with a target, of the time to it."""
-    whole = Column(f"{clock} (s)", partial(_spread, "wall_seconds", 1, "{:,.1f}"))
+    whole = Column(f"{clock} (s)", partial(_spread, "wall_seconds", 1, "{:,.2f}"))
     if target is None:
         return [whole]
 
@@ -85,7 +85,7 @@ def time_columns(clock: str, headline: Metric, target: float | None) -> list[Col
         # A mean of only those that got there would make the least reliable variant look fastest.
         if (num := len(numbers(own, "seconds_to_target"))) < len(own):
             return f"reached by {num} of {len(own)}"
-        return _spread("seconds_to_target", 1, "{:,.1f}", own)
+        return _spread("seconds_to_target", 1, "{:,.2f}", own)
 
     return [Column(f"Time to {f'{target:g} {headline.unit}'.rstrip()} (s)", to_target), whole]
 
@@ -113,7 +113,8 @@ def cells(rows: Sequence[Row], columns: Sequence[Column]) -> list[list[str]]:
             "learnt nothing": sum(str(row.get("has_learnt")) == "False" for row in finished),
             UNFINISHED: counts[UNFINISHED],
         }
-        seeds = ", ".join([str(len(own)), *(f"{num} {remark}" for remark, num in remarks.items() if num)])
+        remarked = ", ".join(f"{num} {remark}" for remark, num in remarks.items() if num)
+        seeds = f"{len(own)} ({remarked})" if remarked else str(len(own))
         if finished:
             figures = [column.cell(finished) for column in columns]
         else:

@@ -227,7 +227,7 @@ def test_new_runs_are_merged_into_older_results(folder):
         before, after, _ = experiment.read_results(folder).values()
         assert (before["iteration_ms_median"], after["iteration_ms_mean"]) == ("58.25", "60.5")
     *_, first, last, diverged = (folder / "results.md").read_text().splitlines()
-    assert "| 1, 1 diverged | diverged |" in diverged
+    assert "| 1 (1 diverged) | diverged |" in diverged
     assert first.endswith("| - |")
     assert "| 60.5 " in last
 

@@ -147,9 +147,9 @@ def test_a_diverged_run_is_a_row_that_no_mean_hides(folder, call, trained):
     assert len(trained()) == 4
     assert [row["status"] for row in rows_in(folder)] == ["finished", "finished", "diverged", "finished"]
     _, _, high, low, _, note = (folder / "runs/s/results.md").read_text().splitlines()
-    assert "| 2, 1 diverged | 90.00 ± - (90.00 … 90.00) † | 20.0 ± - † |" in high
-    assert "| 2 | 90.50 ± 0.71 (90.00 … 91.00) | 15.5 ± 6.4 | 20.5 ± 0.7 |" in low
-    assert low.endswith("| 2.0 ± 0.0 |")
+    assert "| 2 (1 diverged) | 90.00 ± - (90.00 … 90.00) † | 20.00 ± - † |" in high
+    assert "| 2 | 90.50 ± 0.71 (90.00 … 91.00) | 15.50 ± 6.36 | 20.50 ± 0.71 |" in low
+    assert low.endswith("| 2.00 ± 0.00 |")
     assert note.startswith("†")
 
 
@@ -186,6 +186,12 @@ def test_changed_runs_are_refused_or_replaced(folder, call, trained, name, old, 
     assert words in call(text)
     assert call(text, "--replace-changed", "--seeds", "1") == ""
     assert [row["status"] for row in rows_in(folder)] == ["unfinished", "finished"]
+
+
+def test_a_run_that_was_resumed_by_hand_with_other_options_is_refused(folder, call, trained):
+    assert call(SIMULATED) == ""
+    (folder / "runs/s/default-seed0/settings.yaml").write_text("training: {epochs: 30}")
+    assert "own settings.yaml is not the same" in call(SIMULATED)
 
 
 def test_a_file_that_is_edited_during_the_sweep_stops_it(folder, call, trained, monkeypatch):
@@ -257,7 +263,8 @@ def test_a_stopped_sweep_resumes_from_a_checkpoint(folder, call, where, number):
     os.killpg(job.pid, number)
     assert job.finish().exit_code == -number
     assert [row["status"] for row in rows_in(folder)] == ["unfinished"]
-    assert "To resume" in Path(f"{run}.log").read_text().replace("to resume", "To resume")
+    assert "saved a checkpoint" in Path(f"{run}.log").read_text()
     assert call(text) == ""
+    assert "resumed at epoch" in Path(f"{run}.log").read_text()
     summary = read_summary(run)
     assert (summary["num_ranks"], round(summary["epochs"])) == (2, 40)
