@@ -155,7 +155,7 @@ def _check(plan: Plan) -> dict[Run, Definition]:
         if run.seed == first_seed:
             files = frozenset(word for word in run.options if ".py" in word)
             by_plugins.setdefault(files, []).append(run)
-    found = {}
+    found: dict[tuple[str, str], Definition] = {}
     for runs in by_plugins.values():
         with (
             chdir(plan.working_directory),

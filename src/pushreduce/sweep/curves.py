@@ -21,7 +21,7 @@ from pushreduce.training.reporting.metrics import Record
 from pushreduce.workloads.workload_spec import Metric
 
 # Publishers refuse the Type 3 fonts that are matplotlib's default. A dollar sign in a name is not a formula.
-_STYLE = STYLE | {"pdf.fonttype": 42, "text.parse_math": False, "lines.linewidth": 1.3}
+_STYLE: dict[Any, Any] = STYLE | {"pdf.fonttype": 42, "text.parse_math": False, "lines.linewidth": 1.3}
 _DASHES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
 _WIDTH_INCHES = 6.75
 """The width of the text in a paper with two columns."""

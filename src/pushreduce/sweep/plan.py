@@ -228,7 +228,7 @@ def _expanded(parts: dict[str, str | _Part], common_grid: dict[str, Any]) -> lis
 
 def _words(options: str) -> list[str]:
     try:
-        words = shlex.split(options)
+        words = shlex.split(options.replace("\xa0", " "))  # Text from a web page has no-break spaces.
     except ValueError as error:
         raise ValueError(f"{options!r} cannot be split into words ({error}): correct its quotes") from error
     if words and not words[0].startswith("--"):
