@@ -232,7 +232,7 @@ def _words(options: str) -> list[str]:
     except ValueError as error:
         raise ValueError(f"{options!r} cannot be split into words ({error}): correct its quotes") from error
     if words and not words[0].startswith("--"):
-        raise ValueError(f"{options!r} does not start with an option: write it as in --algorithm sgp")
+        raise ValueError(f"{options!r} does not start with an option: write it as in --algorithm NAME")
     return words
 
 
