@@ -19,11 +19,12 @@ import matplotlib
 import numpy as np
 
 from experiments.harness.experiment import read_results
-from experiments.harness.experiment_runs import Run
 from experiments.harness.readme_tables import copy_tables
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.lasgd_paper.accuracy.hours import predicted_hours
 from experiments.lasgd_paper.times import paper
+from pushreduce.sweep.plan import Run
+from pushreduce.sweep.results import FINISHED, status_of
 
 matplotlib.use("Agg")
 
@@ -164,7 +165,7 @@ def store_curves(runs: list[Run], folder: Path) -> None:
     """Writes the curves of the finished runs of table 1 into curves.csv, in place of earlier curves of those runs."""
     curves = []
     for run in runs:
-        if run.variant in VARIANT_OF_METHOD.values() and run.summary is not None:
+        if run.variant in VARIANT_OF_METHOD.values() and status_of(run) == FINISHED:
             curves += read_curve(run.path, dict(zip(RUN_COLUMNS, map(str, run.key), strict=True)))
     replace_rows(folder / "curves.csv", curves, RUN_COLUMNS)
 

@@ -63,7 +63,7 @@ def main(argv: list[str] | None = None) -> None:
     # A real cluster has the same default. It must be set before torch is imported, which a plug-in does.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     try:
-        settings, model = _parse(arguments)
+        settings, model = parse(arguments)
     except SettingsError as error:
         fail(str(error))
     from pushreduce.communication.interface.agreement import AgreedError
@@ -79,7 +79,8 @@ def main(argv: list[str] | None = None) -> None:
     sys.exit(exit_code)
 
 
-def _parse(arguments: list[str]) -> tuple[Settings, ClusterModel]:
+def parse(arguments: list[str]) -> tuple[Settings, ClusterModel]:
+    """Returns the checked settings and the cluster that the arguments ask for, or raises SettingsError."""
     split = arguments.index("--") if "--" in arguments else len(arguments)
     given, others = build_parser().parse_known_args(arguments[:split])
     own = _Options(**vars(given))

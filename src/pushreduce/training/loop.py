@@ -30,6 +30,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import JoinError
 from pushreduce.engine.speed.fastest_host import FastestHostWatch
 from pushreduce.engine.speed.widths import report_width
+from pushreduce.training import divergence
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.global_batches import StepPlan, job_of
@@ -168,7 +169,10 @@ class TrainingLoop(Run):
         except FloatingPointError as error:
             rate = self.settings.optimizer.rate_option
             # A loss, or weights that the algorithm holds, received or was about to send, are not finite.
-            self._abort(f"{error}: lower {rate}, or add --warmup-epochs or --max-grad-norm")
+            message = f"{error}: lower {rate}, {divergence.REMEDY}"
+            with suppress(OSError):  # If the disk is full, `message` is still the error to report.
+                divergence.marker_of(self.run_directory.path).write_text(f"{message}\n")
+            self._abort(message)
         except torch.OutOfMemoryError:
             self._abort(out_of_memory(self.settings, self.workload))
         except JoinError as error:

@@ -27,6 +27,7 @@ from pushreduce.communication.runtime.shared_folder import first_ranks_of
 from pushreduce.settings import yaml_text
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.error_text import listed
+from pushreduce.training.divergence import marker_of
 from pushreduce.training.launchers import torchrun_job
 from pushreduce.training.replication.disks import Disks
 from pushreduce.training.replication.replica import Replica
@@ -85,6 +86,7 @@ class RunDirectory:
         """
         text = to_text(replace(settings, run_dir=None, resume=False, allow_other_data=False))
         write_atomically(self.settings_yaml, text.encode())
+        marker_of(self.path).unlink(missing_ok=True)  # A diverged run may resume with a lower rate.
 
     @classmethod
     def create(cls, settings: Settings, communicator: Communicator) -> RunDirectory:

@@ -42,7 +42,7 @@ def test_stopped_and_resumed_it_is_the_loop_on_a_simulated_cluster(tmp_path: Pat
     resumed = run_script("--", "--run-dir", str(run), "--resume", "--epochs", "2")
     assert resumed.returncode == 0, resumed.stderr
 
-    settings, model = simulate._parse(
+    settings, model = simulate.parse(
         ["--cluster", str(tmp_path / "cluster.yaml"), "--", *OPTIONS, "--epochs", "2"]
     )
     cluster = simulated_cluster(model, seed=settings.seed)
@@ -157,7 +157,7 @@ def test_of_many_ranks_some_are_recorded(tmp_path: Path) -> None:
 def test_a_global_batch_takes_the_time_of_its_ranks_batches(tmp_path: Path) -> None:
     save_cluster_model(CLUSTER, tmp_path / "cluster.yaml")
     words = ["--cluster", str(tmp_path / "cluster.yaml"), "--", "--global-batch-size", "24"]
-    settings, _ = simulate._parse([*words, "--batch-size-per-rank", "8"])
+    settings, _ = simulate.parse([*words, "--batch-size-per-rank", "8"])
     assert settings.emulation.emulated_step_seconds == pytest.approx(3 * CLUSTER.step_seconds)
     with pytest.raises(ValueError, match="give that number as --batch-size-per-rank"):
-        simulate._parse(words)
+        simulate.parse(words)

@@ -20,6 +20,7 @@ from pushreduce.communication.runtime.accounting import TITLE_WIDTH, Costs
 from pushreduce.engine.join_facts import Split
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.format_version import with_format
+from pushreduce.training.divergence import marker_of
 from pushreduce.training.reporting.metrics import Record, RunMetadata
 from pushreduce.training.reporting.migrations import FORMAT_1_DECLARED, migrate_records, migrate_summary
 from pushreduce.training.reporting.pooling import PHASES, merged, pooled_records
@@ -229,6 +230,10 @@ def read_summary(run_dir: Path) -> Summary:
         ValueError: The run has not finished, or its summary is damaged or comes from a newer release.
     """
     path = run_dir / "summary.json"
+    if not path.is_file() and marker_of(run_dir).exists():
+        raise ValueError(
+            f"{run_dir} has diverged, so it has no results: leave it out, or start it anew with a lower rate"
+        )
     if not path.is_file():
         raise ValueError(
             f"{run_dir} has no summary.json because the run has not finished: complete it with --resume"
