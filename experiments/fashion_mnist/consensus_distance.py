@@ -58,13 +58,11 @@ class Row:
     workers: str
     variant: str
     updates_apart: float
-    """The consensus distance, in updates of the mean model."""
+    """The consensus distance after one epoch, in updates of the mean model."""
     points: float
     half_width: float
     """The half-width of the 95 % interval of `points`."""
     seeds: int
-    when: str = "after one epoch"
-    """When the distance was measured. The default is for stored rows without this column."""
 
 
 def main() -> None:
@@ -78,9 +76,9 @@ def main() -> None:
 
 def report(folder: Path) -> None:
     """Writes the table and the plot from the stored distances."""
-    types = (str, str, float, float, float, int, str)
+    types = (str, str, float, float, float, int)
     rows = [
-        Row(*(convert(text) for convert, text in zip(types, row.values(), strict=False)))
+        Row(*(convert(text) for convert, text in zip(types, row.values(), strict=True)))
         for row in read_rows(folder / "consensus_distance.csv")
     ]
     write_table(folder / "consensus_distance.md", table(rows))
@@ -108,18 +106,17 @@ def measure(experiment: str, group: str, variants: Sequence[str], workers: str) 
         yield Row(
             workers,
             NAMES.get(variant, variant) if workers == "32 workers" else variant,
-            round(read_summary(run.path)["consensus_distance_updates_mean"], 2),
+            round(read_summary(run.path)["consensus_distance_updates"], 2),
             round(statistics.mean(differences), 2),
             round(half_width_95(differences), 2),
             len(differences),
-            when="averaged over the first epoch",
         )
 
 
 def table(rows: Sequence[Row]) -> str:
     """Returns the Markdown table, sorted by consensus distance."""
     lines = [
-        f"| Workers | Variant | Consensus distance {rows[0].when} (updates) "
+        "| Workers | Variant | Consensus distance after one epoch (updates) "
         "| Final top-1 minus SGD-AR's (points) | Seeds |",
         "|---|---|---|---|---|",
     ]
@@ -146,7 +143,7 @@ def draw(rows: Sequence[Row], png: Path) -> None:
         axes.axhline(0, color="black", linewidth=0.8)
         axes.axvline(CONSENSUS_DISTANCE_LIMIT, color="black", linestyle=":", label="warning threshold")
         axes.set_xscale("log")
-        axes.set_xlabel(f"Consensus distance {rows[0].when} (in updates of the mean model)")
+        axes.set_xlabel("Consensus distance after one epoch (in updates of the mean model)")
         axes.set_ylabel(f"Final top-1 minus {BASELINE}'s (points, with 95 % interval)")
         axes.xaxis.set_major_locator(FixedLocator([2, 3, 4, 5, 10, 20, 50]))
         axes.xaxis.set_minor_locator(NullLocator())

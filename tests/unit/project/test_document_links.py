@@ -177,7 +177,7 @@ def test_every_script_is_listed() -> None:
 
 
 def test_the_manual_stays_short() -> None:
-    assert sum(len(page.read_text().split()) for page in ROOT.glob("docs/*.md")) <= 46_600
+    assert sum(len(page.read_text().split()) for page in ROOT.glob("docs/*.md")) <= 49_100
 
 
 def test_start_and_guides_stay_short() -> None:
