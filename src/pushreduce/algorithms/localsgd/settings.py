@@ -41,7 +41,7 @@ class LocalSGDSettings(WireSettings):
     """Split the model into this many fragments, which are averaged at different steps to spread the network load."""
     always_compress: bool = field(default=False, kw_only=True)
     """Compress the first and the last messages too, and keep the residual in the state. Otherwise they are sent in
-    float32, so that no residual remains at an evaluation. It needs --outer, and is optional for slowmo and nesterov.
+    float32, so that no residual remains at a checkpoint. It needs --outer, and is optional for slowmo and nesterov.
     """
     low_memory: bool = field(default=False, kw_only=True)
     """Use less memory with --outer nesterov. Its momentum gets 16 bits and the fragments become equal. --compression
