@@ -253,3 +253,21 @@ def test_gossip_without_push_sum_takes_all_rounds_and_has_a_true_consensus(ranks
 
     own, means = zip(*ranks.run(body), strict=True)
     np.testing.assert_allclose(means, [np.mean(own, axis=0)] * ranks.size)
+
+
+def test_a_plugins_gradient_is_in_the_order_of_the_weights():
+    class Descending(NeighbourAveraging):
+        def take_round(self, gradient):
+            if gradient is not None:
+                self.parameters.buffers[0].sub_(gradient)
+
+    def body(communicator):
+        model = torch.nn.Conv2d(3, 2, 3).to(memory_format=torch.channels_last)
+        algorithm = Descending(model, torch.optim.SGD(model.parameters()), communicator, GraphSettings())
+        model(torch.randn(1, 3, 5, 5)).sum().backward()
+        expected = (model.weight - model.weight.grad).detach()
+        algorithm.step(1)
+        algorithm.finish()
+        torch.testing.assert_close(model.weight.detach(), expected)
+
+    SimulatedCluster(1).run(body)

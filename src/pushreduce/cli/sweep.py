@@ -130,6 +130,11 @@ def sweep(
             f"{name} is not the same as when {run.path} started: undo the change, or add --replace-changed to delete "
             f"the affected runs ({len(changed)} of {len(plan.runs)}) and train them again"
         )
+    if others_changed := [run for run in changed if run not in chosen]:
+        raise ValueError(
+            f"{others_changed[0].path} has changed too, but is not among the chosen runs: leave out --groups, "
+            "--variants and --seeds, or delete it"
+        )
     plan.folder.mkdir(parents=True, exist_ok=True)
     for run in changed:
         shutil.rmtree(run.path)

@@ -36,7 +36,7 @@ def draw_curves(plan: Plan, headline: Metric) -> None:
     figures = (
         ("metric", headline.name, headline.axis, plan.target),
         ("validation_loss", "validation_loss", "validation loss", None),
-        ("training_loss", "loss", "training loss", None),
+        ("training_loss", "loss", "training loss of the workers' own models", None),
     )
     for stem, name, label, target in figures:
         files = [plan.folder / f"{stem}.{suffix}" for suffix in ("pdf", "png")]

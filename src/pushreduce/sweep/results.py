@@ -22,6 +22,7 @@ _FROM_SUMMARY = (
     "has_learnt",
     "training_loss",
     "training_error_percent",
+    "consensus_distance_mean",
     "consensus_distance_updates_mean",
     "bytes_sent_per_worker",
     "wall_seconds",

@@ -5,6 +5,7 @@ The rows may come from a CSV file, so their numbers may be text.
 
 from __future__ import annotations
 
+import math
 import re
 import statistics
 from collections import Counter
@@ -22,6 +23,7 @@ _FURTHER = (
     ("validation_loss", "Validation loss", 1, "{:.4f}"),
     ("training_loss", "Training loss", 1, "{:.4f}"),
     ("training_error_percent", "Training error (%)", 1, "{:.2f}"),
+    ("consensus_distance_mean", "Mean consensus distance (L2)", 1, "{:.3g}"),
     ("consensus_distance_updates_mean", "Mean consensus distance (updates)", 1, "{:.2f}"),
     ("bytes_sent_per_worker", "Sent by a worker (MB)", 1e-6, "{:,.2f}"),
 )
@@ -48,7 +50,7 @@ def numbers(rows: Sequence[Row], name: str) -> list[float]:
 
 def headline_columns(rows: Sequence[Row], headline: Metric, baseline: str | None) -> list[Column]:
     """Returns the columns of the headline metric and, with a baseline, of the differences at equal seeds."""
-    columns = [Column(f"{headline.label}, mean ± std. dev. (min … max)", partial(_with_range, headline.name))]
+    columns = [Column(f"{headline.label}, mean ± std. dev. (min … max)", partial(_with_range, headline))]
     if baseline is None:
         return columns
     partners = {(row["group"], int(row["seed"])): row for row in rows if row["variant"] == baseline}
@@ -62,11 +64,15 @@ def headline_columns(rows: Sequence[Row], headline: Metric, baseline: str | None
         is_biased = any(other.get("status") == DIVERGED for other in others)
         return format_interval(differences, num_digits) + (f" {_MARK}" if is_biased else "")
 
+    # A loss may be far below 1, so its differences get three digits of its smallest value.
+    smallest = min(map(abs, numbers(rows, headline.name)), default=0.0)
+    num_digits = 2 - math.floor(math.log10(smallest)) if 0 < smallest < 1 else 2
     interval = "mean [95 % interval]"
     return [
         *columns,
         Column(
-            f"Difference to {baseline}, paired by seed, {interval}", partial(difference, headline.name, 1, 2)
+            f"Difference to {baseline}, paired by seed, {interval}",
+            partial(difference, headline.name, 1, num_digits),
         ),
         Column(
             f"Validation loss minus {baseline}'s (x 1000), {interval}",
@@ -137,9 +143,11 @@ def markdown(lines: Sequence[Sequence[str]]) -> str:
     return "".join([first, "|" + "---|" * len(lines[0]) + "\n", *others, footnote(lines)])
 
 
-def _with_range(name: str, rows: Sequence[Row]) -> str:
-    values = numbers(rows, name)
-    return f"{_spread(name, 1, '{:.2f}', rows)} ({min(values):.2f} … {max(values):.2f})" if values else "-"
+def _with_range(metric: Metric, rows: Sequence[Row]) -> str:
+    if not (values := numbers(rows, metric.name)):
+        return "-"
+    lowest, highest = map(metric.form.format, (min(values), max(values)))
+    return f"{_spread(metric.name, 1, metric.form, rows)} ({lowest} … {highest})"
 
 
 def _spread(name: str, factor: float, form: str, rows: Sequence[Row]) -> str:

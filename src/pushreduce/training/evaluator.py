@@ -7,13 +7,13 @@ averaged. A drained evaluation takes the consensus model from the algorithm inst
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from pushreduce.algorithms.base.consensus_buffers import SharedBuffers
 from pushreduce.algorithms.base.shares import has_batch_statistics
@@ -72,8 +72,9 @@ class Evaluator:
         algorithm = run.algorithm
         held = run.rank_model
         shares = self._validation_shares()
-        own_buffers = [buffer.clone() for buffer in held.module.buffers()]
-        buffers = [buffer.clone() for buffer in own_buffers]
+        # They are remembered by identity, because a pass may replace one, such as a table of positions.
+        own_buffers = {buffer: buffer.clone() for buffer in held.module.buffers()}
+        buffers = {buffer: buffer.clone() for buffer in own_buffers}
         own = mean = held.copy_weights()
         if algorithm.forecasts:
             with algorithm.without_forecast():
@@ -82,7 +83,7 @@ class Evaluator:
         if not self._are_replicas_identical:
             mean = self._average(own * weight_in_mean(algorithm), f"{name}.weights", handles)
         scored = mean
-        with _standing_in(held.module, buffers):
+        with _standing_in(buffers):
             if (average := run.moving_average) is not None:
                 scored = average.copy_weights().mul_(weight_in_mean(algorithm))
                 self._average(scored, f"{name}.moving_average", handles)
@@ -92,22 +93,22 @@ class Evaluator:
         is_live = not handles and scored is own
         yield from _until_done(handles)
 
-        with _standing_in(held.module, buffers):
+        with _standing_in(buffers):
             take_buffers()
         if self._reestimates:
             handles = []
-            with held.holding(scored), _standing_in(held.module, buffers), self._keeping_generators():
+            with held.holding(scored), _standing_in(buffers), self._keeping_generators():
                 estimate_batch_norm(held.module, run.workload, held.own_passes)
                 take_buffers = self._pool_buffers(f"{name}.again", handles)
             is_live = is_live and not handles
             yield from _until_done(handles)
-            with _standing_in(held.module, buffers):
+            with _standing_in(buffers):
                 take_buffers()
         scores = Scores(squared_distance=0.0 if mean is own else _squared_distance(own, mean))
-        with nullcontext() if is_live else held.holding(scored), _standing_in(held.module, buffers):
+        with nullcontext() if is_live else held.holding(scored), _standing_in(buffers):
             self._score_consensus(scores, shares)
         if scored is not own or self._has_own_statistics:
-            with held.holding(own), _standing_in(held.module, own_buffers):
+            with held.holding(own), _standing_in(own_buffers):
                 scores.own, _ = self._score(scores, run.workload.common_validation_batches())
         return scores
 
@@ -167,7 +168,7 @@ class Evaluator:
         if others := list(buffers.others.values()):
             # Those of rank 0 count, and an average is the only message that no rank has to wait for.
             values = torch.cat([buffer.double().reshape(-1) for buffer in others])
-            self._average(values.mul_(ranks.rank == 0), f"{name}.buffers", handles)
+            self._average(values if ranks.rank == 0 else values.zero_(), f"{name}.buffers", handles)
 
         def take() -> None:
             if buffers.statistics:
@@ -214,11 +215,11 @@ def _until_done(handles: Sequence[Handle]) -> Waiting[None]:
 
 
 @contextmanager
-def _standing_in(model: nn.Module, buffers: Sequence[Tensor]) -> Iterator[None]:
-    """Lets the model read and write `buffers` in place of its own."""
-    own = [(buffer, buffer.data) for buffer in model.buffers()]
-    for (buffer, _), other in zip(own, buffers, strict=True):
-        buffer.data = other
+def _standing_in(copies: Mapping[Tensor, Tensor]) -> Iterator[None]:
+    """Lets the model read and write each buffer's copy in place of that buffer."""
+    own = [(buffer, buffer.data) for buffer in copies]
+    for buffer, copy in copies.items():
+        buffer.data = copy
     try:
         yield
     finally:

@@ -184,8 +184,9 @@ def test_changed_runs_are_refused_or_replaced(folder, call, trained, name, old, 
     (folder / name).write_text((folder / name).read_text().replace(old, new))
     text = (folder / "s.yaml").read_text()
     assert words in call(text)
-    assert call(text, "--replace-changed", "--seeds", "1") == ""
-    assert [row["status"] for row in rows_in(folder)] == ["unfinished", "finished"]
+    assert "is not among the chosen runs" in call(text, "--replace-changed", "--seeds", "1")
+    assert call(text, "--replace-changed") == ""
+    assert [row["status"] for row in rows_in(folder)] == ["finished", "finished"]
 
 
 def test_a_run_that_was_resumed_by_hand_with_other_options_is_refused(folder, call, trained):
@@ -217,6 +218,18 @@ def test_a_difference_is_marked_if_the_baseline_has_diverged():
     ]
     rows[0] |= {"status": "diverged", "top1_percent": ""}
     assert table.cells(rows, table.headline_columns(rows, TOP_1, "a"))[2][4] == "0.00 †"
+
+
+def test_a_small_loss_keeps_its_digits():
+    loss = Metric("own_loss", "own loss", higher_is_better=False, form="{:.4g}")
+    rows = [
+        {"group": "", "variant": variant, "seed": seed, "num_ranks": 2, "own_loss": value + seed * 1e-4}
+        for variant, value in (("a", 0.0012), ("b", 0.0015))
+        for seed in range(2)
+    ]
+    *_, last = table.cells(rows, table.headline_columns(rows, loss, "a"))
+    assert last[3].endswith("(0.0015 … 0.0016)")
+    assert last[4].startswith("+0.00030")
 
 
 def test_a_mean_curve_has_the_seeds_mean_time_and_range():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from statistics import fmean
 
@@ -65,6 +66,16 @@ def with_buffers(_shape, num_classes):
         nn.Flatten(), nn.Linear(3 * 64, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, num_classes)
     )
     model.register_buffer("table", torch.arange(5))
+    model.register_buffer("mask", torch.tensor([0.0] * (num_classes - 1) + [-math.inf]))
+    model.register_buffer("positions", torch.zeros(1), persistent=False)
+
+    def use_buffers(module, _inputs, logits):
+        # Like a table of positions that grows for longer inputs, this one is replaced in evaluations.
+        if not module.training and len(module.positions) < num_classes:
+            module.positions = torch.zeros(num_classes)
+        return logits + module.positions + module.mask.exp()
+
+    model.register_forward_hook(use_buffers)
     return model
 
 
@@ -126,7 +137,6 @@ def test_an_observation_scores_the_mean_of_the_workers_weights(tmp_path, monkeyp
     assert 0 <= observed["training_error_percent"] <= 100
 
 
-@pytest.mark.slow
 def test_an_observation_pools_batch_norm_as_a_drained_evaluation_does(tmp_path):
     for drains in (False, True):
         training = {"drain_to_evaluate": drains}

@@ -75,7 +75,7 @@ class NeighbourAveraging(Gossip):
     def step_along(self, direction: torch.Tensor) -> None:
         """Runs the optimizer with a vector of the model's size in place of the gradient."""
         for _, parameter, first in self.parameters.places():
-            values = direction[first : first + parameter.numel()].view_as(parameter)
+            values = _part_of(direction, first, parameter)
             parameter.grad = torch.empty_like(parameter).copy_(values)
         self._local_update()
 
@@ -123,9 +123,7 @@ class NeighbourAveraging(Gossip):
         gradient = self.parameters.new_payload().zero_()
         for _, parameter, first in self.parameters.places():
             if parameter.grad is not None:
-                gradient[first : first + parameter.numel()].view_as(parameter).copy_(
-                    parameter.grad.to_dense()
-                )
+                _part_of(gradient, first, parameter).copy_(parameter.grad.to_dense())
         return gradient
 
     def _take_optimizer_step(self) -> None:
@@ -157,3 +155,8 @@ class NeighbourAveraging(Gossip):
         super().close()
         if self._exchange:
             self._exchange.free()
+
+
+def _part_of(vector: torch.Tensor, first: int, parameter: torch.Tensor) -> torch.Tensor:
+    """Returns a parameter's part of a flat vector. Like the flat weights, that is in the order of their memory."""
+    return vector[first : first + parameter.numel()].as_strided(parameter.size(), parameter.stride())

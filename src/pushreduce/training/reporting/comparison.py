@@ -30,6 +30,7 @@ RESULTS = (
     ("samples_per_second", "samples/s", "{:,.0f}"),
     ("training_error_percent", "training error %", "{:.2f}"),
     ("training_loss", "training loss, last epoch", "{:.4f}"),
+    ("consensus_distance_mean", "mean consensus distance", "{:.3g}"),
     ("consensus_distance_updates_mean", "mean consensus distance, updates", "{:.3g}"),
     ("megabytes_sent", "MB sent by a worker", "{:,.1f}"),
     ("wall_seconds", "wall s", "{:.1f}"),

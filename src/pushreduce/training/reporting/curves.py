@@ -102,11 +102,18 @@ def draw_comparison(
         plt.close(figure)
 
 
+class _PlainLogFormatter(LogFormatter):
+    """Labels the same ticks as its base class, but as 0.6 instead of 6e-01."""
+
+    def __call__(self, x: float, pos: int | None = None) -> str:
+        return f"{x:g}" if super().__call__(x, pos) else ""
+
+
 def use_logarithmic_scale(axis: Axes) -> None:
     """Makes the y-axis logarithmic, with tick labels even if its range contains no power of ten."""
     axis.set_yscale("log")
     axis.yaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
-    axis.yaxis.set_minor_formatter(LogFormatter(minor_thresholds=(1.5, 0.5)))
+    axis.yaxis.set_minor_formatter(_PlainLogFormatter(minor_thresholds=(1.5, 0.5)))
 
 
 def _draw_runs(axes: np.ndarray, run_dirs: Sequence[Path], labels: Sequence[str]) -> None:

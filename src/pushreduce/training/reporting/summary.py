@@ -127,9 +127,23 @@ def _whole_run_entries(windows: Sequence[Record]) -> Summary:
     }
 
 
-def _mean_of(name: str, evaluations: Sequence[Record]) -> float | None:
-    values = [evaluation[name] for evaluation in evaluations if evaluation.get(name) is not None]
-    return fmean(values) if values else None
+def _mean_distances(evaluations: Sequence[Record]) -> Summary:
+    """Returns the mean consensus distance, also in mean updates. The tiny last ones would rule a mean of ratios."""
+    distances = [
+        each["consensus_distance"] for each in evaluations if each.get("consensus_distance") is not None
+    ]
+    updates = [norm for each in evaluations if (norm := update_norm(each))]
+    mean = fmean(distances) if distances else None
+    in_updates = 0.0 if mean == 0 else None
+    if mean and updates:
+        in_updates = mean / fmean(updates)
+    return {"consensus_distance_mean": mean, "consensus_distance_updates_mean": in_updates}
+
+
+def update_norm(record: Record) -> float:
+    """Returns the unit of a record's consensus distance, or 0 if it has none."""
+    num_updates = record.get("consensus_distance_updates")
+    return record["consensus_distance"] / num_updates if num_updates else 0.0
 
 
 def _loss_at_start(summary: Summary) -> float | None:
@@ -171,8 +185,7 @@ def _evaluation_entries(rank: _RankTimings) -> Summary:
         "validation_loss": evaluation.get("validation_loss"),
         "consensus_distance": evaluation.get("consensus_distance"),
         "consensus_distance_updates": evaluation.get("consensus_distance_updates"),
-        "consensus_distance_mean": _mean_of("consensus_distance", rank.evaluations),
-        "consensus_distance_updates_mean": _mean_of("consensus_distance_updates", rank.evaluations),
+        **_mean_distances(rank.evaluations),
         "consensus_training_loss": evaluation.get("consensus_training_loss"),
         "training_error_percent": evaluation.get("training_error_percent"),
         **shown,

@@ -21,6 +21,7 @@ from pushreduce.training.reporting.append_only_file import OnFailure
 from pushreduce.training.reporting.comparison import settings_that_apply
 from pushreduce.training.reporting.host_shares import HostShare, describe_hosts, have_changed
 from pushreduce.training.reporting.metrics import Record, RunMetadata, read_records
+from pushreduce.training.reporting.summary import update_norm
 from pushreduce.training.reporting.tensorboard_view import TensorBoardView
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
@@ -60,7 +61,7 @@ class RunView:
         self.follow(settings)
         self._largest_update = 0.0
         if resumed_from_samples and run_directory.metrics(0).exists():
-            self._largest_update = max(map(_update_norm, read_records(run_directory.metrics(0))), default=0.0)
+            self._largest_update = max(map(update_norm, read_records(run_directory.metrics(0))), default=0.0)
         self._bar = ProgressBar(num_samples, run_metadata, initial_samples=resumed_from_samples)
         self._tensorboard = TensorBoardView(
             run_directory.tensorboard,
@@ -106,7 +107,7 @@ class RunView:
             self._list_hosts(hosts)
         # The limit was measured early in training. Once the model fits its data, the mean update shrinks faster than
         # the distance, so their ratio grows although the workers come closer.
-        self._largest_update = max(self._largest_update, _update_norm(record))
+        self._largest_update = max(self._largest_update, update_norm(record))
         is_far = distance and record["consensus_distance"] > CONSENSUS_DISTANCE_LIMIT * self._largest_update
         if is_far and self._may_warn:
             self._may_warn = False
@@ -156,12 +157,6 @@ class RunView:
             if isinstance(value, int | float) and name != FORMAT_KEY
         }
         self._tensorboard.close(hparams, numbers)
-
-
-def _update_norm(record: Record) -> float:
-    """Returns the unit of a record's consensus distance, or 0 if it has none."""
-    num_updates = record.get("consensus_distance_updates")
-    return record["consensus_distance"] / num_updates if num_updates else 0.0
 
 
 class _Smoothed:

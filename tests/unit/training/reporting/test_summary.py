@@ -96,7 +96,7 @@ def test_results_are_those_of_the_last_evaluation_and_totals_those_of_the_last_r
         0.05,
     )
     assert summary["headline"] == {"name": "top1_percent", "value": 40, "higher_is_better": True}
-    assert summary["consensus_distance_updates_mean"] == 1.5
+    assert summary["consensus_distance_updates_mean"] == pytest.approx(1.5)
     assert summary["training_loss"] == pytest.approx(sum(1 / step for step in range(31, 41)) / 10)
     assert summary["bytes_sent_per_worker"] == 40_000
     assert summary["wall_seconds"] == records[-1]["wall_seconds"]
