@@ -716,7 +716,13 @@ class Agent:
     def _blame_newcomers(self, own_failure: Failed | None) -> str:
         """Leaves out members on probation if one of them or this host has failed. It returns a line, or else ""."""
         members = rendezvous.statuses_of(self._own.group, self._last_statuses())
-        newcomers = [status for status in members if status.is_on_probation]
+        # This host's script may fail before a newcomer has announced that it has entered the group.
+        newcomers = [
+            status
+            for status in members
+            if status.is_on_probation
+            or (status.phase == "ready" and rendezvous.is_on_probation(status, self._own.group, [self._own]))
+        ]
         blamed = [status for status in newcomers if status.error] or (newcomers if own_failure else [])
         if self._own.is_on_probation or not blamed:
             return ""
