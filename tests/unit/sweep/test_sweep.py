@@ -229,7 +229,7 @@ def test_a_small_loss_keeps_its_digits():
     ]
     *_, last = table.cells(rows, table.headline_columns(rows, loss, "a"))
     assert last[3].endswith("(0.0015 … 0.0016)")
-    assert last[4].startswith("+0.00030")
+    assert last[4].startswith("0.00030 [")
 
 
 def test_a_mean_curve_has_the_seeds_mean_time_and_range():
