@@ -111,7 +111,7 @@ def test_a_forecast_stays_near_ddp_whatever_the_habits(hosts, reference, tmp_pat
     assert_same_branches(results)
     assert set(results[1]["fused_scaler"]["scales"]) == {1024, 512}
     assert [each["gan"]["scale"] for each in (*results, reference)] == [512] * 3
-    assert "the model that torchrun would train on 2 ranks" in output
+    assert "as torchrun would with 2 ranks" in output
     assert "code that reads or clips .grad may see only that rank's" in output
     for cause in ("communication hook", "LBFGS", "join()"):
         assert re.search(f"no further communication is overlapped, because .*{re.escape(cause)}", output)
@@ -237,7 +237,7 @@ def test_a_script_that_resumes_goes_on_without_a_lost_host(hosts, monkeypatch): 
     first.wait_until(lambda: "you get nearly" in first.output, SECONDS)
     second.kill()
     (output,) = finish([first])
-    assert "torchrun would train on 1 rank" in output
+    assert "as torchrun would with 1 rank" in output
     assert torch.load(hosts.disk(0) / "rank0.pt")["variables"]["WORLD_SIZE"] == "1"
 
 

@@ -118,7 +118,7 @@ def test_a_failing_nvidia_smi_is_named_with_its_host_and_the_job_goes_on(termina
     program.chmod(0o755)
     output = terminal.run("a,b", "script.py")
     assert output.count("warning: b has an nvidia-smi that fails (Driver/library version mismatch)") == 1
-    assert output.count("a uses 1 x NVIDIA L4, and b uses an unknown device (nvidia-smi fails)\n") == 1
+    assert output.count("on a with 1 x NVIDIA L4, and on b with an unknown device (nvidia-smi fails)") == 1
 
 
 @pytest.mark.slow

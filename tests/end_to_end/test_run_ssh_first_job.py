@@ -54,7 +54,7 @@ def test_each_host_gets_its_own_gpus_and_variables(laptop):
     variables = ["b=CUDA_VISIBLE_DEVICES=1,3", "localhost=CUDA_VISIBLE_DEVICES=2", "b=HF_HOME=/workspace"]
     options = [f"--env={variable}" for variable in variables]
     output = laptop.run("localhost,b", *options, "script.py", HF_HOME="/own")
-    assert "localhost uses 1 x NVIDIA L4, and b uses 2 x NVIDIA L4" in output
+    assert "on localhost with 1 x NVIDIA L4, and on b with 2 x NVIDIA L4" in output
     assert "working with 3" in output
     here = json.loads((laptop.work / "out/seen.json").read_text())["variables"]
     assert (here["HF_HOME"], here["CUDA_VISIBLE_DEVICES"]) == ("/own", "2")
