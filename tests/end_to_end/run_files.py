@@ -22,9 +22,9 @@ def losses(run: Path, rank: int = 0) -> dict[int, float]:
     return {record["step"]: record["loss"] for record in steps(run, rank)}
 
 
-def last_evaluation(run: Path, rank: int = 0) -> dict[str, Any]:
-    """Returns the record of a rank's last evaluation."""
-    records = read_records(run / f"metrics.rank{rank}.jsonl")
+def last_evaluation(run: Path) -> dict[str, Any]:
+    """Returns the record of the last evaluation."""
+    records = read_records(run / "metrics.rank0.jsonl")
     return [record for record in records if record["kind"] == "evaluation"][-1]
 
 

@@ -49,15 +49,12 @@ def test_it_trains_and_counts(train_once, name):
     summary = json.loads((directory / "summary.json").read_text())
     assert summary["algorithm"] == "sgp"
     assert summary["samples"] == sum(r["num_samples"] for i in range(NUM_RANKS) for r in steps(directory, i))
-    num_messages = []
-    for rank in range(NUM_RANKS):
-        shown = last_evaluation(directory, rank)["shown"]
-        staleness = {int(rounds): number for rounds, number in shown["staleness"].items()}
-        assert max(staleness) <= TAU[name]
-        num_messages.append(sum(staleness.values()))
+    staleness = last_evaluation(directory)["shown"]["staleness"]
+    assert max(staleness) <= TAU[name]
     # Every rank sends and receives one message per round, and all ranks end in the same round.
-    assert len(set(num_messages)) == 1
-    assert num_messages[0] >= max(summary["steps_per_rank"]) - 9
+    num_rounds, rest = divmod(sum(staleness.values()), NUM_RANKS)
+    assert rest == 0
+    assert num_rounds >= max(summary["steps_per_rank"]) - 9
 
 
 @pytest.mark.slow

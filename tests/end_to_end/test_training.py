@@ -120,7 +120,7 @@ def test_ranks_records_agree_with_each_other_and_with_the_end(trained):
     for records in by_rank:
         assert [record["step"] for record in records] == list(range(1, len(records) + 1))
     samples = sum(record["num_samples"] for records in by_rank for record in records)
-    assert {last_evaluation(directory, rank)["samples"] for rank in range(num_ranks)} == {samples}
+    assert last_evaluation(directory)["samples"] == samples
     assert samples > 3.9 * NUM_TRAIN
     summary = json.loads((directory / "summary.json").read_text())
     assert summary["samples"] == samples

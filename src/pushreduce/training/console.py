@@ -93,7 +93,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     for name, content in run.workload.files_of_model().items():
         write_atomically(run_directory.path / name, content)
     run.view = RunView(
-        run.settings,
+        run.settings.for_workers(run.algorithm.progress.size),
         run_directory,
         run.run_metadata,
         num_samples=round(settings.training.epochs * run.workload.num_train_samples),

@@ -84,6 +84,9 @@ class TrainingLoop(Run):
         recorded_ranks: Sequence[int] | None = None,
     ) -> None:
         super().__init__(settings, communicator, workload, model, run_directory, device, recorded_ranks)
+        observer = (
+            communicator.open_observer()
+        )  # It is collective, and opening the files may fail on one rank.
         self.clock = communicator.clock
         self.stop_signal = stop_signal
         self._clock_started = 0.0
@@ -101,7 +104,9 @@ class TrainingLoop(Run):
         self._losses = PendingLosses(self._show_step)
         self._times = step_times_of(self.algorithm)
         self._live_hosts = LiveHosts(live, self._must_stop) if (live := self._worker.live) else None
-        self.figures = JobFigures(self, self.record, self._live_hosts, lambda: self.stop_signal() is not None)
+        self.figures = JobFigures(
+            self, observer, self.record, self._live_hosts, lambda: self.stop_signal() is not None
+        )
         self._generation = 0
         self._has_asked_for_pause = False
         self._may_skip_milestone = not settings.resume

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from pushreduce.algorithms.base.spec import Quantity
-from pushreduce.communication.interface.observer import Work
+from pushreduce.communication.interface.observer import Observer, Work
 from pushreduce.training.evaluate import NO_SAMPLES, total_of
 from pushreduce.training.evaluator import Evaluator, Scores, Waiting
 from pushreduce.training.reporting.host_shares import RankWork, WorkMeter, shares_of_hosts
@@ -67,16 +67,21 @@ class _Observation:
 
 
 class JobFigures:
-    """One rank's part in the job's figures. The constructor is collective."""
+    """One rank's part in the job's figures."""
 
     def __init__(
-        self, run: Run, record: MetricsRecord, live_hosts: LiveHosts | None, stop_wanted: Callable[[], bool]
+        self,
+        run: Run,
+        observer: Observer,
+        record: MetricsRecord,
+        live_hosts: LiveHosts | None,
+        stop_wanted: Callable[[], bool],
     ) -> None:
         self._run = run
         self._record = record
         self._live_hosts = live_hosts
         self._ranks = ranks = run.communicator
-        self._observer = ranks.open_observer()
+        self._observer = observer
         self._evaluator = Evaluator(run, self._observer, stop_wanted)
         self._windows = OwnWindows(run.milestones.end, run.global_batch_size, run.wall_seconds)
         self._pace = PaceMeter(ranks)

@@ -39,7 +39,8 @@ def migrate_settings(content: Any, source: object = "the file") -> Any:
     is_format_1 = any(name in _section(content, old) for name, old, _ in _MOVED_IN_FORMAT_2)
     version = check_format(content, source, unversioned=1 if is_format_1 else 2)
     content = {key: value for key, value in content.items() if key != FORMAT_KEY}
-    return _with_shared_graph(_without_unused_length(migrate(content, version, _MIGRATIONS)))
+    content = _without_unused_length(migrate(content, version, _MIGRATIONS))
+    return _with_former_evaluations(_with_shared_graph(content))
 
 
 def _section(content: Content, name: str) -> Content:
@@ -54,6 +55,13 @@ def _without_unused_length(content: Content) -> Content:
     if dataset == "fine-tuning" or section.get("sequence_length") != FORMER_SEQUENCE_LENGTH:
         return content
     return content | {"fine_tuning": section | {"sequence_length": None}}
+
+
+def _with_former_evaluations(content: Content) -> Content:
+    """Keeps the drains of a file that a run of an earlier release has saved, so that its curves stay of one kind."""
+    training = _section(content, "training")
+    is_saved = "run_dir" in content and {"grace_seconds", "keep_checkpoints"} <= training.keys()
+    return content | {"training": {"drain_to_evaluate": True} | training} if is_saved else content
 
 
 def _with_shared_graph(content: Content) -> Content:
