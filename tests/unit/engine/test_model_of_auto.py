@@ -148,4 +148,4 @@ def test_a_prepared_loop_is_told_what_sees_only_a_part_of_its_batch(algorithm, c
     SimulatedCluster(2, ranks_per_host=1).run(train)
     output = capsys.readouterr().err
     assert "the same model" not in output
-    assert output.count("BatchNorm normalises each rank's part") == output.count("in-batch negatives") == 1
+    assert output.count("BatchNorm normalises each rank's part") == output.count("compares samples") == 1
