@@ -17,9 +17,8 @@ from torch import Tensor
 
 from pushreduce.algorithms.base.consensus_buffers import SharedBuffers
 from pushreduce.algorithms.base.shares import has_batch_statistics
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.communicator import Handle, Observer
 from pushreduce.communication.interface.flat import in_cpu_pieces
-from pushreduce.communication.interface.observer import Observer
 from pushreduce.training.evaluate import (
     EvaluationStoppedError,
     estimate_batch_norm,

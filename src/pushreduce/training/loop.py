@@ -34,9 +34,9 @@ from pushreduce.training import divergence
 from pushreduce.training.compute.autocast import autocast
 from pushreduce.training.compute.step_times import Times, step_times_of
 from pushreduce.training.global_batches import StepPlan, job_of
+from pushreduce.training.job_figures import JobFigures
 from pushreduce.training.joining import LiveHosts
 from pushreduce.training.memory import out_of_memory
-from pushreduce.training.reporting.job_figures import JobFigures
 from pushreduce.training.reporting.metrics import MetricsRecord
 from pushreduce.training.reporting.pending_losses import PendingLosses, StepFacts
 from pushreduce.training.reporting.profile import StepProfile

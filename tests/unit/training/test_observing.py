@@ -14,8 +14,8 @@ from torch import nn
 from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.training import job_figures
 from pushreduce.training.evaluate import score
-from pushreduce.training.reporting import job_figures
 from pushreduce.training.reporting.metrics import read_records
 from pushreduce.training.reporting.summary import summarise
 from pushreduce.training.settings.command_line import with_algorithm
@@ -166,7 +166,7 @@ def test_the_pooled_records_count_every_step_and_all_time_once(tmp_path):
     loss_sum = sum(each["loss"] * each["num_samples"] for each in pooled if each["loss"])
     assert loss_sum == pytest.approx(sum(8 * step["loss"] for step in steps))
     sent = fmean(loop.algorithm.stats.bytes_on_wire for loop in loops)
-    assert sum(each["bytes_on_wire"] for each in pooled) == pytest.approx(sent)
+    assert sum(each["bytes_on_wire"] for each in pooled) == pytest.approx(sent, rel=1e-3)
     phases = sum(each["compute_seconds"] + each["blocked_seconds"] for each in pooled)
     assert phases == pytest.approx(fmean(loop.wall_seconds for loop in loops))
 

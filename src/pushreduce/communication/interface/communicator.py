@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import pickle
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NoReturn, Protocol
 
@@ -20,7 +20,6 @@ from pushreduce.communication.interface.clock import Clock
 from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
-from pushreduce.communication.interface.observer import Observer
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
@@ -40,6 +39,39 @@ class Handle(Protocol):
 
         Further calls return the same tensor at no cost.
         """
+
+
+Work = Iterator[Callable[[], bool]]
+"""A generator that yields wherever it has to wait. It may be resumed once the condition that it has yielded holds."""
+
+
+class Observer(ABC):
+    """One rank's end of the channel through which ranks pool a run's figures, without waiting for each other."""
+
+    def __init__(self, communicator: Communicator) -> None:
+        self._communicator = communicator
+        self._arrived: list[tuple[int, bytes]] = []
+
+    @abstractmethod
+    def average_async(self, buffer: torch.Tensor, name: str) -> Handle:
+        """Starts to replace `buffer` by its mean over all ranks. Only one average of a name may be in flight."""
+
+    @abstractmethod
+    def report(self, value: Any) -> None:
+        """Sends plain data to rank 0. The reports of one rank arrive in order."""
+
+    def has_reports(self) -> bool:
+        """Returns whether `take_reports` has anything. All ranks call it regularly, because that moves the messages."""
+        return bool(self._arrived)
+
+    def take_reports(self) -> list[tuple[int, Any]]:
+        """Returns the reports that have arrived, each with its sender."""
+        arrived, self._arrived = self._arrived, []
+        return [(rank, self._communicator.deserialise(message)) for rank, message in arrived]
+
+    @abstractmethod
+    def complete(self, work: Work) -> None:
+        """Runs this rank's work to its end. It is collective."""
 
 
 class DeviceGroup(ABC):
@@ -331,7 +363,7 @@ class Communicator(ABC):
 
     def open_observer(self) -> Observer:
         """Opens the channel for a run's figures. It is collective."""
-        return Observer(self)
+        raise NotImplementedError(f"{type(self).__name__} must implement open_observer for this use")
 
     @abstractmethod
     def split_by_host(self) -> HostSplit:

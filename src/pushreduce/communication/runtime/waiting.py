@@ -16,6 +16,7 @@ from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
 from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.observer import RealObserver
 
 _SHORTEST_PAUSE_SECONDS = 20e-6
 _LONGEST_PAUSE_SECONDS = 1e-3  # This is Horovod's cycle time, so faster polling finds nothing new.
@@ -75,6 +76,9 @@ class RealCommunicator(Communicator):
         return super().average_compressed_async(
             average.buffer, average.name, average.wire_format, out=average.out
         )
+
+    def open_observer(self) -> RealObserver:
+        return RealObserver(self)
 
     def at_end(self, left_undone: Callable[[], str]) -> None:
         shutdown.at_end(left_undone)

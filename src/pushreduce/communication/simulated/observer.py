@@ -10,8 +10,7 @@ from typing import Any
 
 import torch
 
-from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.interface.observer import Observer, Work
+from pushreduce.communication.interface.communicator import Communicator, Observer, Work
 from pushreduce.communication.simulated.exchange import CollectiveOperation
 from pushreduce.communication.simulated.scheduler import Deadlock
 
@@ -25,10 +24,8 @@ class SimulatedObserver(Observer):
     """
 
     def __init__(self, communicator: Communicator, gather: Callable[[Any], dict[int, Any]]) -> None:
-        self._communicator = communicator
+        super().__init__(communicator)
         self._gather = gather
-        self._channel = None
-        self._arrived = []
         self._averages: dict[str, CollectiveOperation] = {}
         self._first: SimulatedObserver = gather(self)[0]
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from pushreduce.algorithms.base.spec import Quantity
-from pushreduce.communication.interface.observer import Observer, Work
+from pushreduce.communication.interface.communicator import Observer, Work
 from pushreduce.training.evaluate import NO_SAMPLES, total_of
 from pushreduce.training.evaluator import Evaluator, Scores, Waiting
 from pushreduce.training.reporting.host_shares import RankWork, WorkMeter, shares_of_hosts
