@@ -143,8 +143,10 @@ def test_the_parts_follow_speeds_that_change_and_a_very_slow_rank_holds_up_nobod
     parts = parts_of(steps)
     assert (set(parts[:50]), set(parts[70:100]), set(parts[-10:])) == ({(8, 8)}, {(12, 4)}, {(8, 8)})
     assert Counter(parts[120:200]) <= Counter({(16, 0): 80, (15, 1): 2})
-    shown = [each["loss"] for each in steps[1][150:200] if not each["num_samples"]]
-    assert fmean(shown) == pytest.approx(fmean(each["loss"] for each in steps[0][140:200]), rel=0.2)
+    assert all(each["loss"] is None for each in steps[1] if not each["num_samples"])
+    pooled = [each for each in read_records(tmp_path / "run/metrics.rank0.jsonl") if each["kind"] == "pooled"]
+    shown = [each["loss"] for each in pooled if 16 * 150 < each["samples"] <= 16 * 200 and each["loss"]]
+    assert fmean(shown) == pytest.approx(fmean(each["loss"] for each in steps[0][150:200]), rel=0.05)
 
 
 @pytest.mark.slow
