@@ -181,7 +181,9 @@ class ImageClassification(Workload):
     def validation_batches(self) -> Iterator[Batch]:
         rows = self.validation_rows(len(self._validation), self._rank)
         requests = requests_in_order(rows, self.batch_size_per_rank)
-        return load_batches(self._validation, requests, self._num_loader_workers, self._skipped_files)
+        # Each corrupt file counts once, on the rank whose part has it.
+        skipped = set() if self._scores_common_rows else self._skipped_files
+        return load_batches(self._validation, requests, self._num_loader_workers, skipped)
 
     def scored_train_batches(self) -> Iterator[Batch]:
         requests = requests_in_order(self.scored_train_rows(self._rank), self.batch_size_per_rank)
