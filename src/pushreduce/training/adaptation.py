@@ -3,6 +3,9 @@
 Every further rank enlarges the global batch, so the same epochs give fewer steps. A run first gives each rank a
 smaller batch, which costs no further computation, and then trains for more epochs. `schedule.py` limits the other
 consequence of a large batch, the higher learning rate.
+
+A run that needs more epochs has tiny shards, and reshuffles them. A worker that saw the same few samples in every step
+would fit them with its latest local steps alone. Its gradients would then vanish before the workers' mean fits them.
 """
 
 from __future__ import annotations
@@ -10,12 +13,14 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from pushreduce import algorithms
+from pushreduce import algorithms, workloads
 from pushreduce.settings.command_line import with_values
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import leaves, option
+from pushreduce.settings.spelling import is_choice
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
+from pushreduce.workloads.settings import DataSettings
 
 _WARM_UP_SHARE = 0.1
 _MAX_WARM_UP_STEPS = 50
@@ -48,7 +53,7 @@ def without_too_small_batch(settings: Settings, num_ranks: int) -> tuple[Setting
 
 
 def adapt_to_ranks(settings: Settings, workload: Workload, num_ranks: int) -> tuple[Settings, str]:
-    """Changes those settings in `adaptable` that `min_steps` calls for, and the workload's batch size with them.
+    """Changes those settings in `adaptable` that `min_steps` calls for, and the workload's batches with them.
 
     Returns:
         The settings, and a line that tells the user about the changes, or "". In the settings, `min_steps` is None
@@ -62,15 +67,28 @@ def adapt_to_ranks(settings: Settings, workload: Workload, num_ranks: int) -> tu
     }
     workload.batch_size_per_rank = (before | changes)["batch_size_per_rank"]
     adapted = with_values(settings, changes | {"min_steps": None, "adaptable": tuple(changes) or None})
+    workload.reshuffles_shards = adapted.data.shards == "reshuffled"
     if not changes:
         return adapted, ""
     steps_before, steps = (_num_steps(values, workload, num_ranks) for values in (before, before | changes))
-    described = [f"{option(name)} {value:g} (was {before[name]:g})" for name, value in changes.items()]
+    described = [
+        f"{option(name)} {_shown(value)} (was {_shown(before[name])})" for name, value in changes.items()
+    ]
     return adapted, (
         f"adapted to {num_ranks} ranks, for {steps:.0f} steps"
         + (f" instead of {steps_before:.0f}" if round(steps) != round(steps_before) else "")
         + f": {listed(described, 'and')}. To keep a value, give it as an option"
     )
+
+
+def _shown(value: float | str) -> str:
+    return value if isinstance(value, str) else f"{value:g}"
+
+
+def _has_iid_shards(data: DataSettings) -> bool:
+    """Returns whether the data set has a choice of shards, and these are equal and IID."""
+    has_choice = is_choice(data.dataset, workloads.spec(data.dataset).uses.get("shards", ()))
+    return has_choice and data.shards == "iid" and data.shard_proportions is None
 
 
 def _num_steps(values: dict[str, Any], workload: Workload, num_ranks: int) -> float:
@@ -106,6 +124,8 @@ def _wanted(settings: Settings, workload: Workload, num_ranks: int) -> dict[str,
         for name in _INTERVALS:  # The run evaluates and saves as many times as before.
             if name in adaptable and (interval := getattr(training, name)) is not None:
                 wanted[name] = round(interval * wanted["epochs"] / training.epochs, 6)
+        if "shards" in adaptable and _has_iid_shards(settings.data):
+            wanted["shards"] = "reshuffled"
     if "warmup_epochs" in adaptable and optimizer.warmup_epochs == optimizer.warmup_steps == 0:
         longest = _MAX_WARM_UP_STEPS * batch_size * num_batches / workload.num_train_samples
         wanted["warmup_epochs"] = round(

@@ -149,6 +149,25 @@ class SampleStream:
         return self._order[1]
 
 
+class InterleavedOrder:
+    """One rank's batches of a stream from which all ranks take batches in turn. Positions count that rank's samples."""
+
+    def __init__(self, whole: Order, rank: int, num_ranks: int) -> None:
+        self.stride = whole.stride
+        self._whole = whole
+        self._rank = rank
+        self._num_ranks = num_ranks
+
+    def request(self, position: int) -> Request:
+        return self._whole.request(position * self._num_ranks + self._rank * self.stride)
+
+    def state_at(self, position: int) -> dict[str, Any]:
+        return {"position": position}
+
+    def resume(self, state: dict[str, Any]) -> int:
+        return int(state["position"])
+
+
 def requests_in_order(num_samples: int | np.ndarray, batch_size: int) -> Iterator[Request]:
     """Returns requests for a source's first samples, or for the given rows, in order and without augmentation."""
     rows = num_samples if isinstance(num_samples, np.ndarray) else np.arange(num_samples)

@@ -39,9 +39,10 @@ class DataSettings(Section):
     label_smoothing: float = 0.0
     """Fraction of the target probability that the training loss spreads evenly over all classes (Szegedy et al. 2016).
     """
-    shards: Literal["iid", "dirichlet"] = "iid"
-    """How the training samples are partitioned over the ranks. iid assigns them uniformly at random. dirichlet is
-    non-IID and draws each rank's class distribution from a Dirichlet distribution (see --dirichlet-alpha).
+    shards: Literal["iid", "reshuffled", "dirichlet"] = "iid"
+    """How the training samples are partitioned over the ranks. iid assigns them uniformly at random, once. reshuffled
+    does so in every epoch, like torch's DistributedSampler. dirichlet is non-IID and draws each rank's class
+    distribution from a Dirichlet distribution (see --dirichlet-alpha).
     """
     dirichlet_alpha: float = 0.1
     """Concentration of the class distributions with --shards dirichlet. Smaller values give more skewed shards. Each
@@ -68,7 +69,10 @@ class DataSettings(Section):
         "num_loader_workers": "[0, inf)",
     }
     FORMER_DEFAULTS: ClassVar[dict[str, object]] = {"num_loader_workers": 0}
-    ONLY_WITH = (OnlyWith(("dirichlet_alpha",), "shards", ("dirichlet",)),)
+    ONLY_WITH = (
+        OnlyWith(("dirichlet_alpha",), "shards", ("dirichlet",)),
+        OnlyWith(("shard_proportions",), "shards", ("iid", "dirichlet")),
+    )
 
     def require_data_dir(self, remedy: str) -> None:
         """Raises ValueError if the directory of the data does not exist. `remedy` says how to get the data there."""

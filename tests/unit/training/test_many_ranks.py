@@ -20,6 +20,7 @@ from pushreduce.training.reporting.summary import read_summary, summarise
 from pushreduce.training.schedule import LearningRate
 from pushreduce.training.settings.command_line import parse
 from pushreduce.training.settings.run import load
+from pushreduce.workloads import build_workload
 
 NUM_DIGITS = 1433
 TINY = "--dataset synthetic --image-size 2 --num-synthetic-samples 256 --model mlp"
@@ -71,6 +72,7 @@ def test_the_default_job_keeps_its_steps_and_its_rate_on_every_number_of_ranks()
         assert run.rate.peak <= 0.05
         assert run.epochs / run.evaluate_every_epochs == pytest.approx(20)
         assert run.epochs / run.checkpoint_every_epochs == pytest.approx(4)
+        assert (run.shards == "reshuffled") == (run.epochs > 20)
         assert bool(run.line) == bool(run.warmup_epochs) == (num_ranks > 4)
 
 
@@ -83,6 +85,37 @@ def test_a_large_data_set_keeps_its_batch_and_its_epochs():
     run = plan("--dataset fashion-mnist", 128, num_samples=60_000)
     assert (run.batch_size_per_rank, run.epochs, run.rate.peak) == (32, 20, 0.1)
     assert plan("--dataset fashion-mnist", 8, num_samples=60_000).line == ""
+
+
+@pytest.mark.parametrize(
+    ("options", "shards"),
+    [
+        ("--shards dirichlet", "dirichlet"),
+        ("--shard-proportions" + " 1 2" * 32, "iid"),
+        ("--dataset text", "iid"),
+    ],
+    ids=["dirichlet", "proportions", "text"],
+)
+def test_only_equal_iid_shards_of_images_are_reshuffled(options, shards):
+    run = plan(options, 64)
+    assert run.epochs > 20
+    assert run.shards == shards
+
+
+def test_reshuffled_shards_cover_each_epoch_once_and_differ_between_epochs():
+    settings = parse(f"{TINY} --num-synthetic-samples 48 --shards reshuffled --batch-size-per-rank 4".split())
+    epochs = [[], []]
+    for rank in range(3):
+        workload = build_workload(settings.data, settings.of_workload, seed=0, rank=rank, size=3)
+        workload.keep_only_shard()
+        order = workload.train_batches().order
+        for epoch, shards in enumerate(epochs):
+            shards.append(
+                {row for at in range(0, 16, 4) for row in order.request(16 * epoch + at).rows.tolist()}
+            )
+    for shards in epochs:
+        assert sorted(row for shard in shards for row in shard) == list(range(48))
+    assert all(first != second for first, second in zip(*epochs, strict=True))
 
 
 def test_a_very_long_run_gets_a_short_warm_up():
@@ -137,6 +170,7 @@ def test_a_value_that_is_added_to_the_file_applies_to_an_adapted_run(tmp_path):
         ("training", "evaluate_every_epochs", 1),
         ("training", "checkpoint_every_epochs", 5),
         ("optimizer", "warmup_epochs", 0),
+        ("data", "shards", "iid"),
     ],
 )
 def test_a_value_of_the_user_stays_even_if_it_is_the_default(section, name, value, in_file, tmp_path):

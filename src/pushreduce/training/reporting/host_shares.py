@@ -66,9 +66,9 @@ class WorkMeter:
 
 
 def shares_of_hosts(work_by_rank: Sequence[RankWork]) -> list[HostShare]:
-    """Returns the figures of all hosts, or nothing if there is only one."""
+    """Returns the figures of all hosts, or nothing if there is only one, or if simulated steps take no time."""
     are_first = [work.local_rank == 0 for work in work_by_rank]
-    if sum(are_first) == 1:
+    if sum(are_first) == 1 or not any(work.busy_seconds for work in work_by_rank):
         return []
     names: Sequence[object] = [work.host for work in work_by_rank]
     if len(set(names)) < sum(are_first):  # Simulated hosts and cloned machines share a name.

@@ -24,10 +24,11 @@ _ALSO_FIXED_BY = {
     "batch_size_per_rank": _SCALING,
     "epochs": {"decay_epochs"},
     "warmup_epochs": {*_SCALING, "learning_rate", "warmup_steps"},
+    "shards": {"shard_proportions"},
 }
 """For each adaptable setting, the other settings that keep it fixed if the user has chosen one of them.
 
-Adapting a setting would also change the learning rates that these others stand for.
+Adapting a setting would also change the learning rates or the shards that these others stand for.
 """
 _OF_OWN_BATCHES = {
     *(

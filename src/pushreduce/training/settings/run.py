@@ -108,7 +108,7 @@ class Settings(Section):
     @property
     def may_share_data(self) -> bool:
         """Whether any rank may train on any batch. A trace is replayed with each rank's own shard."""
-        return self.data.shards == "iid" and self.data.shard_proportions is None and not self.trace
+        return self.data.shards != "dirichlet" and self.data.shard_proportions is None and not self.trace
 
     def for_workers(self, num_workers: int) -> Settings:
         """Returns a copy in which the algorithm's defaults that depend on the run are filled in."""
@@ -180,7 +180,7 @@ class Settings(Section):
         unsupported = {
             "--accumulation-steps": self.optimizer.accumulation_steps > 1,
             "--fsdp": self.training.fsdp,
-            "--shards dirichlet": self.data.shards != "iid",
+            "--shards dirichlet": self.data.shards == "dirichlet",
             "--shard-proportions": self.data.shard_proportions is not None,
             "--trace": self.trace,
         }

@@ -13,6 +13,7 @@ ADAPTABLE = (
     "evaluate_every_epochs",
     "checkpoint_every_epochs",
     "warmup_epochs",
+    "shards",
 )
 
 
@@ -31,8 +32,9 @@ class TrainingSettings(Section):
     """
     adaptable: tuple[str, ...] | None = field(default=None, kw_only=True, compare=False)
     """The settings that --min-steps may change, out of batch_size_per_rank, epochs, evaluate_every_epochs,
-    checkpoint_every_epochs and warmup_epochs. A new run lists those that you have not set, unless its recipe has
-    a list. A recipe also lists global_batch_size, which is dropped if the algorithm cannot divide it among the ranks.
+    checkpoint_every_epochs, warmup_epochs and shards. A new run lists those that you have not set, unless its recipe
+    has a list. A recipe also lists global_batch_size, which is dropped if the algorithm cannot divide it among the
+    ranks.
     """
     evaluate_every_epochs: float = 1.0
     """The number of epochs between evaluations of the consensus model."""

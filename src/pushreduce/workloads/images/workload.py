@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from pushreduce.workloads import partition
 from pushreduce.workloads.batches import (
     Batch,
+    InterleavedOrder,
     SampleStream,
     Source,
     TrainBatches,
@@ -111,7 +112,8 @@ class ImageClassification(Workload):
         self.num_train_samples = len(dataset.train)
         self.num_validation_samples = len(dataset.validation)
         self.shard_sizes = [len(shard) for shard in shards]
-        if settings.shards != "iid":
+        self.reshuffles_shards = settings.shards == "reshuffled"
+        if settings.shards == "dirichlet":
             self.class_counts = partition.count_classes(dataset.train.labels, shards)
         self.batch_size_per_rank = batch_size
         self.data_warnings = dataset.warnings
@@ -158,10 +160,14 @@ class ImageClassification(Workload):
         }
 
     def train_batches(self) -> TrainBatches:
-        return self._batches_of(self._train, self._rank)
+        if not self.reshuffles_shards:
+            return self._batches_of(self._train, self._rank)
+        whole = self.whole_stream().batches
+        return whole.in_order(InterleavedOrder(whole.order, self._rank, len(self.shard_sizes)))
 
     def keep_only_shard(self) -> None:
-        self._whole = self._train
+        if not self.reshuffles_shards:
+            self._whole = self._train
 
     def whole_stream(self) -> WholeStream:
         return WholeStream(self._batches_of(self._whole, 0), self.batch_size_per_rank)
