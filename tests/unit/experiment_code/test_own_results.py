@@ -100,7 +100,7 @@ def command(monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("line", "function", "file"),
     [
-        ("many_ranks.simulated defaults --ranks 50 --only lasgd", "train", "many_ranks/simulated.csv"),
+        ("many_ranks.simulated --ranks 8", "train", "many_ranks/simulated.csv"),
         ("many_ranks.real_ranks lasgd-8", "measure", "many_ranks/real_ranks.csv"),
         (
             "slow_links.fine_tuning.one_rank steps --num-seeds 1 --recipes lora",
