@@ -52,6 +52,7 @@ from pushreduce.training.schedule import LearningRate, build_optimizer
 from pushreduce.training.settings.command_line import with_algorithm
 from pushreduce.training.settings.run import Settings
 from pushreduce.training.shared_data import SharedOrder
+from pushreduce.workloads.batches import SampleStream
 from pushreduce.workloads.interface import Workload
 
 logger = logging.getLogger(__name__)
@@ -454,7 +455,7 @@ class Run:
         return int(facts["samples"])
 
     def _share_optimizer(self, loaded: LoadedCheckpoint) -> bool:
-        """Gives all ranks the optimizer state of one earlier rank, and returns whether rank 0's disk had one.
+        """Gives all ranks the optimizer state of one earlier rank, and returns whether any disk had one.
 
         Under all-reduce SGD, all ranks had that state. Otherwise it is still a far better estimate than none.
         """
@@ -545,12 +546,22 @@ class Run:
                 position = state["batches"]
             elif facts["num_ranks"] == self.communicator.size:
                 position = dict(enumerate(facts.get("batches_by_rank", ()))).get(rank)
+            else:
+                position = self._position_after_other_ranks(facts)
             is_kept = bool(position)  # It is empty if the ranks had no shards of their own.
             self.batches.load_state_dict(position or self._position_after(facts["samples"]))
         if not is_kept and rank == 0:
             logger.warning(
                 "the ranks divide the data in another way than before, so the rest of this epoch is drawn anew"
             )
+
+    def _position_after_other_ranks(self, facts: dict[str, Any]) -> dict[str, Any] | None:
+        """Returns the place from which this rank takes what earlier ranks have left of the epoch, if that is known."""
+        order = self.workload.train_batches().order
+        states = facts.get("batches_by_rank")
+        if isinstance(order, SampleStream) and self.settings.data.shards == "iid" and states and all(states):
+            return order.state_after(states, facts["samples"])
+        return None
 
     def _position_after(self, samples: int) -> dict[str, Any]:
         """Returns the place that this rank would have reached in its shard, so that a restart does not go back to 0."""

@@ -15,7 +15,7 @@ import multiprocessing.context
 import os
 import threading
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import count
 from typing import Any, NamedTuple, Protocol
 
@@ -25,6 +25,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from pushreduce.workloads.batch_transport import for_sending
+from pushreduce.workloads.partition import compute_shard_sizes, partition_iid
 
 WORDS_PER_SAMPLE = 4
 """The number of 64-bit random numbers for augmenting one sample: one block of the counter-based generator Philox4x64.
@@ -106,14 +107,23 @@ class Order(Protocol):
 
 
 class SampleStream:
-    """Concatenated permutations of one rank's samples, cut into batches of constant size. Positions count samples."""
+    """Concatenated permutations of one rank's samples, cut into batches of constant size. Positions count samples.
 
-    def __init__(self, num_samples: int, batch_size: int, *, seed: int, rank: int) -> None:
+    Args:
+        shard_sizes: The number of samples of each rank. Only a stream that continues those of other ranks needs them.
+    """
+
+    def __init__(
+        self, num_samples: int, batch_size: int, *, seed: int, rank: int, shard_sizes: Sequence[int] = ()
+    ) -> None:
         assert num_samples > 0
         self.stride = batch_size
         self._num_samples = num_samples
         self._seed = seed
         self._rank = rank
+        self._shard_sizes = shard_sizes
+        self._handover: dict[str, Any] = {}
+        """The "pass" that other ranks have begun, and the "earlier" positions at which each such set has stopped."""
         self._order: tuple[int, np.ndarray] = (-1, np.empty(0, dtype=np.int64))
         self._generator_position = -1  # The generator has not been positioned yet.
         self._generator = np.random.Philox()
@@ -137,16 +147,57 @@ class SampleStream:
         return Request(np.concatenate(rows), words.reshape(self.stride, WORDS_PER_SAMPLE))
 
     def state_at(self, position: int) -> dict[str, Any]:
-        return {"position": position}
+        is_in_pass = self._handover.get("pass") == position // self._num_samples
+        return {"position": position, **(self._handover if is_in_pass else {})}
 
     def resume(self, state: dict[str, Any]) -> int:
+        self._handover = {key: value for key, value in state.items() if key != "position"}
+        self._order = (-1, self._order[1])
         return int(state["position"])
+
+    def state_after(self, states: Sequence[dict[str, Any]], samples: int) -> dict[str, Any] | None:
+        """Returns the state that continues with those samples of this IID shard which other ranks have left.
+
+        It returns None if the stream does not know the shards.
+
+        Args:
+            states: The states of all ranks that have had the data before, in rank order.
+            samples: The number of samples that the job has trained on.
+        """
+        if not self._shard_sizes:
+            return None
+        pass_number = samples // sum(self._shard_sizes)
+        earlier: list[list[int]] = next(
+            (state["earlier"] for state in states if state.get("pass") == pass_number), []
+        )
+        earlier = [*earlier, [state["position"] for state in states]]
+        position = pass_number * self._num_samples + int(self._used_by(earlier, pass_number).sum())
+        return {"position": position, "pass": pass_number, "earlier": earlier}
+
+    def _used_by(self, earlier: list[list[int]], pass_number: int) -> np.ndarray:
+        """Returns which of this rank's samples earlier ranks have had in a pass, bool [num_samples]."""
+        is_used = np.zeros(sum(self._shard_sizes), dtype=bool)
+        for positions in earlier:
+            shards = partition_iid(compute_shard_sizes(len(is_used), len(positions)), self._seed)
+            for rank, (shard, position) in enumerate(zip(shards, positions, strict=True)):
+                order = _used_first(self._shuffled(len(shard), rank, pass_number), is_used[shard])
+                is_used[shard[order[: max(position - pass_number * len(shard), 0)]]] = True
+        return is_used[partition_iid(self._shard_sizes, self._seed)[self._rank]]
 
     def _permutation(self, pass_number: int) -> np.ndarray:
         if self._order[0] != pass_number:
-            rng = np.random.default_rng([self._seed, self._rank, _ORDER, pass_number])
-            self._order = (pass_number, rng.permutation(self._num_samples))
+            order = self._shuffled(self._num_samples, self._rank, pass_number)
+            if self._handover.get("pass") == pass_number:
+                order = _used_first(order, self._used_by(self._handover["earlier"], pass_number))
+            self._order = (pass_number, order)
         return self._order[1]
+
+    def _shuffled(self, num_samples: int, rank: int, pass_number: int) -> np.ndarray:
+        return np.random.default_rng([self._seed, rank, _ORDER, pass_number]).permutation(num_samples)
+
+
+def _used_first(order: np.ndarray, is_used: np.ndarray) -> np.ndarray:
+    return order[np.argsort(~is_used[order], kind="stable")]
 
 
 def requests_in_order(num_samples: int | np.ndarray, batch_size: int) -> Iterator[Request]:

@@ -297,7 +297,8 @@ class Checkpoints:
     def any_rank_state(self, path: Path) -> dict[str, Any] | None:
         """Returns the first intact state of a rank that this disk has in a checkpoint. It does not communicate."""
         manifest, _ = read_sealed_json(path / MANIFEST)
-        states = sorted(path.glob("rank*.pt")) if manifest else []
+        # If hosts are the workers, only the lowest rank of each has run its optimizer.
+        states = sorted(path.glob("rank*.pt"), key=lambda state: int(state.stem[4:])) if manifest else []
         return next(
             (
                 load_state(state_path)

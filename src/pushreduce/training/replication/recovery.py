@@ -87,7 +87,11 @@ class Found:
         loaded = {
             other for other, own in zip(self.stand_ins, disks.leader_of_rank, strict=False) if own == leader
         }
-        return [CONSENSUS, *(f"rank{rank}.pt" for rank in sorted(loaded))]
+        if self.stand_ins or leader != 0:
+            return [CONSENSUS, *(f"rank{rank}.pt" for rank in sorted(loaded))]
+        # Rank 0 gives all ranks one earlier rank's optimizer state, which its disk may have to fetch.
+        states = [name for name in self.sources if name != CONSENSUS]
+        return [CONSENSUS, *sorted(states, key=lambda name: 0 not in self.sources[name])[:1]]
 
     def follows(self, older: CheckpointFiles) -> bool:
         """Returns whether `older` is from the same start of the run, or is the checkpoint that this one continued."""
@@ -254,7 +258,9 @@ class Recovery:
         def verify() -> tuple[CheckpointFiles | None, dict[str, str | None]]:
             if own is None:
                 return None, {}
-            needed = [name for name in own.seals if same_layout or name == CONSENSUS]
+            names = [f"rank{rank}.pt" for rank in range(len(manifest["worker_of_rank"]))]
+            first = next((name for name in names if name in own.seals), None)
+            needed = [name for name in own.seals if same_layout or name in (CONSENSUS, first)]
             folder = self._directory / own.folder
             return own, {name: find_file_damage(folder / name, own.seals[name]) for name in needed}
 

@@ -152,7 +152,13 @@ class LanguageModelling(Workload):
         }
 
     def train_batches(self) -> TrainBatches:
-        order = SampleStream(len(self._train), self.batch_size_per_rank, seed=self._seed, rank=self._rank)
+        order = SampleStream(
+            len(self._train),
+            self.batch_size_per_rank,
+            seed=self._seed,
+            rank=self._rank,
+            shard_sizes=self.shard_sizes,
+        )
         return TrainBatches(self._train, order)
 
     def whole_stream(self) -> WholeStream:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from dataclasses import replace
+from itertools import chain, islice
 
 import pytest
 import torch
@@ -113,6 +114,32 @@ def test_a_surviving_rank_stands_in_for_a_lost_one(tmp_path, caplog, options, lo
     for rank in range(2):
         expected = saved[1 - lost] | {"model": consensus, "batches": saved[rank]["batches"]}
         torch.testing.assert_close(resumed[rank], expected, rtol=0, atol=0)
+
+
+def test_other_ranks_take_the_optimizer_state_from_any_disk(tmp_path):
+    settings = settings_of("--algorithm lasgd")
+    _, _, saved = job(tmp_path, "ab", settings, stop_after=8)
+    _, resumed, _ = job(tmp_path, "cbd", settings, resume=True)
+    for state in resumed:
+        torch.testing.assert_close(state["optimizer"], saved[1]["optimizer"], rtol=0, atol=0)
+
+
+def test_other_ranks_continue_with_the_samples_that_the_epoch_has_left(tmp_path, caplog):
+    settings = settings_of("--algorithm allreduce")
+    settings = replace(settings, images=replace(settings.images, num_synthetic_samples=400))
+    images = []
+    for disks, stop_after in [("ab", 5), ("abc", 7), ("abc", 9), ("ab", 11), ("abcd", None)]:
+        loops, before, after = job(tmp_path, disks, settings, resume=bool(images), stop_after=stop_after)
+        for loop, start, end in zip(loops, before, after, strict=True):
+            batches = loop.workload.train_batches()
+            batches.load_state_dict(start["batches"])
+            count = (
+                min(end["batches"]["position"], min(loop.workload.shard_sizes)) - start["batches"]["position"]
+            )
+            images += islice(chain.from_iterable(batch.inputs for batch in batches), count)
+    distinct = {image.numpy().tobytes() for image in images}
+    assert len(images) == len(distinct) == loops[0].workload.num_train_samples
+    assert "drawn anew" not in caplog.text
 
 
 def test_a_warm_up_does_not_begin_again_with_different_optimizer_states(tmp_path):
