@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import logging
 import socket
+from collections import Counter
 from collections.abc import Callable
 
-from pushreduce.communication.interface.agreement import AgreedError, build_on_all
+from pushreduce.communication.interface.agreement import AgreedError, agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.settings.error_text import explain_missing_extras, in_one_line, without_breaks
 from pushreduce.workloads.interface import Workload
 
 logger = logging.getLogger(__name__)
+
+_REMEDY = "give every host a complete copy of the same data, and check its --data-dir"
 
 
 def open_same_data(
@@ -51,10 +54,28 @@ def open_same_data(
             if (found := description.get(subject)) != expected:
                 raise AgreedError(
                     f"the ranks have different data: the {subject} is {expected} for {place(0)} but {found} for "
-                    f"{place(rank)}; give every host a complete copy of the same data, and check its --data-dir"
+                    f"{place(rank)}; {_REMEDY}"
                 )
+    if len(set(hosts)) > 1:
+        _compare_samples(communicator, workload, hosts)
     warnings = communicator.allgather([*workload.unused_data, *workload.data_warnings])
     if communicator.rank == 0:
         for warning in dict.fromkeys(warning for of_rank in warnings for warning in of_rank):
             logger.warning("%s", without_breaks(warning))
     return workload
+
+
+def _compare_samples(communicator: Communicator, workload: Workload, hosts: list[str]) -> None:
+    """Raises AgreedError if two hosts differ in a sample. The ranks of a host divide the reading of its copy."""
+    own_host = hosts[communicator.rank]
+    part = hosts[: communicator.rank].count(own_host)
+    checksums = agree(communicator, lambda: workload.checksum_of_part(part, hosts.count(own_host)))
+    totals = Counter[str]()
+    for host, checksum in zip(hosts, checksums, strict=True):
+        totals[host] += checksum
+    for host, total in totals.items():
+        if total != totals[hosts[0]]:
+            raise AgreedError(
+                f"the ranks have different data: some {workload.sample_noun} differ between {hosts[0]} and {host}; "
+                f"{_REMEDY}"
+            )

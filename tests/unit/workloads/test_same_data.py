@@ -14,6 +14,8 @@ from threaded_ranks import error_of, results_of
 
 from pushreduce.cli import prepare_text, prepare_translation
 from pushreduce.workloads import build_workload
+from pushreduce.workloads.images import encoded
+from pushreduce.workloads.own.files import register_named_by_user
 from pushreduce.workloads.same_data import open_same_data
 from pushreduce.workloads.settings import DataSettings
 
@@ -119,11 +121,26 @@ def test_a_different_copy_is_refused_on_all_ranks(open_on_two_hosts, change, mes
 
 
 @pytest.mark.parametrize("dataset", ["imagefolder"])
-def test_warnings_about_each_copy_are_logged_once(open_on_two_hosts, tmp_path: Path, caplog) -> None:
-    for host in "ab":
-        (tmp_path / host / "train/cat/notes.pdf").touch()
-    results_of(2, open_on_two_hosts)
-    assert ["notes.pdf" in message for message in caplog.messages] == [True, True]
+@pytest.mark.parametrize("max_bytes", [0, 2**30], ids=["sizes", "contents"])
+def test_hosts_with_unequal_ranks_compare_every_image(
+    dataset, max_bytes, tmp_path: Path, monkeypatch
+) -> None:
+    write_images(tmp_path / "a")
+    for number in range(200):
+        Image.new("L", (8, 8), number).save(tmp_path / f"a/train/cat/more{number:03}.bmp")
+    shutil.copytree(tmp_path / "a", tmp_path / "b")
+    monkeypatch.setattr(encoded, "MAX_COMPARED_BYTES", max_bytes)
+    monkeypatch.setattr(
+        socket, "gethostname", lambda: "b" if threading.current_thread().name == "rank1" else "a"
+    )
+
+    def open_data(ranks):
+        settings = DataSettings(dataset=dataset, data_dir=str(tmp_path / socket.gethostname()))
+        return open_same_data(ranks, lambda: build_workload(settings, seed=0, rank=ranks.rank, size=3))
+
+    results_of(3, open_data)
+    Image.new("L", (8, 8 if max_bytes else 9), 255).save(tmp_path / "b/train/cat/more100.bmp")
+    assert "some images differ between a and b" in str(error_of(3, open_data))
 
 
 @pytest.mark.parametrize("dataset", ["text"])
@@ -135,3 +152,25 @@ def test_other_tokens_than_were_prepared_are_refused(open_on_two_hosts, tmp_path
     for host in "ab":
         (tmp_path / host / "text.yaml").unlink()
     results_of(2, open_on_two_hosts)
+
+
+def test_all_samples_of_a_small_own_data_set_are_compared(tmp_path: Path, monkeypatch) -> None:
+    (file := tmp_path / "own.py").write_text(
+        "import torch\n"
+        "def build_datasets(data_dir):\n"
+        "    inputs = torch.zeros(200, 1, 8, 8)\n"
+        "    inputs[1] = len(data_dir)\n"
+        "    return [torch.utils.data.TensorDataset(inputs, torch.arange(200) % 2)] * 2\n"
+    )
+    register_named_by_user(str(file), "--dataset")
+    monkeypatch.setattr(socket, "gethostname", lambda: threading.current_thread().name)
+
+    def opening(*directories: str):
+        workloads = [
+            build_workload(DataSettings(dataset=str(file), data_dir=name), seed=0, rank=rank, size=2)
+            for rank, name in enumerate(directories)
+        ]
+        return lambda ranks: open_same_data(ranks, lambda: workloads[ranks.rank])
+
+    results_of(2, opening("a", "b"))
+    assert "differ between rank0 and rank1" in str(error_of(2, opening("a", "bb")))

@@ -65,6 +65,31 @@ _SYSTEM_NAMES = frozenset(
         *("@eadir", ".thumbnails", "lost+found", ".ipynb_checkpoints", ".git", ".svn", ".cache"),
     }
 )
+_DESCRIPTIONS = ("readme", "license", "licence")
+_COMPANION_NAMES = (
+    *_DESCRIPTIONS,
+    "copying",
+    "copyright",
+    "notice",
+    "citation",
+    "makefile",
+    "md5sums",
+    "sha256sums",
+)
+_COMPANION_SUFFIXES = (
+    ".py",
+    ".pyc",
+    ".ipynb",
+    ".sh",
+    ".bat",
+    ".yaml",
+    ".yml",
+    ".toml",
+    ".ini",
+    ".lock",
+    ".md5",
+    ".sha256",
+)
 LONGEST_LINE = 2**16 - 1
 """The longest line in bytes on which a vocabulary is trained.
 
@@ -81,6 +106,23 @@ def plain_name(path: Path) -> Path:
 def is_archive(path: Path) -> bool:
     """Returns whether a file is named like an archive, or has a compression that cannot be read."""
     return plain_name(path).suffix.lower() in (".zst", ".zip", ".7z", ".rar", ".tgz", ".tar")
+
+
+def is_description(path: Path) -> bool:
+    """Returns whether a file is named like one that describes a data set."""
+    return plain_name(path).stem.lower() in _DESCRIPTIONS
+
+
+def may_be_data(path: Path) -> bool:
+    """Returns whether a file that is not read may hold samples.
+
+    A file of an unknown kind may. A script, a setting, a description or an archive that has been unpacked does not.
+    """
+    if is_archive(path):
+        return needs_unpacking(path)
+    name = plain_name(Path(path.name.lower()))
+    is_hidden = path.name.startswith(".") or is_system_file(path.name)
+    return not (is_hidden or name.stem in _COMPANION_NAMES or name.suffix in _COMPANION_SUFFIXES)
 
 
 def needs_unpacking(path: Path) -> bool:

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
+MAX_COMPARED_BYTES = 2**30
+"""The size of a split that the ranks of a host can afford to read together at each start."""
 _NUM_ROWS = 32
 _MAX_TOKENS = 2**28
 """The number of tokens that every rank can afford to read at each start."""

@@ -104,7 +104,7 @@ def read_examples(
     warnings += [
         _listing(files, source, f"{role}, and not trained on") for role, files in roles.items() if files
     ]
-    unused = list(unused_data(source, splits, settings.validation_data))
+    unused = list(unused_data(source, splits, settings.validation_data, are_chats=are_chats))
     if settings.validation_data is not None:
         splits, source = _with_validation(splits, Path(settings.validation_data), select, settings, warnings)
     notes = [_listing(splits.validation, source, "used only for validation")] if splits.validation else []

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from pushreduce.settings.error_text import listed
-from pushreduce.workloads.components.data_file import is_system_file, needs_unpacking, plain_name
+from pushreduce.workloads.components.data_file import is_archive, is_system_file, needs_unpacking, plain_name
 from pushreduce.workloads.fine_tuning.rows import is_named_as_table
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
-from pushreduce.workloads.language.documents import is_document
+from pushreduce.workloads.language.documents import is_document, may_be_unread_text
 from pushreduce.workloads.settings import DataSettings
 
 _SPLIT_OF_WORD = {
@@ -129,13 +129,7 @@ def _download(name: str, subset: str | None, wanted: str | None, remedy: str) ->
 
 def divide(names: Mapping[Path, str]) -> Splits:
     """Assigns each file to the split that its name, or else its folder's, mentions last. The default is training."""
-    found = {path: _split_named(name) for path, name in names.items()}
-    for path, name in names.items():
-        # Among a user's notes, "blood test.md" and "training_plan.md" are not splits.
-        if not is_named_as_table(path) and not _NAME_OF_TEXT_SPLIT.search(
-            str(plain_name(Path(name))).lower()
-        ):
-            found[path] = None
+    found = {path: _split_of_file(path, name) for path, name in names.items()}
     has_splits = "train" in found.values() and not {"validation", "test"}.isdisjoint(found.values())
     splits = Splits([], [], [], [])
     for path, split in found.items():
@@ -145,7 +139,9 @@ def divide(names: Mapping[Path, str]) -> Splits:
     return splits
 
 
-def unused_data(source: Source, splits: Splits, validation_data: str | None) -> Iterator[str]:
+def unused_data(
+    source: Source, splits: Splits, validation_data: str | None, *, are_chats: bool
+) -> Iterator[str]:
     """Yields a line for each entry of the user's folder that seems to be training data, but is in no split."""
     if (folder := source.folder) is None:
         return
@@ -160,7 +156,7 @@ def unused_data(source: Source, splits: Splits, validation_data: str | None) -> 
     }
     documents = []
     for path, name in source.names.items():
-        is_held_out = _split_named(name) in ("validation", "test") or (
+        is_held_out = _split_of_file(path, name) in ("validation", "test") or (
             validation_data is not None and path.resolve().is_relative_to(Path(validation_data).resolve())
         )
         is_for_contest = "submission" in name.lower()  # Kaggle's data sets have a sample of one.
@@ -173,7 +169,11 @@ def unused_data(source: Source, splits: Splits, validation_data: str | None) -> 
                 yield f"{path} is in none of the named splits: add train to its name"
         elif plain_name(path).suffix.lower() in suffixes:
             yield f"{path} cannot be read like {splits.train[0].name}: give it the same columns"
-        elif is_document(path):
+        elif not are_chats and may_be_unread_text(path):
+            yield f"{path} has a format that is not read: save its text as {path.stem}.txt"
+        elif not are_chats and is_named_as_table(path) and path.stat().st_size > bytes_of(splits.train):
+            yield f"{path} is larger than the text that is read, but is skipped: name its --text-column"
+        elif is_document(path) or may_be_unread_text(path):
             documents.append(path)
     if bytes_of(documents) > bytes_of(splits.train):
         yield f"{folder} has more text than chats, but only the chats are used: train on one kind at a time"
@@ -181,6 +181,12 @@ def unused_data(source: Source, splits: Splits, validation_data: str | None) -> 
 
 def bytes_of(files: Iterable[Path]) -> int:
     return sum(file.stat().st_size for file in files)
+
+
+def _split_of_file(path: Path, name: str) -> str | None:
+    # Among a user's notes, "blood test.md" and "training_plan.md" are not splits.
+    is_split = is_named_as_table(path) or is_archive(path) or _NAME_OF_TEXT_SPLIT.search(name.lower())
+    return _split_named(name) if is_split else None
 
 
 def _split_named(name: str) -> str | None:

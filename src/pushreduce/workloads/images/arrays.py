@@ -73,6 +73,9 @@ class ImageArrays(ImageSplit):
     def fingerprint(self) -> str:
         return fingerprint(self.labels, self._images.numpy()[spread_rows(len(self))])
 
+    def digest_of(self, rows: np.ndarray) -> str:
+        return fingerprint(rows, self._images.numpy()[rows])
+
     def __getitem__(self, request: Request) -> Loaded:
         images = self._images[torch.from_numpy(request.rows)]
         if self._crop_padding is not None and request.words is not None:

@@ -29,6 +29,10 @@ class ImageSplit(ABC):
         """Returns a hash of the labels. A split that is read from files also hashes a few of its images."""
         return fingerprint(self.labels)
 
+    def digest_of(self, rows: np.ndarray) -> str:
+        """Returns a hash by which hosts compare these images. Images that are generated need none."""
+        return fingerprint(rows)
+
     @abstractmethod
     def select(self, rows: np.ndarray) -> ImageSplit:
         """Returns a split that contains only these images and keeps no others in memory."""
@@ -62,9 +66,9 @@ class ImageDataset:
     class_names: list[str]
     normalisation: Normalisation
     warnings: tuple[str, ...] = ()
-    """A line about the files of other kinds that are not used, if there are any."""
+    """What the user should know about the data, in one line each."""
     unused_data: tuple[str, ...] = ()
-    """A line about the images and archives that were found but are not used, if there are any."""
+    """A line about the files that were found but are not used, if there are any."""
 
     @cached_property
     def fingerprints(self) -> tuple[str, str]:

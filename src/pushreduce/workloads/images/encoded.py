@@ -7,6 +7,7 @@ is opened.
 
 from __future__ import annotations
 
+import math
 import struct
 import warnings
 import zlib
@@ -20,7 +21,7 @@ from torch import Tensor
 from torchvision.transforms import v2
 
 from pushreduce.workloads.batches import Batch, Loaded, Request
-from pushreduce.workloads.components.fingerprint import fingerprint, spread_rows
+from pushreduce.workloads.components.fingerprint import MAX_COMPARED_BYTES, fingerprint, spread_rows
 from pushreduce.workloads.images.dataset import ImageDataset, ImageSplit, Normalisation, seeded_transforms
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
@@ -47,6 +48,9 @@ class Files(Protocol):
 
     def read(self, row: int) -> bytes:
         """Returns the content of the file, or raises OSError."""
+
+    def size(self, row: int) -> int:
+        """Returns the size of the file in bytes without opening it, or raises OSError."""
 
     def name(self, row: int) -> str:
         """Returns the location of the file, for use in messages."""
@@ -83,13 +87,24 @@ class EncodedImages(ImageSplit):
         )
 
     def fingerprint(self) -> str:
-        contents = []
-        for row in spread_rows(len(self)).tolist():
-            try:
-                contents.append(self._files.read(row))
-            except OSError:  # The rank that needs this image reports it by name.
-                contents.append(b"unreadable")
-        return fingerprint(self.labels, *contents)
+        rows = spread_rows(len(self)).tolist()
+        return fingerprint(self.labels, *(self._summary_of(row, math.inf) for row in rows))
+
+    def digest_of(self, rows: np.ndarray) -> str:
+        """Returns a hash of the small files' contents and of the others' sizes, since ImageNet takes hours to read.
+
+        The size of a large compressed image tells it from nearly all others, and shows an interrupted copy.
+        """
+        return fingerprint(
+            rows, *(self._summary_of(row, MAX_COMPARED_BYTES / len(self)) for row in rows.tolist())
+        )
+
+    def _summary_of(self, row: int, max_bytes: float) -> bytes:
+        try:
+            size = self._files.size(row)
+            return self._files.read(row) if size <= max_bytes else str(size).encode()
+        except OSError:  # The rank that needs this image reports it by name.
+            return b"unreadable"
 
     def __getitem__(self, request: Request) -> Loaded:
         images = []

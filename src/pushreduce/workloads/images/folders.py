@@ -13,7 +13,7 @@ from torchvision.datasets import ImageFolder
 from torchvision.datasets.folder import IMG_EXTENSIONS
 
 from pushreduce.settings.error_text import listed_up_to
-from pushreduce.workloads.components.data_file import entries_of, find_entry, is_system_file, needs_unpacking
+from pushreduce.workloads.components.data_file import entries_of, find_entry, is_system_file, may_be_data
 from pushreduce.workloads.images.dataset import ImageDataset
 from pushreduce.workloads.images.encoded import image_dataset
 from pushreduce.workloads.images.settings import ImageSettings
@@ -23,22 +23,7 @@ from pushreduce.workloads.settings import DataSettings
 _KAGGLE = Path("ILSVRC", "Data", "CLS-LOC")
 """The directory that contains train and val in the archive of Kaggle's ImageNet competition."""
 _LABEL_SUFFIXES = (".txt", ".csv", ".json", ".xml", ".md", ".mat")
-"""Labels and descriptions often lie next to the images, and need no warning."""
-_OTHER_IMAGES = (
-    ".gif",
-    ".avif",
-    ".heic",
-    ".heif",
-    ".jfif",
-    ".jpe",
-    ".jp2",
-    ".jxl",
-    ".dcm",
-    ".dng",
-    ".exr",
-    ".tga",
-)
-"""The suffixes of images that are not read."""
+"""Labels and descriptions often lie next to the images, and are no samples."""
 
 
 class FolderFiles:
@@ -60,6 +45,9 @@ class FolderFiles:
     def read(self, row: int) -> bytes:
         with open(self.name(row), "rb") as file:
             return file.read()
+
+    def size(self, row: int) -> int:
+        return os.path.getsize(self.name(row))
 
     def name(self, row: int) -> str:
         return os.path.join(self._folder, os.fsdecode(self._names[row].item()))
@@ -97,28 +85,19 @@ def open_image_folder(settings: DataSettings, own: ImageSettings, _seed: int) ->
         (FolderFiles.from_paths(folder, paths), labels),
         classes,
     )
-    return _with_unused(dataset, [path for path in unused if path.suffix.lower() not in _LABEL_SUFFIXES])
-
-
-def _with_unused(dataset: ImageDataset, unused: list[Path]) -> ImageDataset:
-    """Returns the data set with a line about the files that are in neither split."""
-    if images := list(filter(_may_hold_images, unused)):
-        problem = (
-            f"{images[0]} would not be used ({len(images):,} in all): unpack archives, convert images to one of "
-            f"*{', *'.join(IMG_EXTENSIONS)}, and put each into the directory of its class"
-        )
-        return replace(dataset, unused_data=(problem,))
-    if unused:
-        return replace(
-            dataset, warnings=(f"{unused[0]} is not an image, and is skipped ({len(unused):,} in all)",)
-        )
-    return dataset
+    if not (lost := list(filter(_may_hold_images, unused))):
+        return dataset
+    problem = (
+        f"{lost[0]} would not be used ({len(lost):,} in all): unpack archives, convert images to one of "
+        f"*{', *'.join(IMG_EXTENSIONS)}, and put each into the directory of its class"
+    )
+    return replace(dataset, unused_data=(problem,))
 
 
 def _may_hold_images(path: Path) -> bool:
     if path.is_dir():
         return bool(_images_in(path))
-    return path.suffix.lower() in (*IMG_EXTENSIONS, *_OTHER_IMAGES) or needs_unpacking(path)
+    return path.suffix.lower() not in _LABEL_SUFFIXES and may_be_data(path)
 
 
 def _find_split(root: Path, *names: str) -> Path:

@@ -64,6 +64,9 @@ class ShardFiles:
     def read(self, row: int) -> bytes:
         return self._read(row, int(self._index.offsets[row]), int(self._index.sizes[row]))
 
+    def size(self, row: int) -> int:
+        return int(self._index.sizes[row])
+
     def name(self, row: int) -> str:
         header = self._read(row, int(self._index.offsets[row]) - _HEADER_BYTES, 100)
         return f"{self._paths[self._index.shards[row]]}: {os.fsdecode(header.partition(bytes(1))[0])}"

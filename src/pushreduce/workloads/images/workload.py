@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import unicodedata
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
 from pkgutil import resolve_name
 
 import numpy as np
@@ -32,6 +33,7 @@ from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.interface import ImageSamples, WholeStream, Workload
 from pushreduce.workloads.settings import DataSettings
 
+_IMAGES_PER_DIGEST = 64
 _DATASETS = {
     "digits": "arrays:open_digits",
     "fashion-mnist": "arrays:open_fashion_mnist",
@@ -157,6 +159,13 @@ class ImageClassification(Workload):
             "checksum of the validation images and labels": self._fingerprints[1],
         }
 
+    def checksum_of_part(self, part: int, num_parts: int) -> int:
+        return sum(
+            int(split.digest_of(request.rows), 16)
+            for split in (self._whole, self._validation)
+            for request in islice(requests_in_order(len(split), _IMAGES_PER_DIGEST), part, None, num_parts)
+        )
+
     def train_batches(self) -> TrainBatches:
         return self._batches_of(self._train, self._rank)
 
@@ -173,7 +182,13 @@ class ImageClassification(Workload):
             source = MixedImages(source, len(self._class_names), **self._mixing)
         return TrainBatches(
             source,
-            SampleStream(len(source), self.batch_size_per_rank, seed=self._seed, rank=rank),
+            SampleStream(
+                len(source),
+                self.batch_size_per_rank,
+                seed=self._seed,
+                rank=rank,
+                shard_sizes=self.shard_sizes,
+            ),
             num_loader_workers=self._num_loader_workers,
             skipped_files=self._skipped_files,
         )

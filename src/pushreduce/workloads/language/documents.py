@@ -15,7 +15,9 @@ from pathlib import Path
 from pushreduce.settings.error_text import listed
 from pushreduce.workloads.components.data_file import (
     is_archive,
+    is_description,
     is_system_file,
+    may_be_data,
     open_bytes,
     open_text,
     plain_name,
@@ -29,7 +31,7 @@ _FORMAT_OF_SUFFIX = {
     **dict.fromkeys((".csv", ".tsv"), "csv"),
     ".parquet": "parquet",
 }
-_DESCRIPTIONS = ("readme", "license", "licence")
+_ILLUSTRATIONS = (".png", ".jpg", ".jpeg", ".gif", ".svg", ".webp")
 _START_OF_JSON = re.compile(r'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:')
 
 _PART_CHARACTERS = 2**18
@@ -55,7 +57,26 @@ def is_arrow(path: Path) -> bool:
 
 def is_document(path: Path) -> bool:
     """Returns whether a file is named as plain text, and is not one that describes a data set."""
-    return named_format(path) == "text" and plain_name(path).stem.lower() not in _DESCRIPTIONS
+    return named_format(path) == "text" and not is_description(path)
+
+
+def may_be_unread_text(path: Path) -> bool:
+    """Returns whether a file of a format that is not read, such as PDF or HTML, may hold text that is then left out.
+
+    It does not if a file of its name has a format that is read, since the user has then converted it.
+    """
+    if named_format(path) or is_arrow(path) or _suffix(path) in _ILLUSTRATIONS:
+        return False
+    name = plain_name(path)
+    converted = (
+        name.with_name(stem + suffix) for stem in (name.stem, name.name) for suffix in _FORMAT_OF_SUFFIX
+    )
+    return (
+        path.is_file()
+        and path.stat().st_size > 0
+        and may_be_data(path)
+        and not any(map(Path.exists, converted))
+    )
 
 
 def format_of(path: Path, *, wants_column: bool) -> str:
@@ -114,7 +135,7 @@ def select_files(directory: Path, column: str) -> tuple[list[Path], dict[Path, s
                 files.append(path)
         folders[:] = [name for name in folders if not is_system_file(name)]
     # A README.md describes a set of *.txt or *.parquet files, but it is part of a set of *.md files.
-    descriptions = {path for path in files if path.parent == directory and path.stem.lower() in _DESCRIPTIONS}
+    descriptions = {path for path in files if path.parent == directory and is_description(path)}
     suffixes = {_suffix(path) for path in files if path not in descriptions}
     if parts_of_data := [path for path in damaged if _suffix(path) in suffixes]:
         raise damaged[min(parts_of_data)]
@@ -217,6 +238,17 @@ class Documents:
             raise no_files_error(" ".join(map(str, paths)), self.skipped)
         for path in self.files:  # The user may name a file that its directory leaves out.
             self.skipped.pop(path, None)
+
+    def unused_data(self) -> list[Path]:
+        """Returns the skipped entries that the user probably means to train on. A small table is rather metadata."""
+        num_bytes = sum(path.stat().st_size for path in self.files)
+
+        def may_hold_text(path: Path) -> bool:
+            if path.is_file() and _may_hold_data(path) and not is_archive(path):
+                return path.stat().st_size > num_bytes
+            return path.is_dir() or may_be_unread_text(path)
+
+        return sorted(path for path in self.skipped if not is_system_file(path.name) and may_hold_text(path))
 
     def __iter__(self) -> Iterator[str]:
         """Yields the documents that are not blank. A file that cannot be read raises a ValueError."""

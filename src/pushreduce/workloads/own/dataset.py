@@ -15,7 +15,7 @@ from torch.utils.data import IterableDataset, Subset, TensorDataset, default_col
 
 from pushreduce.settings.user_file import explaining
 from pushreduce.workloads.batches import Batch, Loaded, Request, load_batches, requests_in_order
-from pushreduce.workloads.components.fingerprint import fingerprint, spread_rows
+from pushreduce.workloads.components.fingerprint import MAX_COMPARED_BYTES, fingerprint, spread_rows
 from pushreduce.workloads.components.seeding import seeded_globally
 from pushreduce.workloads.images.dataset import ImageDataset, ImageSplit, Normalisation
 from pushreduce.workloads.own import files
@@ -126,6 +126,13 @@ class OwnSplit(ImageSplit):
 
     def fingerprint(self) -> str:
         return fingerprint(self.labels, _checksum(self.probe).encode() if self.is_repeatable else b"")
+
+    def digest_of(self, rows: np.ndarray) -> str:
+        """Returns a hash of these samples, unless they vary or the whole split is too large to be read."""
+        num_bytes = len(self) * (self.probe.inputs[0].nbytes + self.probe.targets[0].nbytes)
+        if not self.is_repeatable or num_bytes > MAX_COMPARED_BYTES:
+            return super().digest_of(rows)
+        return fingerprint(rows, _checksum(self._read(Request(rows, None))).encode())
 
     def select(self, rows: np.ndarray) -> OwnSplit:
         """Returns a split of these samples. It shares the user's data set, which cannot be cut."""

@@ -116,6 +116,7 @@ def test_a_file_beside_named_splits_is_not_trained_on(read, learnt, tmp_path):
         ("train2.jsonl", '{"src": "Q", "tgt": "A"}', "cannot be read like train.jsonl"),
         ("more.jsonl", '{"prompt": "Q", "response": "A"}', "none of the named splits"),
         ("book.txt", "words " * 1000, "more text than chats"),
+        ("book.pdf", "words " * 1000, "more text than chats"),
         ("linked", None, "is a link"),
     ],
     ids=lambda value: str(value)[:14],
@@ -136,6 +137,25 @@ def test_data_that_would_be_left_out_is_told_from_other_files(name, content, cau
         (folder / name).write_text(content)
     (line,) = read(folder).unused_data
     assert cause in line
+
+
+@pytest.mark.parametrize("name", ["report.pdf", "page.html", "blood test.docx", "part-0001"])
+def test_documents_that_are_not_read_count_as_unused_data(name, read, tmp_path):
+    (folder := tmp_path / "data").mkdir()
+    for harmless in ("notes.txt", "notes.pdf", "LICENSE", ".gitattributes", "crawl.py", "figure.png"):
+        (folder / harmless).write_text("Some words.\n" * 200)
+    assert read(folder).unused_data == []
+    (folder / name).write_text("More words.")
+    (line,) = read(folder).unused_data
+    assert f"{name} has a format that is not read" in line
+
+
+def test_a_table_counts_as_unused_data_if_it_is_larger_than_the_text(read, tmp_path):
+    (folder := tmp_path / "data").mkdir()
+    (folder / "notes.txt").write_text("Some words.\n" * 200)
+    for num_rows in (1, 1000):
+        save(folder / "pages.jsonl", [{"body": "More words."}] * num_rows)
+        assert len(read(folder).unused_data) == (num_rows > 1)
 
 
 @pytest.mark.parametrize(

@@ -328,7 +328,16 @@ def test_what_other_systems_add_to_a_directory_is_ignored(folders: Path) -> None
     assert not (workload.unused_data)
 
 
-@pytest.mark.parametrize("name", [f"{CLASSES[0]}/photo.HEIC", "unsorted.jpg", "further_class.tar"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        f"{CLASSES[0]}/photo.HEIC",
+        f"{CLASSES[0]}/scan.pdf",
+        f"{CLASSES[0]}/photo",
+        "unsorted.jpg",
+        "further_class.tar",
+    ],
+)
 def test_images_that_would_be_left_out_need_an_option(folders: Path, name: str) -> None:
     def open_checked(**options: bool) -> None:
         SimulatedCluster(1).run(lambda ranks: open_same_data(ranks, lambda: open_data(folders), **options))
