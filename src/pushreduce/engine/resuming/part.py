@@ -41,6 +41,8 @@ class StateKeeper:
         self._of_joining = automatic if isinstance(automatic, JoiningChoice) else None
         self.completed_epochs: int | None = None
         """The epochs of a prepared loader whose ranks take unequal steps, which their samples do not tell."""
+        self.has_own_checkpoint = False
+        """Whether this rank has loaded a state that it has saved itself, and which rank 0 therefore lacks."""
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
@@ -83,6 +85,8 @@ class StateKeeper:
             if not is_strict and part["algorithm"] != self._name:
                 part = {**part, "own": None}
         saved_state.load(self.worker, self._name, part)
+        communicator = self.worker.algorithm.communicator
+        self.has_own_checkpoint = communicator.rank > 0 and is_own(part, communicator)
 
     def warn_of_missing(self, cause: str, remedy: str) -> None:
         """Says on rank 0 what a state without a part lacks, if the algorithm needs anything."""

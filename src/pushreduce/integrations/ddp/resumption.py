@@ -20,7 +20,8 @@ from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.speed.step_clock import steps_in_state
 from pushreduce.integrations.attached import facts
-from pushreduce.integrations.ddp.checkpoints import Checkpoints, Content, digest_of_weights
+from pushreduce.integrations.attached.loaded_weights import Content, digest_of_weights
+from pushreduce.integrations.ddp.checkpoints import Checkpoints
 
 
 class ResumePoint(NamedTuple):
