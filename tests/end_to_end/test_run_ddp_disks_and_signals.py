@@ -25,7 +25,7 @@ GROUPS = pytest.mark.parametrize("options", [FORECAST, slow(["--trusted-network"
         slow("catches_error", 1, NAMED_IN_ERROR.format("best.pt")),
         slow("reads_first", 1, NAMED_IN_ERROR.format("my weights.safetensors")),
         slow("writes_into_folder", 1, NAMED_IN_ERROR.format("best.parts")),
-        slow("loads_best_if_there", 0, r"warning: .+ has loaded best.pt, which .+ lacks"),
+        slow("loads_best_if_there", 0, r".+ has loaded best.pt, which .+ lacks"),
         slow("waits_if_there", 2, r".+ has saved best.pt, which .+ lacks"),
     ],
 )

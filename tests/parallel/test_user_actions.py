@@ -234,6 +234,19 @@ def test_a_load_on_rank_0_during_training_leaves_the_ranks_in_step(name):
         np.testing.assert_allclose(SimulatedCluster(2).run(body), 3.0, rtol=1e-6)
 
 
+def test_similar_weights_that_only_one_rank_loads_are_not_averaged_in():
+    def body(communicator):
+        model, optimizer = build(communicator, (algorithms.spec("allreduce"), None), rate=0.2)
+        model.weight.grad = -torch.ones_like(model.weight)
+        optimizer.step()
+        if communicator.rank == 0:
+            model.load_state_dict({"weight": 1.01 * model.weight.detach()})
+        return consensus_of(model, optimizer)
+
+    with pytest.raises(ValueError, match=r"'weight' differs between ranks .* equally on all ranks"):
+        SimulatedCluster(2).run(body)
+
+
 @pytest.mark.slow_except(
     "allreduce-0", "lasgd-0", "sgp-1", "localsgd-3", "pipesgd-0", "easgd-0", "parameter-server-0"
 )

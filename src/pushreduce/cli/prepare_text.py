@@ -40,6 +40,8 @@ class Options(Section):
     """The fraction of the text that is held out for validation."""
     column: str | None = None
     """The column or JSON field that holds the text of a table's rows. By default, it is the one named text."""
+    allow_unused_data: bool = False
+    """Go on although a directory has files that may hold text but are not read, such as PDF documents or archives."""
 
     INTERVALS: ClassVar[dict[str, str]] = {"vocabulary_size": "[300, 1000000]", "validation_share": "(0, 1)"}
 
@@ -67,6 +69,11 @@ def main(argv: list[str] | None = None) -> None:
         from pushreduce.workloads.language.preparation import prepare
 
         documents = Documents(options.text, options.separator, options.column)
+        if (lost := documents.unused_data()) and not options.allow_unused_data:
+            raise ValueError(
+                f"{lost[0]} would not be used ({len(lost):,} in all): {documents.skipped[lost[0]]}. Convert "
+                "documents to *.txt, or add --allow-unused-data"
+            )
         notes: list[str] = []
         try:
             record = prepare(

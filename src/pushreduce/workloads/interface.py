@@ -146,6 +146,13 @@ class Workload(ABC):
             f"number of validation {self.sample_noun}": self.num_validation_samples,
         }
 
+    def checksum_of_part(self, part: int, num_parts: int) -> int:
+        """Returns a checksum of one of `num_parts` parts of the samples, if `describe_data` does not cover them all.
+
+        The sum over all parts must not depend on `num_parts`, because the ranks of each host divide the work.
+        """
+        return 0
+
     @abstractmethod
     def train_batches(self) -> TrainBatches:
         """Returns this rank's endless iterator of training batches, starting at the first sample."""

@@ -104,7 +104,7 @@ def _explanation(own: HostStatus, own_host: str, other: HostStatus, other_host: 
     for name, digest in other.files.loaded.items():
         if digest not in own.files.digests and not os.path.exists(name):
             return (
-                f"warning: {other_host} has loaded {name}, which {own_host} lacks, {NO_SHARED_DISK}. "
+                f"{other_host} has loaded {name}, which {own_host} lacks, {NO_SHARED_DISK}. "
                 f"If all ranks should load it, {SHARING_REMEDY}"
             )
     if other.reports and MAY_BE_A_FILE in errors:

@@ -17,6 +17,7 @@ from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.communication.interface.remedies import remedy
 from pushreduce.engine.guards.parameters import ParameterSample
+from pushreduce.engine.guards.replaced_weights import watch_loads
 
 logger = logging.getLogger(__name__)
 
@@ -26,6 +27,8 @@ _UPDATES_BETWEEN_REPAIRS = 4 * _EVERY_UPDATES
 _WARN_ABOVE = 1e-4
 _STOP_ABOVE = 2e-2
 """The limit on the growth between two checks. Different CPUs or GPUs round differently, but that adds up slowly."""
+_STOP_AFTER_LOAD_ABOVE = 1e-3
+"""The limit if only some ranks have loaded weights, as from a checkpoint that the other hosts lack."""
 
 
 class DriftCheck:
@@ -56,6 +59,11 @@ class DriftCheck:
         """Hosts with other devices or versions round an update differently, which is no mistake of the script."""
         self._may_warn = not self._repairs
         self._is_stopped = False
+        self._has_loaded = False
+        watch_loads(self)
+
+    def note_load(self, module: torch.nn.Module) -> None:
+        self._has_loaded |= not set(self._flat.parameters).isdisjoint(module.parameters())
 
     def stop(self) -> None:
         """Ends the checks and the repairs, because the replicas may differ from now on. All ranks must call it."""
@@ -102,7 +110,11 @@ class DriftCheck:
             return
         handle = self._handle
         self._handle = None
-        mean, square = handle.wait()
+        averages = handle.wait()
+        mean, square = averages[:-1].view(2, len(self._sample.parameters), -1)
+        have_only_some_loaded = (
+            0 < round(float(averages[-1]) * self._communicator.size) < self._communicator.size
+        )
         variances = (square - mean.square()).clamp(min=0.0).sum(1)
         squares = square.sum(1)
         # The floor keeps rounding in a parameter that is still near zero from counting as a large difference.
@@ -110,7 +122,7 @@ class DriftCheck:
         before = self._distance
         self._distance = float(distances.max())
         what = f"{self._describe(self._sample.parameters[int(distances.argmax())])} differs between ranks"
-        if self._distance - before > _STOP_ABOVE:
+        if self._distance - before > (_STOP_AFTER_LOAD_ABOVE if have_only_some_loaded else _STOP_ABOVE):
             raise UsageError(
                 f"{what} by {100 * self._distance:.2g} %, and this algorithm averages only gradients: load and change "
                 "weights equally on all ranks, use one learning rate, and "
@@ -140,8 +152,8 @@ class DriftCheck:
 
     def _send_sample(self) -> None:
         if self._copy is not None:
-            values = self._copy.wait().double()
+            values = self._copy.wait().double().flatten()
             self._copy = None
-            self._handle = self._communicator.average_async(
-                torch.stack([values, values.square()]), self._name
-            )
+            payload = torch.cat([values, values.square(), values.new_tensor([self._has_loaded])])
+            self._handle = self._communicator.average_async(payload, self._name)
+            self._has_loaded = False

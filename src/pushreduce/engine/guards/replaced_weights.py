@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakSet
 
 import torch
@@ -30,7 +30,12 @@ _WEIGHT_OF_ROW = 8.0
 
 For an ordinary step, the two are then about equal.
 """
-_in_use: WeakSet[ReplacedWeights] = WeakSet()
+_in_use: WeakSet[LoadWatcher] = WeakSet()
+
+
+class LoadWatcher(Protocol):
+    def note_load(self, module: nn.Module, /) -> None:
+        """Notes that `load_state_dict` of any module has returned."""
 
 
 class ReplacedWeights:
@@ -51,8 +56,7 @@ class ReplacedWeights:
         self.has_seen_write = False
         """Whether the script changed the sample before the latest step of which that is known."""
         self.accept()
-        patches.install("torch.nn:Module.load_state_dict", _load_and_report)
-        _in_use.add(self)
+        watch_loads(self)
 
     def are_loaded(self) -> bool:
         """Returns whether `load_state_dict` set the current weights. Weights swapped in and out do not count."""
@@ -133,7 +137,7 @@ class ReplacedWeights:
             return distance
         return distance.maximum(_WEIGHT_OF_ROW * self._rows.take().sub_(self._left_rows).abs_().max())
 
-    def _note_load(self, module: nn.Module) -> None:
+    def note_load(self, module: nn.Module) -> None:
         if not self._parameters.isdisjoint(module.parameters()):
             self._has_loaded = True
             self._load_has_changed_them |= self.are_changed()
@@ -213,9 +217,15 @@ def replaced_weights_of(flat: FlatParameters, *, watches_rows: bool = False) -> 
     )
 
 
+def watch_loads(watcher: LoadWatcher) -> None:
+    """Tells `watcher` of every `load_state_dict`, for as long as it exists."""
+    patches.install("torch.nn:Module.load_state_dict", _load_and_report)
+    _in_use.add(watcher)
+
+
 def _load_and_report(original: Callable[..., Any], self: nn.Module, *arguments: Any, **keywords: Any) -> Any:
     """Replaces `load_state_dict`. Torch's hooks would be needed on every submodule, and be pickled with the model."""
     result = original(self, *arguments, **keywords)
     for guard in list(_in_use):
-        guard._note_load(self)
+        guard.note_load(self)
     return result

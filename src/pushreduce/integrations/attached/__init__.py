@@ -12,6 +12,7 @@
 | `outputs` | Which process writes the trainer's files and reports |
 | `facts` | What the hosts compare before the first step |
 | `model_settings` | Reads a model's configuration and its layers' attributes for that comparison |
+| `loaded_weights` | The checkpoints that the script loads, which the agents compare |
 | `last_step` | Saves and restores the trainer's last complete step |
 | `earlier_states` | Which state the job may resume, and why not the others |
 | `state_file` | The file with that state, and how other hosts fetch it |

@@ -24,6 +24,7 @@ from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.job import config_files
 from pushreduce.communication.runtime.launch import has_agent, is_under_ddp
 from pushreduce.integrations.attached import UNATTACHED
+from pushreduce.integrations.attached.loaded_weights import WeightsBeforeSteps
 from pushreduce.settings.section import BAD_INPUT
 from pushreduce.settings.wrapping import wrapped
 
@@ -73,6 +74,7 @@ def _attach_to_trainers() -> None:
     patches.after_import("numpy.random", lambda: sys.modules["numpy.random"].seed(seed))
     patches.after_import("torch", lambda: sys.modules["torch"].manual_seed(seed))
     patches.after_import("torch", _LoneTraining)
+    patches.after_import("torch", WeightsBeforeSteps().watch)
     for library, module in _TRAINERS.items():
         patches.after_import(library, partial(_attach, module))
     patches.after_import("pushreduce.engine.trainers", _register_comparison_of_ranks)

@@ -195,8 +195,12 @@ def test_every_skipped_file_is_named(texts: Path, tmp_path: Path, capsys) -> Non
 def test_too_little_text_is_reported_with_the_largest_skipped_file(tmp_path: Path, capsys) -> None:
     for name, content in {"a.txt": "A short note.", "b.png": "", "c.html": book(100)}.items():
         (tmp_path / name).write_text(content, encoding="utf-8")
+    command = [str(tmp_path), "--output", str(tmp_path / "tokens")]
     with pytest.raises(SystemExit, match="2"):
-        prepare_text.main([str(tmp_path), "--output", str(tmp_path / "tokens")])
+        prepare_text.main(command)
+    assert re.fullmatch(r".*c\.html would not be used .* --allow-unused-data\n", capsys.readouterr().err)
+    with pytest.raises(SystemExit, match="2"):
+        prepare_text.main([*command, "--allow-unused-data"])
     assert re.fullmatch(r".*use more text.*c\.html is skipped: its suffix.*\n", capsys.readouterr().err)
 
 
