@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce.cluster.directory.credentials import is_surely_credential
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.ssh.selection import Selection
 
@@ -30,6 +29,8 @@ SECRETS = {
     "notebook.ipynb": json.dumps({"source": [f'os.environ["WANDB_API_KEY"] = "{KEY}"\n']}),
     "wandb_key_old.txt": f"{KEY}\n",
     "notes.md": f"Log in with {'ghp_' + KEY[:36]}.",
+    "long.py": "step = 1\n" * 3000 + f"login('hf_{'x' * 34}')\n",
+    "with_plots.ipynb": json.dumps({"image/png": "iVBORw0K" * 9000, "source": [f'api_key = "{KEY}"\n']}),
     "bucket.csv": f"Access key ID\n{'AKIA' + 'Q7' * 8}\n",
 }
 ORDINARY = {
@@ -116,8 +117,19 @@ def test_only_its_exact_name_lets_a_file_go():
     assert suspects() == {"a/other.yaml"}
 
 
-def test_only_well_known_names_and_private_keys_are_sure():
+def test_only_a_private_key_stays_without_a_question():
     write({"deploy": PRIVATE_KEY, "large": PRIVATE_KEY * 1000, "secrets.yaml": ASSIGNMENT, "gold.key": "1"})
     os.mkfifo("pipe")
-    names = [*os.listdir(), "absent", "a/kaggle.json", ".docker/config.json", "config.json"]
-    assert set(filter(is_surely_credential, names)) == {"deploy", "a/kaggle.json", ".docker/config.json"}
+    selection = Selection()
+    assert {name for name in [*os.listdir(), "absent"] if selection.is_private_key(name, None)} == {"deploy"}
+
+
+def test_a_link_does_not_disguise_well_known_credentials():
+    outside = [".netrc", ".kube/config", ".docker/config.json", ".cache/model/config.json"]
+    write({f"home/{name}": "words" for name in outside} | {"work/.aws/config": "words"})
+    os.chdir("work")
+    write({IGNORE_FILE: "!.aws/\n!wanted"})
+    links = {"login": ".netrc", "wanted": ".netrc", "cluster": ".kube", "a": ".docker", "b": ".cache/model"}
+    for name, target in links.items():
+        os.symlink(f"../home/{target}", name)
+    assert suspects() == {"login", "cluster/config", "a/config.json"}

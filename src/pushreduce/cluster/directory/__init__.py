@@ -5,8 +5,7 @@
 | `entries` | pushreduce's own entries, environments and caches |
 | `ignore_file` | Which entries stay on their host |
 | `mistaken_lines` | The lines of ignore files that miss what they plainly mean |
-| `credentials` | The files that surely hold credentials |
-| `likely_credentials` | The files that may hold some, which `--ssh` asks about |
+| `likely_credentials` | The files that may hold credentials, which `--ssh` asks about |
 | `newest_weights` | Where a finished job has saved its model |
 | `places` | Where another host's file may be written |
 | `user_code` | Which new files the user's scripts would import |

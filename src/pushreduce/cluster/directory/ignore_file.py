@@ -17,9 +17,11 @@ IGNORE_FILE = ".pushreduceignore"
 _OF_TOOLS = (
     ".git .hg .svn .venv .tox .pixi node_modules __pycache__ .cache .*_cache .ipynb_checkpoints .DS_Store"
 )
-_OF_SECRETS = ".env .env.* .envrc .ssh .gnupg .aws .kube .netrc .git-credentials .pypirc *.ppk *.p12 *.pfx"
+NAMES_OF_SECRETS = (
+    ".env .env.* .envrc .ssh .gnupg .aws .kube .netrc .git-credentials .pypirc *.ppk *.p12 *.pfx"
+)
 _DEFAULTS = GitIgnoreSpec.from_lines(
-    [*_OF_TOOLS.split(), *_OF_SECRETS.split(), OWN_FOLDER, f"{PARTIAL_PREFIX}*"]
+    [*_OF_TOOLS.split(), *NAMES_OF_SECRETS.split(), OWN_FOLDER, f"{PARTIAL_PREFIX}*"]
 )
 _UNMISSED = GitIgnoreSpec.from_lines(
     ["__pycache__", ".*_cache", ".ipynb_checkpoints", ".DS_Store", OWN_FOLDER, f"{PARTIAL_PREFIX}*"]

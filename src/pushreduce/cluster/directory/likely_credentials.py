@@ -1,4 +1,4 @@
-"""Guesses which small files hold credentials, from their names, from their content and from what git ignores.
+"""Guesses which files hold credentials, from their names, from their content and from what git ignores.
 
 detect-secrets finds the providers' tokens and the assignments. Only its `analyze_string` is called, which matches
 patterns and, unlike its scans, never asks a provider whether a secret is valid.
@@ -15,17 +15,29 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pushreduce.cluster.directory.credentials import is_surely_credential, small_text
-from pushreduce.cluster.directory.ignore_file import IgnoreFile
+from pathspec import GitIgnoreSpec
+
+from pushreduce.cluster.directory.ignore_file import NAMES_OF_SECRETS, IgnoreFile
+from pushreduce.settings.text_file import encoding_of
 
 if TYPE_CHECKING:
     from detect_secrets.plugins.base import BasePlugin
+
+_WELL_KNOWN = GitIgnoreSpec.from_lines(
+    "service?account*.json client_secret*.json kaggle.json rclone.conf stored_tokens .s3cfg .boto .npmrc .pgpass "
+    ".dockercfg .databrickscfg .modal.toml .comet.config .passwd-s3fs **/.docker/config.json".split()
+)
+_BEHIND_LINKS = _WELL_KNOWN + GitIgnoreSpec.from_lines(NAMES_OF_SECRETS.split())
+_PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+[A-Za-z0-9+/]")
+_MAX_BYTES = 1 << 14
+"""The size above which a file is taken for data, unless it is a script or a notebook."""
 
 _WORD = r"(?<![a-z])(token|secrets?|credentials?|passwords?|(api|access|wandb).?keys?)(?![a-z])"
 _NAME_WITH_WORD = re.compile(_WORD)
 _TELLING_NAME = re.compile(rf"{_WORD}(\.local)?(\.\w+)?$|\.(env|key)$|^auth\.json$")
 """A word counts only at the end of a name, which spares `token_classification.yaml`."""
 _OF_CODE = (".py", ".ipynb")
+_OF_SCRIPTS = (*_OF_CODE, ".sh")
 _OF_ARRAYS = (".npy", ".npz", ".pt", ".pth", ".safetensors")
 
 _AS_RUNS = bytes.maketrans(f"{string.ascii_letters}{string.digits}_-".encode(), b"x" * 64)
@@ -61,14 +73,16 @@ class LikelyCredentials:
 
     def includes(self, name: str) -> bool:
         """Returns whether a file is suspect, and no line with ! names it. It raises OSError if it cannot be read."""
-        return (is_surely_credential(name) or self._is_likely(name)) and not self._ignore_file.is_wanted(name)
+        return (_is_well_known(name) or self._is_likely(name)) and not self._ignore_file.is_wanted(name)
 
     def _is_likely(self, name: str) -> bool:
-        text = small_text(name)
+        text = _text_of(name)
         if text is None:
             return False
         last_name = os.path.basename(name).lower()
-        if _TELLING_NAME.search(last_name) and not last_name.endswith((*_OF_CODE, ".sh", *_OF_ARRAYS)):
+        if _TELLING_NAME.search(last_name) and not last_name.endswith((*_OF_SCRIPTS, *_OF_ARRAYS)):
+            return True
+        if _PRIVATE_KEY.search(text):
             return True
         if "\0" in text:
             return False
@@ -89,6 +103,28 @@ class LikelyCredentials:
         # git shows a submodule, a nested repository or a link as one entry, and only a call in there tells more.
         inner = next((folder for folder in path.parents[:-1] if folder in shown), None)
         return inner is not None and self._is_shared(path.relative_to(inner), top / inner)
+
+
+def holds_private_key(name: str) -> bool:
+    return _PRIVATE_KEY.search(_text_of(name) or "") is not None
+
+
+def _is_well_known(name: str) -> bool:
+    """Returns whether a file has a well-known name of credentials, or whether a link leads from it to one."""
+    target = os.path.relpath(os.path.realpath(name))
+    return _WELL_KNOWN.match_file(name) or (target != name and _BEHIND_LINKS.match_file(target))
+
+
+def _text_of(name: str) -> str | None:
+    """Returns the content of a regular file that is a script or is small, and None for anything else."""
+    try:
+        if not (os.path.isfile(name) and (name.endswith(_OF_SCRIPTS) or os.path.getsize(name) <= _MAX_BYTES)):
+            return None
+        content = Path(name).read_bytes()
+    except FileNotFoundError:  # A running script may delete its file at any time.
+        return None
+    # PowerShell's `>` writes UTF-16.
+    return content.decode(encoding_of(content), errors="replace")
 
 
 def _shown_by_git(folder: Path) -> set[Path]:

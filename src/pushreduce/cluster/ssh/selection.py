@@ -8,7 +8,6 @@ from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
-from pushreduce.cluster.directory.credentials import holds_private_key
 from pushreduce.cluster.directory.entries import folders_of, is_environment_or_cache, is_inside
 from pushreduce.cluster.directory.ignore_file import (
     IGNORE_FILE,
@@ -16,7 +15,7 @@ from pushreduce.cluster.directory.ignore_file import (
     is_left_out_by_default,
     is_missed,
 )
-from pushreduce.cluster.directory.likely_credentials import LikelyCredentials
+from pushreduce.cluster.directory.likely_credentials import LikelyCredentials, holds_private_key
 from pushreduce.cluster.directory.mistaken_lines import check_ignore_files
 from pushreduce.cluster.ssh.helper.files import Stamp, stamp_of
 from pushreduce.communication.interface.errors import UsageError
