@@ -232,3 +232,19 @@ def test_an_unseen_file_in_a_folder_that_only_the_code_names_is_said_to_remain(j
     (volume / "epoch1.h5").write_text("result")
     job.results.fetch(replace(job.start, outside_paths=paths))
     assert job.results.left_on_hosts == [f"a:{volume}/epoch1.h5"]
+
+
+def test_whatever_writes_into_the_jobs_folder_its_files_come(job_on):
+    job = job_on("a,b")
+    folder = Path(job.hosts[0].facts.folder)
+    run_script(job, folder, "")
+    # No log and no script names these paths, as if compiled code had computed them.
+    for path in (folder / "out/model.bin", folder.parent / "scores.bin"):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("result")
+    job.write(0, {"../dependencies/agent/module.py": "ours"})
+    job.write(1, {"inside": "result"})
+    job.results.fetch(job.start)
+    assert fetched(folder.parent) == {f"{folder.name}/out/model.bin": b"result", "scores.bin": b"result"}
+    assert fetched(folder.parent, "b") == {}
+    assert job.results.left_on_hosts == []

@@ -4,6 +4,6 @@ Its source travels through the connection, because the host may lack pushreduce.
 the standard library, and names from the modules before them in `MODULES`.
 """
 
-_OWN_MODULES = ("wire", "files", "outside", "packages", "ports", "agent_process", "server")
+_OWN_MODULES = ("wire", "files", "packages", "outside", "ports", "agent_process", "server")
 _SHARED_MODULES = ("pushreduce.cluster.directory.entries", "pushreduce.integrations.attached.write_log")
 MODULES = (*_SHARED_MODULES, *(f"{__name__}.{module}" for module in _OWN_MODULES))

@@ -15,6 +15,7 @@ from typing import Any
 
 from pushreduce.cluster.directory.entries import MARK_OF_CACHES, MARKS_OF_ENVIRONMENTS
 from pushreduce.cluster.ssh.helper.files import entries_below, stamp_of
+from pushreduce.cluster.ssh.helper.packages import CODE, DEPENDENCIES
 from pushreduce.integrations.attached.write_log import WriteLog
 
 _MAX_ENTRIES = 20_000
@@ -51,7 +52,8 @@ def written_outside(
         paths[entry.kind].add(path)
         if entry.kind == "file" and (facts := _facts_of(path)) and facts.st_ctime_ns != entry.changed_ns:
             own.add(path)
-    in_trees = _changed((path for tree in paths["tree"] for path in _at_and_below(tree)), since_ns)
+    trees = {*paths["tree"], *_beside(work, agent)}
+    in_trees = _changed((path for tree in trees for path in _at_and_below(tree)), since_ns)
     own.update(filter(_has_our_owner, in_trees))
 
     links = [entry for entry in entries_below(work) if entry.is_symlink() and entry.is_dir()]
@@ -69,6 +71,13 @@ def written_outside(
         "doubtful": [str(path) for path in results.among((own | doubtful) - readable)],
         "is_complete": log.is_complete,
     }
+
+
+def _beside(work: Path, agent: Path) -> Iterator[Path]:
+    """Yields the further entries of the job's folder, which no other program uses, without other hosts' folders."""
+    own = {work, agent, (work.parent / CODE).parent, work.parent / DEPENDENCIES}
+    yield from set(work.parent.iterdir()) - own
+    yield from (entry for entry in work.parents[1].iterdir() if not os.path.isdir(entry / agent.name))
 
 
 def _candidates(folders: Collection[Path], roots: Collection[Path], work: Path) -> Iterator[Path]:
