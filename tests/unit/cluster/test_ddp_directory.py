@@ -206,7 +206,7 @@ def test_a_file_that_several_hosts_write_stays_each_ones_own(start):
     assert b.tree() == {"log": b"b0 b1 b3 ", "buffered": b"b"}
     for host in group:
         (line,) = host.lines
-        assert re.match("several hosts write (log|buffered) at once, so each has only its own", line)
+        assert re.match("several hosts write (log|buffered) at once, so each keeps its own", line)
     for host in (a, b):
         (host / "log").unlink()
     group.barrier()

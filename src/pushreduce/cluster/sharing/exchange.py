@@ -253,8 +253,8 @@ class Exchange:
 
     def _name_kept_file(self, name: str) -> None:
         self._tell(
-            f"several hosts write {name} at once, so each has only its own version, as of any further such "
-            "file. If a rank needs them all, give each rank's file its own name",
+            f"several hosts write {name} at once, so each keeps its own, as under torchrun without a shared "
+            "disk. To share such files, give each rank's file its own name",
             self._peers,
             subject="kept",
         )
