@@ -52,7 +52,7 @@ from pushreduce.training.schedule import LearningRate, build_optimizer
 from pushreduce.training.settings.command_line import with_algorithm
 from pushreduce.training.settings.run import Settings
 from pushreduce.training.shared_data import SharedOrder
-from pushreduce.workloads.batches import SampleStream
+from pushreduce.workloads.batches import InterleavedOrder, SampleStream
 from pushreduce.workloads.interface import Workload
 
 logger = logging.getLogger(__name__)
@@ -558,6 +558,8 @@ class Run:
     def _position_after_other_ranks(self, facts: dict[str, Any]) -> dict[str, Any] | None:
         """Returns the place from which this rank takes what earlier ranks have left of the epoch, if that is known."""
         order = self.workload.train_batches().order
+        if isinstance(order, InterleavedOrder):
+            return order.state_after(facts["samples"])
         states = facts.get("batches_by_rank")
         if isinstance(order, SampleStream) and self.settings.data.shards == "iid" and states and all(states):
             return order.state_after(states, facts["samples"])

@@ -208,15 +208,22 @@ class InterleavedOrder:
         self._whole = whole
         self._rank = rank
         self._num_ranks = num_ranks
+        self._origin = 0
+        """The place in the whole stream at which these ranks have begun."""
 
     def request(self, position: int) -> Request:
-        return self._whole.request(position * self._num_ranks + self._rank * self.stride)
+        return self._whole.request(self._origin + position * self._num_ranks + self._rank * self.stride)
 
     def state_at(self, position: int) -> dict[str, Any]:
-        return {"position": position}
+        return {"position": position, "origin": self._origin}
 
     def resume(self, state: dict[str, Any]) -> int:
+        self._origin = state.get("origin", 0)
         return int(state["position"])
+
+    def state_after(self, samples: int) -> dict[str, Any]:
+        """Returns the state that continues after other ranks have trained on so many samples."""
+        return {"position": 0, "origin": samples}
 
 
 def requests_in_order(num_samples: int | np.ndarray, batch_size: int) -> Iterator[Request]:

@@ -142,6 +142,21 @@ def test_other_ranks_continue_with_the_samples_that_the_epoch_has_left(tmp_path,
     assert "drawn anew" not in caplog.text
 
 
+def test_other_ranks_continue_the_stream_of_reshuffled_shards(tmp_path, caplog):
+    settings = settings_of("--algorithm allreduce --shards reshuffled")
+    rows = []
+    for disks, stop_after in [("ab", 3), ("abc", 5), ("abc", 7)]:
+        loops, before, after = job(tmp_path, disks, settings, resume=bool(rows), stop_after=stop_after)
+        orders = [loop.workload.train_batches().order for loop in loops]
+        (first,) = {order.resume(state["batches"]) for order, state in zip(orders, before, strict=True)}
+        for position in range(first, after[0]["batches"]["position"], orders[0].stride):
+            rows += [order.request(position).rows.tolist() for order in orders]
+    whole = loops[0].workload.whole_stream().batches.order
+    assert len(rows) > 6
+    assert rows == [whole.request(number * whole.stride).rows.tolist() for number in range(len(rows))]
+    assert "drawn anew" not in caplog.text
+
+
 def test_a_warm_up_does_not_begin_again_with_different_optimizer_states(tmp_path):
     settings = settings_of(f"{ISOLOCO} --allreduce-warmup-steps 2")
     job(tmp_path, "abc", settings, stop_after=8)
