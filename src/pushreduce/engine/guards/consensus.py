@@ -262,6 +262,7 @@ def _make_replicas_equal(worker: ScriptWorker) -> None:
     algorithm = worker.algorithm
     flat = algorithm.parameters
     communicator = algorithm.communicator
+    worker.updates.norm_limits.share()  # An evaluation may have shrunk rows since the last update.
     if worker.drift is not None and len(set(communicator.allgather(flat.checksum()))) > 1:
         worker.drift.check_now()
         worker.drift.repair()

@@ -18,6 +18,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.remedies import remedy
 from pushreduce.engine.guards.guard import Guard
+from pushreduce.engine.guards.norm_limits import check_norm_limits
 
 # The classes are matched by name, so that none of these libraries has to be imported.
 _SHARDING = {
@@ -137,30 +138,6 @@ def checksums_of_frozen(tensors: Iterable[torch.Tensor]) -> dict[torch.Tensor, i
         if isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad and is_plain(tensor)
     ]
     return dict(zip(frozen, checksums_of(frozen), strict=True))
-
-
-def check_norm_limits(algorithm: Algorithm, *, has_outer_step: bool) -> None:
-    """Reports an embedding whose forward pass will shrink rows sharply, each time on only the rank that uses them.
-
-    An outer optimizer's momentum would carry those rows through zero, and identical replicas would drift apart.
-    """
-    if not (has_outer_step or (algorithm.replicas_are_identical and algorithm.communicator.size > 1)):
-        return
-    trained = set(algorithm.parameters.parameters)
-    for module in algorithm.model.modules():
-        if not (
-            isinstance(module, nn.Embedding | nn.EmbeddingBag)
-            and module.max_norm
-            and module.weight in trained
-        ):
-            continue
-        if module.weight.detach().norm(module.norm_type, dim=1).max() > 1.5 * module.max_norm:
-            warnings.warn(
-                f"{algorithm.name_of(module.weight)} has rows far above its max_norm, which the forward pass would "
-                f"shrink on single ranks: call weight.data.renorm_({module.norm_type:g}, 0, {module.max_norm:g}) "
-                "before you wrap the optimizer",
-                stacklevel=1,
-            )
 
 
 def refuse_extreme_values(algorithm: Algorithm) -> None:

@@ -20,6 +20,7 @@ from pushreduce.engine.guards.backward_counter import BackwardCounter
 from pushreduce.engine.guards.drift import DriftCheck
 from pushreduce.engine.guards.guard import Guard
 from pushreduce.engine.guards.master_weights import MasterWeights
+from pushreduce.engine.guards.norm_limits import NormLimits
 from pushreduce.engine.guards.rank_local import LocalParameters
 
 _COMPARED_PASSES = (13, 25)
@@ -49,6 +50,7 @@ class Updates(Guard):
     ) -> None:
         self._optimizer = algorithm.optimizer
         self._drift = drift
+        self.norm_limits = NormLimits(algorithm)
         self._parts = parts_of(self._optimizer)
         has_others = algorithm.communicator.size > 1
         self._needs_the_algorithm = has_others and not is_averaged_in_backward
@@ -107,6 +109,7 @@ class Updates(Guard):
             hook.remove()
 
     def _update(self) -> None:
+        self.norm_limits.share()
         if self._drift is not None:
             self._drift.before_update()
         self._has_updated = True

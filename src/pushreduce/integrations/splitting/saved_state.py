@@ -132,13 +132,14 @@ class SavedState:
         now = dict(self._model.named_buffers())
         return [name for name, saved in self._buffers.items() if self._differs(saved, now.get(name))]
 
-    def changed_weights(self) -> list[str]:
+    def changed_weights(self, ignored: Collection[torch.Tensor] = frozenset()) -> list[str]:
         """Returns the names of the parameters that have changed, which `restore` cannot undo."""
         # A cast is no change. bitsandbytes casts the bias of a quantised layer in its first pass.
         return [
             name
             for name, parameter, before in self._weights
-            if not _are_equal(before.to(parameter.dtype), _some_elements_of(parameter))
+            if parameter not in ignored
+            and not _are_equal(before.to(parameter.dtype), _some_elements_of(parameter))
         ]
 
     def changed_attributes(self, ignored: Collection[str] = ()) -> list[str]:

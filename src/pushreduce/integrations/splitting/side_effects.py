@@ -81,7 +81,7 @@ class SideEffects:
         local_effects = (
             self._has_drawn,
             state.changed_buffers(),
-            state.changed_weights(),
+            state.changed_weights(divider.worker.updates.norm_limits.weights),
             state.changed_attributes(self._merged),
         )
         by_rank = divider.worker.coordinator.all_gather_object("the side effects of a step", local_effects)
