@@ -136,6 +136,14 @@ def test_a_trainer_on_three_processes_gives_one_machines_model_and_logs(hosts):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("library", ["transformers", "lightning"])
+def test_a_step_whose_batches_differ_between_the_hosts_is_computed_again(hosts, library):
+    script = [str(SCRIPTS / "late_difference.py"), library]
+    assert "the first host sends its own" in "".join(finish(hosts.start_both(*EXACT, *script)))
+    hosts.assert_as_alone(script, "result.pt", 1e-4)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "own_options"),
     [(EXACT, ()), (("--algorithm", "pipesgd", "--setting", "forecast=true"), ("--same-rows",))],

@@ -143,10 +143,26 @@ class DividedMicroBatches(DividedScript):
             return drawn
         early = self.worker.early_average
         is_due = begins_epoch or (early is not None and early.batches_differ)
-        used = self.same_batches.of_rank_0(drawn, is_due=is_due, loaded=loaded)
+        used = self.same_batches.of_rank_0(
+            drawn, is_due=is_due, sends_checksum=early is not None, loaded=loaded
+        )
         if early is not None:
             early.batch_checksum = self.same_batches.checksum
         return used
+
+    def take_back_step(self, drawn: list[Any]) -> list[Any] | None:
+        """Discards the gradients if `accumulating` has shown that the ranks' batches differ. It is collective.
+
+        Returns:
+            Rank 0's value of `drawn`, with which the caller must compute the step again, or None if the step is right.
+        """
+        early = self.worker.early_average
+        if early is None or not (early.is_averaged and early.batches_differ):
+            return None
+        for parameter in self.worker.parameters:
+            parameter.grad = None
+        early.batch_checksum = 0
+        return self.same_batches.replace(drawn)
 
     def note_sizes(self, sizes: Sequence[int]) -> None:
         """Takes the sizes of a step's micro-batches, and tells `auto` whether the job's first ones vary much."""

@@ -44,8 +44,8 @@ class SameBatches:
     """Compares the micro-batches that the ranks draw, and replaces them by rank 0's once their samples have differed.
 
     A comparison costs a round trip. After the first micro-batches, the ranks therefore compare only at the start of
-    each epoch and in draws 32, 64, 128 and so on. The draws in between go into `checksum`. All-reduce SGD sends that
-    with the control message of each step, so that a difference brings about a comparison before the next step.
+    each epoch. The draws in between go into `checksum`. All-reduce SGD sends that beside the gradients, so a difference
+    shows before the update, and the step is computed again. Other algorithms compare in draws 32, 64, 128 and so on.
 
     Args:
         say: Prints a notice.
@@ -67,24 +67,33 @@ class SameBatches:
         self.have_own_values = False
         """Whether the ranks keep their own augmentations of the same samples, which are too large to send."""
 
-    def of_rank_0(self, drawn: list[Any], *, is_due: bool, loaded: list[Any] | None = None) -> list[Any]:
+    def of_rank_0(
+        self, drawn: list[Any], *, is_due: bool, sends_checksum: bool = False, loaded: list[Any] | None = None
+    ) -> list[Any]:
         """Returns the micro-batches that this rank must use in place of those that it has drawn. It is collective.
 
         Args:
             is_due: Whether an epoch begins, or the ranks' values of `checksum` are known to differ.
+            sends_checksum: Whether the step compares `checksum`.
             loaded: The micro-batches before their transfer to a GPU, whose checksum needs no wait for it.
         """
         self._num_draws += 1
         is_early = self._num_micro_batches < NUM_COMPARED_FIRST
         self._num_micro_batches += len(drawn)
         if not self._is_sending:
-            if is_early or is_due or self._num_draws.bit_count() == 1:
+            if is_early or is_due or (not sends_checksum and self._num_draws.bit_count() == 1):
                 self._compare(drawn)
             else:
                 own = _summary_of(loaded or drawn)
                 may_be_augmented = own.has_labels or self.have_own_values
                 self.checksum = _checksum((own.samples, 0 if may_be_augmented else own.values), self.checksum)
         return self._sent_by_rank_0(drawn) if self._is_sending else drawn
+
+    def replace(self, drawn: list[Any]) -> list[Any]:
+        """Returns rank 0's micro-batches in place of some whose checksums have differed. It is collective."""
+        self.checksum = 0
+        self._begin_sending()
+        return self._sent_by_rank_0(drawn)
 
     def _compare(self, drawn: Sequence[Any]) -> None:
         own = self.checksum, *_summary_of(drawn)
@@ -95,15 +104,18 @@ class SameBatches:
             self._note_missed_draws()
         values_differ = len(values) > 1
         if len(earlier) > 1 or len(samples) > 1 or (values_differ and not all(have_labels)):
-            self._is_sending = True
-            self.have_own_values = False
-            self._say(
-                "the hosts draw different batches, so the first host sends its own to the others. To save that time, "
-                "seed the loaders' generators and give all loaders the same number of workers"
-            )
+            self._begin_sending()
         elif values_differ:
             self.have_own_values = True
             self._note_difference("each host draws its own augmentations")
+
+    def _begin_sending(self) -> None:
+        self._is_sending = True
+        self.have_own_values = False
+        self._say(
+            "the hosts draw different batches, so the first host sends its own to the others. To save that time, seed "
+            "the loaders' generators and give all loaders the same number of workers"
+        )
 
     def _note_missed_draws(self) -> None:
         self._note_difference("the hosts have trained on different batches before that was noticed")

@@ -155,7 +155,11 @@ class UnawareTrainer(DividedTrainer):
             begins_epoch=float(trainer.state.epoch or 0).is_integer(),
             is_last=step_number == trainer.state.max_steps,
         )
-        return super()._compute(training_step)
+        losses = super()._compute(training_step)
+        if of_rank_0 := self._step.take_back([tuple(micro_batch) for micro_batch in self._collected]):
+            self._collected = list(map(MicroBatch._make, of_rank_0))
+            return super()._compute(training_step)
+        return losses
 
     def _sliced(self, row_slice: RowSlice) -> MicroBatch:
         micro_batch = super()._sliced(row_slice)

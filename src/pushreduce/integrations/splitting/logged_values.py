@@ -89,9 +89,20 @@ class LoggedValues:
                 weight=weight,
                 value=value,
             )
-            self._terms.append(term)
-            if isinstance(value, torch.Tensor) and value.dim() == 0:
-                self.own_sums[name] += float(term.weighted())
+            self._keep(term)
+
+    def discard(self, step: int) -> None:
+        """Forgets what the passes of a step have logged, because they will be run again."""
+        kept = [term for term in self._terms if term.origin.step != step]
+        self._terms = []
+        self.own_sums.clear()
+        for term in kept:
+            self._keep(term)
+
+    def _keep(self, term: _Term) -> None:
+        self._terms.append(term)
+        if isinstance(term.value, torch.Tensor) and term.value.dim() == 0:
+            self.own_sums[term.name] += float(term.weighted())
 
     def merge(self) -> dict[MicroBatchId, dict[str, Any]]:
         """Returns each micro-batch's values by name, in the order of one machine. It is collective.

@@ -144,6 +144,13 @@ class DividedStep:
         if row_slice.num_copies == 1 or self.divider.ranks.rank == 0:
             self.logged.add(self._step_number, row_slice, logged)
 
+    def take_back(self, drawn: list[Any]) -> list[Any] | None:
+        """Works like `DividedMicroBatches.take_back_step`, and also discards what the step has logged."""
+        of_rank_0 = self.divider.take_back_step(drawn)
+        if of_rank_0 is not None:
+            self.logged.discard(self._step_number)
+        return of_rank_0
+
     @property
     def has_mean_gradient(self) -> bool:
         """Whether `.grad` holds the gradient of the whole step after `accumulating`, which needs all-reduce SGD."""

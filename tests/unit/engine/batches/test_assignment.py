@@ -75,19 +75,25 @@ def train(num_ranks, lengths_of, num_steps, repeats=False):
             model(rows).sum().backward()
             return {"sums": rows.sum((1, 2))}
 
+        def compute(batches, step):
+            with divided.accumulating(batches, step) as row_slices:
+                for row_slice in row_slices:
+                    with divided.computing(row_slice) as logged:
+                        logged.update(run(row_slice))
+
         for step in range(num_steps):
             tokens.append(0)
             values = torch.tensor([1.0, 2.0], dtype=torch.float64).view(2, 1, 1)
             batches = [values.expand(2, each, 1) for each in lengths_of(communicator.rank, step)]
             batches = divider.of_rank_0(batches, begins_epoch=False)
             divided.policy.review(batches, None, global_step=step + 1, begins_epoch=False, is_last=False)
-            with divided.accumulating(batches, step) as row_slices:
-                for row_slice in row_slices:
-                    with divided.computing(row_slice) as logged:
-                        logged.update(run(row_slice))
+            compute(batches, step)
+            if of_rank_0 := divided.take_back(batches):
+                compute(of_rank_0, step)
             optimizer.step()
             optimizer.zero_grad()
-        divided.logged.merge()
+        logged_sum = sum(values["sums"].sum() for values in divided.logged.merge().values())
+        assert logged_sum == pytest.approx(-model.weight.item())
         optimizer.finish()
         optimizer.close()
         return model.weight.item(), tokens, divider.shares.own_speed.seconds_for(divider.batch_size)
@@ -118,15 +124,13 @@ def test_ranks_that_draw_different_batches_compute_those_of_rank_0(capfd):
     assert capfd.readouterr().err.count("the first host sends its own") == 1
 
 
-def test_batches_that_begin_to_differ_between_two_comparisons_are_replaced_from_the_next_step():
+@pytest.mark.parametrize(("differing_steps", "num_steps"), [(range(8, 11), 11), ([2], 3), ([3], 5)])
+def test_no_update_uses_batches_that_begin_to_differ_late(capfd, differing_steps, num_steps):
     def lengths_of(rank, step):
-        return [10 + 10 * (rank == 1 and step >= 8)] * 8
+        return [10] * 8 if rank == 1 and step in differing_steps else [30, 10] * 4
 
-    shorter, longer = (next(train(2, lengths_of, num_steps)) for num_steps in (9, 14))
-    assert longer == pytest.approx([weight - 3 * 80 * 5 for weight in shorter])
-
-
-@pytest.mark.parametrize("num_steps", [3, 4])
-def test_sizes_that_differ_between_two_comparisons_are_reported(capfd, num_steps):
-    train(2, lambda rank, step: [10] * 8 if (rank, step) == (1, 2) else [30, 10] * 4, num_steps)
-    assert "different batches before that was noticed" in capfd.readouterr().err
+    weights, _, _ = train(2, lengths_of, num_steps)
+    assert weights == pytest.approx([-3 * 160 * num_steps] * 2)
+    lines = capfd.readouterr().err
+    assert lines.count("the first host sends its own") == 1
+    assert "before that was noticed" not in lines

@@ -53,6 +53,9 @@ class MicroBatch(NamedTuple):
     def inputs(self) -> Any:
         return self.arguments["batch"]
 
+    def with_inputs(self, inputs: Any) -> MicroBatch:
+        return self._replace(arguments={**self.arguments, "batch": inputs})
+
     @contextmanager
     def as_current(self, epoch_loop: Any) -> Iterator[None]:
         """Returns a context in which the script and `self.log` see this micro-batch as Lightning's present batch."""
@@ -184,6 +187,9 @@ class Division:
                 scale_gradients(list(self._module.parameters()), self.divider.own_share)
             for row_slice in row_slices:
                 self._run_slice(micro_batches[row_slice.number], row_slice)
+        if of_rank_0 := self._step.take_back(inputs):
+            moved = self._package.module("utilities").move_data_to_device(of_rank_0, self._module.device)
+            return self.compute(list(map(MicroBatch.with_inputs, micro_batches, moved, strict=True)))
         self._note_hooks()
         self._has_unmerged = True
         may_skip_step = scaler is not None and len(micro_batches) > 1
@@ -203,8 +209,8 @@ class Division:
         if not (self._has_logged or self._reads_outputs or is_due or may_skip_step):
             return [None] * num_micro_batches
         records = self._merge()
-        # If the hosts' batches have just begun to differ, which the divider reports, a micro-batch may have no record.
-        # Its hooks still need outputs, so the latest record stands in.
+        # Under a forecast or local steps, the hosts' batches may have begun to differ unnoticed, and a micro-batch may
+        # then have no record. Its hooks still need outputs, so the latest record stands in.
         stand_in = records[max(records)]
         ids = [MicroBatchId(self._num_steps, index) for index in range(num_micro_batches)]
         records_of_step = [records.pop(record_id, stand_in) for record_id in ids]

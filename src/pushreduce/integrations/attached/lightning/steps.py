@@ -121,7 +121,8 @@ class DividedSteps:
             return moved
         self._is_drawing = False
         self._trainer.strategy.follow_optimizers(self._trainer)  # A hook may have replaced the optimizer.
-        begins_epoch = self._loop.batch_progress.current.ready == 0
+        # An epoch's first step cannot be computed again, because every rank runs its first pass at once.
+        begins_epoch = self._loop.batch_progress.current.ready < self._trainer.accumulate_grad_batches
         divider = self._current_division().divider
         (used,) = divider.of_rank_0([moved], begins_epoch=begins_epoch, loaded=[batch])
         return self._package.module("utilities").move_data_to_device(used, self._trainer.strategy.root_device)
