@@ -34,8 +34,8 @@ def share_extra_state(model: nn.Module, communicator: Communicator) -> Callable[
             return communicator.serialise(module.get_extra_state())
         except Exception:  # Each backend, and each object that it refuses, has its own errors.
             warnings.warn(
-                f"the extra state of {type(module).__name__} cannot be sent, so each rank evaluates with its own: if "
-                "it changes during training, return only tensors, numbers, text and containers from get_extra_state()",
+                f"the extra state of {type(module).__name__} cannot be sent, so each rank keeps its own, as under "
+                "DDP: to share rank 0's, return only tensors, numbers, text and containers from get_extra_state()",
                 stacklevel=1,
             )
             return None
