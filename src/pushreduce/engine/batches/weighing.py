@@ -99,6 +99,8 @@ class Divisors(NamedTuple):
     """Whether each divisor has always been a multiple of the rows, and not a tensor."""
     terms_per_row: int
     """The number of terms for each row if the script seems to average a separate loss for each sample, or else 0."""
+    has_own_counts: bool
+    """Whether a loss with so many terms has ever had a mean over something other than all its rows."""
     last_pass_scale: float = 0.0
     """The scale of the loss if the rank expects this pass to be its step's last one, and otherwise 0."""
 
@@ -120,11 +122,13 @@ class ExactWeights:
         """The terms whose divisor has turned out to count the data, so that it is not a constant."""
         self._not_of_rows: set[tuple[int, int]] = set()
         """The terms whose divisor has at some time been a tensor, or no multiple of the rows."""
+        self._with_own_counts: set[int] = set()
+        """The numbers of terms of the losses that have had a mean over something other than all rows."""
 
     def describe(self, terms: Sequence[Term], num_rows: int) -> Divisors:
         """Returns what the other ranks need to know about this rank's loss over `num_rows` rows.
 
-        It also adds to `_not_of_rows`, so the result depends on the earlier passes.
+        It also adds to its records, so the result depends on the earlier passes.
         """
         net_values = [term.net_divisor for term in terms]
         # With several terms, the multipliers are left out. They mix the terms, and may differ by rank, as in mixup.
@@ -137,6 +141,8 @@ class ExactWeights:
             # A term with a multiplier of 0 adds nothing to this backward pass, so it is not judged.
             if term.multiplier and not is_of_rows:
                 self._not_of_rows.add(key)
+        if len(terms) not in self._with_own_counts and any(_has_own_count(term, num_rows) for term in terms):
+            self._with_own_counts.add(len(terms))
         return Divisors(
             num_rows=num_rows,
             values=values,
@@ -147,6 +153,7 @@ class ExactWeights:
             ],
             are_rows=[key not in self._not_of_rows for key in by_key],
             terms_per_row=_terms_per_row(terms, num_rows),
+            has_own_counts=len(terms) in self._with_own_counts,
         )
 
     def of_terms(
@@ -154,7 +161,7 @@ class ExactWeights:
     ) -> list[float | None]:
         """Returns each term's weight, or None where the divisors cannot tell it and the caller must choose one.
 
-        All weights are 0 if this rank's loss is a mean over nothing. It warns if the ranks' terms cannot be matched.
+        All weights are 0 if this rank's loss is a mean over nothing.
 
         Args:
             own: This rank's result of `describe`. `others` has those of the other ranks.
@@ -172,12 +179,6 @@ class ExactWeights:
             and any(contributor.num_rows > 1 for contributor in contributors)
         )
         have_same_terms = all(len(contributor.values) == len(terms) for contributor in contributors)
-        if not (is_per_row or have_same_terms):
-            warnings.warn(
-                "the ranks' losses have different terms, so each part counts by its samples: compute every term on "
-                "all ranks, even if it is a mean over nothing",
-                stacklevel=1,
-            )
         weights: list[float | None] = []
         for index, term in enumerate(terms):
             if term.kind is DivisorKind.SUM:
@@ -221,6 +222,19 @@ class ExactWeights:
             own_value = own.values[index]
             total = sum(divisors)
         return own_value / total if total > 0 else None
+
+
+def have_unmatched_terms(all_ranks: Sequence[Divisors]) -> bool:
+    """Returns whether the ranks' losses have different terms, for which their shares of the rows are wrong weights."""
+    contributors = [of_rank for of_rank in all_ranks if any(of_rank.values)]
+    have_same_terms = len({len(contributor.values) for contributor in contributors}) <= 1
+    return not have_same_terms and any(contributor.has_own_counts for contributor in contributors)
+
+
+def _has_own_count(term: Term, num_rows: int) -> bool:
+    """Returns whether a term is a mean over tokens or selected rows. A sum or a penalty on the weights is none."""
+    is_mean = term.kind not in (DivisorKind.SUM, DivisorKind.UNKNOWN) and bool(term.divisors)
+    return is_mean and term.divisor % num_rows != 0 and not term.is_of_weights
 
 
 def _terms_per_row(terms: Sequence[Term], num_rows: int) -> int:

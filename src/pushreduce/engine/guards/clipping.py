@@ -3,8 +3,8 @@
 Under DDP that function clips the mean gradient. Pipe-SGD and PowerSGD also update with a mean gradient. A call on
 exactly their parameters therefore leaves this rank's gradients unchanged, and sets the limit for the mean instead.
 
-The same holds for all-reduce SGD in a prepared loop. That usually has the mean by then, but if a rank skips the step,
-the others take theirs with another mean.
+Under all-reduce SGD, a prepared loop fetches the mean before any clipping if it has not arrived yet, and clips it at
+once. The limit is still recorded, because if a rank skips the step, the others take theirs with another mean.
 """
 
 from __future__ import annotations
@@ -73,10 +73,16 @@ class _Request:
 
 
 class DeferredClipping(Guard):
-    """Hands the limit of a script's `clip_grad_norm_` to an algorithm, for as long as this object lives."""
+    """Hands the limit of a script's `clip_grad_norm_` to an algorithm, for as long as this object lives.
 
-    def __init__(self, algorithm: Algorithm) -> None:
+    Args:
+        fetch_mean: Puts the ranks' mean in `.grad` if it can. Its argument says whether the step could clip instead.
+    """
+
+    def __init__(self, algorithm: Algorithm, fetch_mean: Callable[[bool], None]) -> None:
         self._algorithm = algorithm
+        self._early = algorithm if isinstance(algorithm, EarlyAverage) else None
+        self._fetch_mean = fetch_mean
         self._own_limit = algorithm.updater.max_grad_norm
         self._local = rank_local_tensors(algorithm.model)
         self.request: _Request | None = None
@@ -87,6 +93,7 @@ class DeferredClipping(Guard):
         self._num_suspected = 0
         self._has_warned = False
         patches.install("torch.nn.utils:clip_grad_norm_", clip_later)
+        patches.install("torch.nn.utils:clip_grad_value_", _clip_values_of_mean)
         _in_use.add(self)
 
     @property
@@ -103,11 +110,14 @@ class DeferredClipping(Guard):
         self._adopted = earlier._adopted
 
     def before_step(self) -> None:
-        if self.request is not None:
+        if self.request is not None and not self._is_of_mean:
             self._warn_if_changed(self.request)
-        limits = [limit for limit in (self._own_limit, self.limit) if limit is not None]
+        limit = min((limit for limit in (self._own_limit, self.limit) if limit is not None), default=None)
+        is_clipped = self.request is not None and self._is_of_mean
         self.adopt(None)
-        self._algorithm.updater.max_grad_norm = min(limits, default=None)
+        self._algorithm.updater.max_grad_norm = self._own_limit if is_clipped else limit
+        if self._early is not None:
+            self._early.limit_if_resent = limit
 
     def close(self) -> None:
         _in_use.discard(self)
@@ -139,18 +149,27 @@ class DeferredClipping(Guard):
             parameter for parameter in own if parameter.grad is not None
         }
 
-    def _take(self, request: _Request) -> None:
+    def _before_clipping(self, parameters: list[torch.Tensor], *, can_wait: bool) -> None:
+        """Fetches the mean gradient if the algorithm trains any of these parameters."""
+        is_lacking = self._early is not None and not self._early.is_averaged
+        if is_lacking and not set(parameters).isdisjoint(self._algorithm.parameters.parameters):
+            self._fetch_mean(can_wait)
+
+    def _take(self, parameters: list[torch.Tensor], limit: float, norm: torch.Tensor) -> None:
+        """Records the limit for the step, and clips at once if `.grad` holds the mean."""
         earlier = self.request
         was_of_mean = self._is_of_mean
-        self.request = request
-        self._is_of_mean = isinstance(self._algorithm, EarlyAverage) and self._algorithm.is_averaged
-        if earlier is None:
-            return
-        if not earlier.is_outdated():
-            request.limit = min(request.limit, earlier.limit)
-        elif (
-            not was_of_mean
-        ):  # All ranks have seen the same norm of a mean, and so have skipped the step together.
+        self._is_of_mean = False
+        if earlier is not None and not earlier.is_outdated():
+            limit = min(limit, earlier.limit)
+            earlier = None
+        if self._early is not None and self._early.is_averaged:
+            self._is_of_mean = True
+            # This is torch's factor. A rank may yet withdraw the part that has made the mean non-finite.
+            self._early.clip_mean((limit / (norm + 1e-6)).clamp(max=1.0).where(norm.isfinite(), 1.0))
+        self.request = _Request(parameters, limit, norm)
+        # If all ranks have seen the same norm of a mean, they have skipped the step together.
+        if earlier is not None and not was_of_mean:
             warnings.warn(
                 f"rank {self._algorithm.communicator.rank} did not call step() after clip_grad_norm_, which under this "
                 "algorithm returns each rank's own norm, so the other ranks may have stepped and its scheduler and "
@@ -176,13 +195,28 @@ def clip_later(
 ) -> torch.Tensor:
     """Replaces `clip_grad_norm_`. It leaves the clipping to an algorithm if one trains exactly these parameters."""
     parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
-    if _in_use and float(norm_type) == 2.0 and math.isfinite(max_norm):
+    only_measures = math.isinf(max_norm)
+    can_wait = float(norm_type) == 2.0 or only_measures
+    for clipping in list(_in_use):
+        clipping._before_clipping(parameters, can_wait=can_wait)
         with_gradients = [parameter for parameter in parameters if parameter.grad is not None]
-        for clipping in _in_use:
-            if clipping._covers(set(with_gradients)):
-                norm = torch.nn.utils.get_total_norm(
-                    _gradients_of(parameters), norm_type, *arguments, **keywords
-                )
-                clipping._take(_Request(with_gradients, float(max_norm), norm))
-                return norm
+        if can_wait and clipping._covers(set(with_gradients)):
+            norm = torch.nn.utils.get_total_norm(_gradients_of(parameters), norm_type, *arguments, **keywords)
+            if not only_measures:  # One rank may log the norm by itself, which must not count as an edit.
+                clipping._take(with_gradients, float(max_norm), norm)
+            return norm
     return original(parameters, max_norm, norm_type, *arguments, **keywords)
+
+
+@uncompiled
+def _clip_values_of_mean(
+    original: Callable[..., None],
+    parameters: torch.Tensor | Iterable[torch.Tensor],
+    *arguments: Any,
+    **keywords: Any,
+) -> None:
+    """Replaces `clip_grad_value_`, to first fetch the mean gradient."""
+    parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+    for clipping in list(_in_use):
+        clipping._before_clipping(parameters, can_wait=False)
+    original(parameters, *arguments, **keywords)

@@ -60,6 +60,8 @@ class GuardedWorker(ScriptWorker):
         """Called on all ranks at the end of every drain."""
         self.around_drain: Callable[[], AbstractContextManager[None]] = nullcontext
         """Returns a context for every drain, including one that another worker has asked for."""
+        self.fetch_mean: Callable[[bool], None] = lambda _: None
+        """Called before the script clips a rank's own gradients. See `DeferredClipping`."""
         self._weights = ShardGuard(self) if is_sharded(model) else ReplicaGuard(self)
         for other in workers_of(coordinator):
             # A forecast can be retracted only while the parameters are in its worker's buffer.
@@ -125,10 +127,13 @@ class GuardedWorker(ScriptWorker):
             is_like_ddp = early.averages_early and self.averages_after_backward
             # The method is looked up at each call, because a benchmark wraps it in a timer.
             self._averaging = AverageInBackward(self, early, lambda: self.average_gradients())
-        self._clipping = None if is_like_ddp or self.drift is None else DeferredClipping(self.algorithm)
+        self._clipping = None if is_like_ddp or self.drift is None else self._new_clipping()
         self.updates = Updates(
             self.algorithm, self.drift, is_averaged_in_backward=is_like_ddp, passes=self.passes
         )
+
+    def _new_clipping(self) -> DeferredClipping:
+        return DeferredClipping(self.algorithm, lambda can_wait: self.fetch_mean(can_wait))
 
     @property
     def _guards(self) -> list[Guard]:
@@ -220,7 +225,7 @@ class GuardedWorker(ScriptWorker):
                 guard.after_step()
             if self._clipping is None and self.drift is not None and not self.can_average:
                 # The ranks have given up averaging in `backward()`, so only the step can clip their mean.
-                self._clipping = DeferredClipping(self.algorithm)
+                self._clipping = self._new_clipping()
             if num_samples is not None and (self.algorithm.progress.size > 1 or self.live is not None):
                 final_consensus.note_step(self.model, self.algorithm)
 

@@ -250,15 +250,90 @@ def test_the_last_pass_gives_the_gradient_of_the_whole_batch(accumulation):
         for index, rows in enumerate(script.loader):
             cross_entropy(script.forward(rows), MASKED[rows]).backward()
             if (index + 1) % accumulation == 0:
-                # Only a first step shows how many passes the script accumulates.
-                if accumulation == 1 or index > 1:
-                    nn.utils.clip_grad_value_(script.model.parameters(), 0.05)
-                    script.norms.append(nn.utils.clip_grad_norm_(script.model.parameters(), 0.1).item())
+                nn.utils.clip_grad_value_(script.model.parameters(), 0.05)
+                script.norms.append(nn.utils.clip_grad_norm_(script.model.parameters(), 0.1).item())
                 script.step()
 
     loop(alone := Script(None))
     for script in assert_like_one_process(loop):
         assert script.norms == pytest.approx(alone.norms, abs=1e-10)
+
+
+def clip_and_edit(weights):
+    nn.utils.clip_grad_norm_(weights, 0.1)
+    weights[0].grad.zero_()
+    weights[2].grad.mul_(30).add_(0.01)
+
+
+@pytest.mark.parametrize("clips_every_pass", [False, True])
+@pytest.mark.parametrize(
+    "edit",
+    [
+        clip_and_edit,
+        lambda weights: nn.utils.clip_grad_norm_(weights, 0.1),
+        lambda weights: nn.utils.clip_grad_norm_(weights[:2], 0.1, norm_type=1),
+        lambda weights: nn.utils.clip_grad_value_(weights, 0.05),
+    ],
+)
+def test_clipping_after_any_pass_and_later_edits_are_those_of_one_machine(edit, clips_every_pass):
+    def loop(script):
+        for index, rows in enumerate(script.loader):
+            cross_entropy(script.forward(rows), MASKED[rows]).backward()
+            is_last = index in (2, 4, 5)
+            if is_last or clips_every_pass:
+                edit(list(script.model.parameters()))
+            if is_last:
+                script.step()
+
+    with warnings.catch_warnings(action="error"):
+        assert_like_one_process(loop)
+
+
+def test_a_norm_that_only_one_rank_logs_changes_nothing():
+    def loop(script):
+        for index, rows in enumerate(script.loader):
+            cross_entropy(script.forward(rows), MASKED[rows]).backward()
+            if script.rank == 0:
+                nn.utils.clip_grad_norm_(script.model.parameters(), math.inf)
+            if index % 2:
+                script.step()
+
+    assert_like_one_process(loop)
+
+
+def test_a_term_that_only_some_ranks_have_is_refused_unless_all_are_means_over_the_rows():
+    def with_term(term_of, mark=lambda loss, _: loss):
+        def loss_of(out, rows, _):
+            loss, is_chosen = cross_entropy(out, LABELS[rows]), rows % 16 < 3
+            return mark(
+                loss + term_of(each_loss(out, rows), is_chosen) if is_chosen.any() else loss, len(rows)
+            )
+
+        return with_loss(loss_of)
+
+    assert_like_one_process(with_term(lambda losses, is_chosen: (losses * is_chosen).mean()))
+    with pytest.raises(UsageError, match=r"different terms.*mark_loss"):
+        run(with_term(lambda losses, is_chosen: losses[is_chosen].mean()))
+    run(with_term(lambda losses, is_chosen: losses[is_chosen].mean(), mark_loss))
+
+
+@pytest.mark.parametrize("layer", [nn.Embedding, nn.EmbeddingBag])
+def test_an_embedding_with_a_norm_limit_ends_as_on_one_machine(layer):
+    def train(ranks):
+        torch.manual_seed(0)
+        model = layer(40, 3, max_norm=1.0).double()
+        optimizer = torch.optim.SGD(model.parameters(), 2.0, momentum=0.9)
+        loader = DataLoader(ROWS, 16)
+        if ranks is not None:
+            optimizer = DistributedOptimizer(optimizer, model, "auto", communicator=ranks)
+            loader = optimizer.prepare(loader)
+        for rows in loader:
+            optimizer.zero_grad()
+            cross_entropy(model(rows[:, None] % 37).flatten(1), LABELS[rows]).backward()
+            optimizer.step()
+        return model.weight.detach().clone()
+
+    torch.testing.assert_close(SimulatedCluster(3).run(train), [train(None)] * 3, rtol=0, atol=1e-10)
 
 
 def test_the_first_step_of_a_regression_clips_the_gradient_of_the_whole_batch():
@@ -561,12 +636,31 @@ def test_a_rank_whose_own_count_of_steps_lags_ends_with_the_same_weights(num_ste
     ("batches", "cause"),
     [
         (lambda loader: (rows for rows in loader if len(rows) == 16), "not taken a step"),
-        (lambda loader: (rows for rows in chain(*[loader] * 4) if len(rows) > 4), "skips most"),
+        (lambda loader: (rows for rows in chain(*[loader] * 4) if len(rows) > 4), "every batch of size"),
     ],
 )
 def test_a_loop_that_tests_the_size_of_its_parts_is_refused(batches, cause):
     with pytest.raises(UsageError, match=f"{cause}.*drop_last=True"):
         run(lambda script: script.train(batches(script.loader)))
+
+
+@pytest.mark.parametrize(
+    ("skips", "cause"),
+    [
+        (lambda index, rows: len(rows) == 3, "every batch of size 3"),
+        (lambda index, rows: index > 6, "most of its batches"),
+    ],
+)
+def test_a_rank_that_keeps_losing_its_parts_is_refused(skips, cause):
+    def loop(script):
+        # Every second batch is larger, and so is the slow rank's part of it.
+        for index, rows in enumerate(script.loader):
+            if not (script.rank and skips(index, rows)):
+                script.train([rows])
+
+    batches = [list(ROWS[: (16, 32)[index % 2]]) for index in range(30)]
+    with pytest.raises(UsageError, match=cause):
+        run(loop, lambda: DataLoader(ROWS, batch_sampler=batches))
 
 
 def test_a_loop_that_does_not_use_the_prepared_loader_is_told():

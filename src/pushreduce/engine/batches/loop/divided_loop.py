@@ -113,6 +113,7 @@ class DividedLoop(DividedScript):
         self._others_wait_in_call = False
         """Whether other ranks take part in this step while they wait in a collective call."""
         worker.leave_averaging_to_loop()  # `backward()` must not average gradients that have yet to be weighed.
+        worker.fetch_mean = self._fetch_mean
         self.has_loader = has_loader
         self._events = events = LoopEvents(worker)
         self._passes = passes = DividedBackwardPasses(worker, events, is_strict=is_strict)
@@ -261,6 +262,13 @@ class DividedLoop(DividedScript):
         passes.count_local_batch()
         self._events.num_passes += 1
         if self.ranks.size > 1:
+            self._edits.after_pass(self._events.num_steps)
+
+    def _fetch_mean(self, can_wait: bool) -> None:
+        """Averages the gradients before the script clips them, after a pass that was not expected to be the last."""
+        if self.iterations.may_train and self._passes.all_want_mean(can_wait=can_wait):
+            self._edits.before_step()
+            self._passes.average()
             self._edits.after_pass(self._events.num_steps)
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:

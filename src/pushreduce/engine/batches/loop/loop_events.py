@@ -28,9 +28,11 @@ class Event(IntEnum):
     """The rank moves on from a batch, and asks whether it has missed a step."""
     ITERATION = 2
     """The rank begins an iteration over a loader."""
-    BACKWARD = 3
+    CLIPPING = 3
+    """The rank needs the mean of the passes so far. The event's value is the scale of its loss."""
+    BACKWARD = 4
     """The rank runs a backward pass. The event's value is a `Divisors`, which says what the loss is a mean over."""
-    STEP = 4
+    STEP = 5
     """The rank takes a step. The event's value is its `Announcement`."""
 
 

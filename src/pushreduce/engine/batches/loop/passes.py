@@ -30,6 +30,7 @@ from pushreduce.engine.batches.weighing import (
     UnclearLoss,
     add_gradients,
     gradients_of_pass,
+    have_unmatched_terms,
     local_weights,
     weighing_terms,
 )
@@ -193,6 +194,8 @@ class DividedBackwardPasses(BackwardPasses):
         """Whether the weights have come from the loss itself."""
         self._num_unmarked = 0
         """The number of this step's backward passes outside `no_sync()`."""
+        self._may_ask_for_mean = False
+        """Whether the last pass was outside `no_sync()`, and this rank has not asked for its mean yet."""
         self.was_averaged = False
         """Whether the ranks have averaged the gradients in a pass of this step, which has made its weights final."""
 
@@ -218,6 +221,7 @@ class DividedBackwardPasses(BackwardPasses):
         divisors = self._exact.describe(terms, self.local_batch.num_rows)
         may_average = loss is not None and self._may_average(terms, divisors)
         self._num_unmarked += self._worker.syncs_after_backward
+        self._may_ask_for_mean = self._worker.syncs_after_backward
         divisors = divisors._replace(last_pass_scale=self.loss_scale if may_average else 0.0)
         place = self._events.tell(Event.BACKWARD, list(divisors))
         is_large = (
@@ -265,18 +269,35 @@ class DividedBackwardPasses(BackwardPasses):
     @contextmanager
     def _averaging(self) -> Iterator[None]:
         """Returns the context of a pass during which all ranks average their weighted gradients."""
-        factor = self.weight * self._worker.algorithm.communicator.size
         try:
-            with self._worker.sending(factor):
+            with self._worker.sending(self.weight * self._worker.algorithm.communicator.size):
                 yield
         except Exception:  # The script may catch it and go on, while the other ranks wait for this one.
-            self._average(factor, has_failed=True)
+            self.average(has_failed=True)
             raise
-        self._average(factor, has_failed=False)
+        self.average()
 
-    def _average(self, factor: float, *, has_failed: bool) -> None:
-        """Scales the gradients so that all ranks have the same `weight`, and averages them."""
+    def all_want_mean(self, *, can_wait: bool) -> bool:
+        """Returns whether all ranks are about to clip after the same pass, and can `average`. It may wait for them.
+
+        Args:
+            can_wait: Whether the step could clip instead. It then does if `num_samples` may yet change the weights.
+        """
         worker = self._worker
+        are_weights_final = self.has_divisors or self._were_weights_final or not can_wait
+        if not (self._may_ask_for_mean and are_weights_final and worker.can_average) or worker.loaded:
+            return False
+        self._may_ask_for_mean = False
+        # The other ranks' scalers have checked their gradients already, and would miss this rank's overflow.
+        if self.loss_scale != 1.0 and not worker.algorithm.updater.gradients_are_finite():
+            return False
+        scales = self._events.hear(self._events.tell(Event.CLIPPING, self.loss_scale))
+        return list(scales.values()).count(self.loss_scale) == worker.algorithm.communicator.size - 1
+
+    def average(self, *, has_failed: bool = False) -> None:
+        """Scales the gradients so that all ranks have the same `weight`, and averages them. It is collective."""
+        worker = self._worker
+        factor = self.weight * worker.algorithm.communicator.size
         follow_optimizer(worker, in_step=True)  # Parameters that were just unfrozen must be scaled too.
         if factor != 1.0 and worker.gradients:
             with torch.no_grad():
@@ -315,6 +336,12 @@ class DividedBackwardPasses(BackwardPasses):
         local_batch = self.local_batch if self.knows_local_batch else self.local_batch._replace(num_copies=1)
         # A term's weight is None if the divisors do not tell it, as when they may be a constant.
         weights = self._exact.of_terms(terms, local_batch, own, others)
+        if have_unmatched_terms([own, *others]):
+            self.unclear.report(
+                "the ranks' losses have different terms, and not all are means over the rows: compute every term on "
+                "all ranks, even a mean over nothing. To weigh the parts by their rows instead, add "
+                "loss = pushreduce.mark_loss(loss, len(inputs))"
+            )
         known = [weight for weight in weights if weight is not None]
         self.has_divisors |= bool(known)
         if self.may_read_ahead and not known and any(other.num_rows != own.num_rows for other in others):

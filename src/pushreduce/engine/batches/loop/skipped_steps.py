@@ -9,7 +9,7 @@ event with that place, and its `hear` waits until the other ranks have got as fa
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
@@ -29,7 +29,9 @@ _NUM_RECENT_STEPS = 3
 _NUM_WATCHED_STEPS = 16
 """The number of recent steps among which the skipped ones are counted."""
 _MAX_SKIPPED_SHARE = 0.75
-"""The share of the watched steps that a script may skip. More are taken for a test of the batch's size."""
+"""The share of the watched steps that a script may skip. More show that a rank has ceased to train."""
+_MAX_SKIPS_OF_NEW_SIZES = 8
+"""The number of skipped parts, all of sizes that the rank has never trained on, that show a test of a batch's size."""
 _OUT_OF_PHASE = [False, True] * 5
 """The pattern of rejected steps that shows that the ranks accumulate gradients out of phase.
 
@@ -92,6 +94,10 @@ class SkippedSteps:
         """The number of steps in which this rank has waited in a collective call from inside its loop."""
         self._were_skipped: deque[bool] = deque(maxlen=_NUM_WATCHED_STEPS)
         """Whether each of the recent steps was repaired."""
+        self._trained_sizes: set[int] = set()
+        """The rows of the parts after which the script has taken a step."""
+        self._skips_by_new_size: Counter[int] = Counter()
+        """How often the script has skipped a step after a part of each other size."""
         self.may_be_behind = False
         """Whether steps have been taken since the ranks have last compared them at the end of an iteration."""
         self.schedulers: dict[str, Any] = {}
@@ -107,21 +113,36 @@ class SkippedSteps:
         """Whether each of the recent steps was rejected."""
 
     def count_step(self) -> None:
-        """Records a step of the script or a repaired one, and raises UsageError if most are repaired."""
+        """Records a step of the script or a repaired one.
+
+        A skip for a part's content, such as missing labels or a loss that is not finite, drops only samples that one
+        machine would not learn from either. A skip for its size drops samples that one machine would train on.
+
+        Raises:
+            UsageError: If the script never trains on parts of some sizes, or skips most of its steps.
+        """
         self.may_be_behind = True
+        size = self._passes.local_batch.num_rows
         if self.missed is not None:
             self.num_taken += 1
             self._num_repaired += 1
-        self._were_skipped.append(self.missed is not None)
-        if sum(self._were_skipped) > _MAX_SKIPPED_SHARE * _NUM_WATCHED_STEPS:
-            raise UsageError(
-                f"rank {self._worker.coordinator.communicator.rank} skips most of its batches, so their samples would "
-                "be lost: remove any test of a batch's size, because a rank gets only a part, and pass drop_last=True"
-            )
-        if self.missed is None:
+            if size not in self._trained_sizes:
+                self._skips_by_new_size[size] += 1
+        else:
+            self._trained_sizes.add(size)
+            del self._skips_by_new_size[size]
             self._were_rejected.append(False)
             self._batches_by_step.append(self._events.num_batches - self._batches_at_step)
             self._batches_at_step = self._events.num_batches
+        self._were_skipped.append(self.missed is not None)
+        skips_most = sum(self._were_skipped) > _MAX_SKIPPED_SHARE * _NUM_WATCHED_STEPS
+        if skips_most or self._skips_by_new_size.total() >= _MAX_SKIPS_OF_NEW_SIZES:
+            what = "most of its batches" if skips_most else f"every batch of size {size}"
+            raise UsageError(
+                f"rank {self._worker.coordinator.communicator.rank} skips {what}, so their samples would be lost: "
+                "remove any test of a batch's size, because a rank gets only a part, and pass drop_last=True. If they "
+                "have no labels, call backward() and step() for them too"
+            )
 
     def leave_batch(self) -> None:
         """Counts a training script's request for its next batch, and catches up if it may have skipped a step."""
