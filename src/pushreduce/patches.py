@@ -43,6 +43,7 @@ TARGETS = (
     "torch.cuda:set_device",
     "torch.nn:Module.load_state_dict",
     "torch.nn.utils:clip_grad_norm_",
+    "torch.nn.utils:clip_grad_value_",
     "torch.nn.parallel:DistributedDataParallel.__init__",
     "torch.nn.parallel:DistributedDataParallel._lazy_init",
     "torch.nn.parallel:DistributedDataParallel.join_hook",

@@ -114,6 +114,7 @@ class AllReduceSGD(Algorithm):
     gather_async: Callable[[str, bytes], Gathered] | None = None
     copies_buffers = True
     works_alone = False
+    limit_if_resent: float | None = None
     batch_checksum = 0
     batches_differ = False
 
@@ -137,7 +138,7 @@ class AllReduceSGD(Algorithm):
         self._own_sums: dict[int, torch.Tensor] = {}
         """`_sum_of_own()` of the last two steps, for accelerators, where a non-finite value is detected a step late."""
         self.averages_early = False
-        self.is_averaged = self._mean_is_outdated = self._have_diverged = False
+        self.is_averaged = self._is_clipped = self._mean_is_outdated = self._have_diverged = False
         self._placed: list[tuple[int, int]] = []
         self._placed_sample = torch.empty(0, device="cpu")
         self._votes_late = self.parameters.device.type == "cuda" or self.communicator.mixes_devices
@@ -414,6 +415,8 @@ class AllReduceSGD(Algorithm):
             )
         else:
             self._place_means(self._weight_by_samples(agreed, num_samples), num_samples)
+            if self.limit_if_resent is not None:
+                self.updater.max_grad_norm = self.limit_if_resent
         if self._acts_like_ddp:
             for group, learning_rate in zip(groups, own_learning_rates, strict=True):
                 group["lr"] = learning_rate
@@ -567,6 +570,7 @@ class AllReduceSGD(Algorithm):
     def _end_average(self, agreed: Round) -> None:
         self._place_means(agreed, 1)
         self.is_averaged = True
+        self._is_clipped = False
         self._placed = versions_of(self._gradients())
         self._placed_sample = self._sample()
         self._announced = agreed if announces_step(agreed.votes) else None
@@ -577,11 +581,17 @@ class AllReduceSGD(Algorithm):
             self._changed_buffers = self._when_to_copy_buffers() or self._changed_buffers
         return Vote(averages=1, num_samples=0 if self._changed_buffers else samples_of_step)
 
+    def clip_mean(self, factor: torch.Tensor) -> None:
+        # A write through `.data` changes no version, so it does not count as an edit of the loop.
+        torch_private.foreach_mul_([gradient.data for gradient in self._gradients()], factor)
+        self._placed_sample = self._placed_sample * factor
+        self._is_clipped = True
+
     def before_accumulating(self) -> bool:
         if not self.is_averaged:
             return False
         self.is_averaged = False
-        is_same = versions_of(self._gradients()) == self._placed
+        is_same = not self._is_clipped and versions_of(self._gradients()) == self._placed
         if not is_same or not torch.equal(self._sample(), self._placed_sample):
             self._own = []
             return False  # The loop has cleared or changed the mean, and continues from that value.

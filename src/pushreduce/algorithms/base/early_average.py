@@ -39,6 +39,9 @@ class EarlyAverage(ABC):
     the model of rank 0, which is that of one machine.
     """
 
+    limit_if_resent: float | None = None
+    """The norm to which a step clips its gradient if it cannot use the mean in `.grad`. See `clip_mean`."""
+
     batch_checksum = 0
     """A checksum of the data, for ranks that should draw the same batches. It travels with the control messages."""
     batches_differ = False
@@ -80,6 +83,10 @@ class EarlyAverage(ABC):
         Args:
             has_failed: whether this rank's pass has raised an error. All ranks then keep their own gradients.
         """
+
+    @abstractmethod
+    def clip_mean(self, factor: torch.Tensor) -> None:
+        """Multiplies the mean in `.grad` by a factor. A step that returns to the ranks' own gradients drops it."""
 
     @abstractmethod
     def after_finish(self) -> None:
