@@ -81,6 +81,22 @@ def test_the_installed_command_trains_on_two_ranks(installation: Installation, t
     assert (tmp_path / "run" / "curves.png").exists()
 
 
+def test_the_installed_command_sweeps(installation: Installation, tmp_path: Path) -> None:
+    (tmp_path / "cluster.yaml").write_text(
+        "num_hosts: 2\nlink_bits_per_second: 1.0e+9\nround_trip_ms: 1\nstep_seconds: 0.1\n"
+    )
+    (tmp_path / "edges").write_text("0 1\n")
+    (tmp_path / "study.yaml").write_text(
+        "cluster: cluster.yaml\noptions: --model mlp --epochs 2\n"
+        "variants: {SGP: --algorithm sgp --graph edges}\n"
+    )
+    finished = installation.run("{bin}/pushreduce", "sweep", "study.yaml", cwd=tmp_path)
+    assert finished.exit_code == 0, finished.output
+    results = tmp_path / "runs" / "study"
+    assert ",finished," in (results / "results.csv").read_text()
+    assert {".md", ".pdf", ".png"} <= {file.suffix for file in results.iterdir()}
+
+
 def test_a_missing_extra_is_one_line_that_names_the_origin(
     installation: Installation, tmp_path: Path
 ) -> None:

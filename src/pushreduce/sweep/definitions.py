@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 from pushreduce import workloads
+from pushreduce.algorithms.base.shared_settings import GraphSettings
+from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated.cluster.model import load_cluster_model
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.section import leaves, option
@@ -32,7 +35,12 @@ class Definition:
 
     @classmethod
     def of(cls, run: Run, settings: Settings) -> Definition:
-        """Returns the definition of a run with these settings. Call it in the run's working directory."""
+        """Returns the definition of a run with these settings. Call it in the run's working directory.
+
+        Raises:
+            ValueError: if the graph does not fit the run's workers.
+        """
+        _check_graph(run, settings)
         defaults = dict(leaves(run_settings(seed=run.seed)))
         values = {name: value for name, value in leaves(settings) if value != defaults[name]}
         given = {name: words[0] for name, words in values_of(run.options).items()}
@@ -75,6 +83,13 @@ class Definition:
         stored = json.loads(_file_of(run).read_bytes())
         facts = self.facts | (_saved_settings(run) if _SAVED in stored else {})
         return next((name for name in facts | stored if facts.get(name) != stored.get(name)), None)
+
+
+def _check_graph(run: Run, settings: Settings) -> None:
+    ranks_per_worker = run.ranks_per_host if settings.worker == "host" else 1
+    # Only a launcher knows on how many hosts it places real ranks.
+    if isinstance(own := settings.of_algorithm, GraphSettings) and ranks_per_worker:
+        build_topology(own.load_graph(), math.ceil(run.num_ranks / ranks_per_worker), **own.peer_options)
 
 
 def _file_of(run: Run) -> Path:

@@ -141,6 +141,27 @@ def test_a_mistake_is_one_line_before_any_training(call, trained, text, words):
     assert trained() == []
 
 
+@pytest.mark.parametrize(
+    ("where", "options", "num_workers"),
+    [
+        ("cluster: c.yaml", "", 2),
+        ("num_ranks: 4", "", 4),
+        ("cluster: c.yaml\nnum_ranks: 3\nranks_per_host: 3", "--worker host", 1),
+        ("cluster: c.yaml\nnum_ranks: 6\nranks_per_host: 2", "--worker host", None),
+    ],
+)
+def test_a_graph_of_the_wrong_size_is_refused_before_any_run(
+    folder, call, trained, where, options, num_workers
+):
+    (folder / "edges").write_text("0 1\n1 2\n")
+    error = call(f"{where}\nvariants: {{a: '', last: --algorithm sgp --graph edges {options}}}")
+    if num_workers is None:
+        assert error == ""
+    else:
+        assert f"has 3 nodes, but the number of workers is {num_workers}" in error
+        assert trained() == []
+
+
 def test_a_diverged_run_is_a_row_that_no_mean_hides(folder, call, trained):
     text = SIMULATED + "seeds: [0, 1]\ntarget: 46\ngrid: {learning-rate: [1e6, 0.1]}"
     assert call(text) == call(text) == ""
