@@ -7,18 +7,19 @@ averaged. A drained evaluation takes the consensus model from the algorithm inst
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch import Tensor
 
 from pushreduce.algorithms.base.consensus_buffers import SharedBuffers
+from pushreduce.algorithms.base.differing import checksums_of, is_plain
 from pushreduce.algorithms.base.shares import has_batch_statistics
-from pushreduce.communication.interface.communicator import Handle, Observer
-from pushreduce.communication.interface.flat import in_cpu_pieces
+from pushreduce.algorithms.base.waiting import Wait, Waits
+from pushreduce.communication.interface.communicator import Communicator, Handle, Observer
 from pushreduce.training.evaluate import (
     EvaluationStoppedError,
     estimate_batch_norm,
@@ -33,9 +34,6 @@ if TYPE_CHECKING:
     from pushreduce.training.run import Run
 
 _NUM_SHOWN_SAMPLES = 16
-
-type Waiting[T] = Generator[Callable[[], bool], None, T]
-"""`Work` with a result."""
 
 
 @dataclass
@@ -52,6 +50,24 @@ class Scores:
     """That of this worker's parameters from the consensus model's."""
     is_stopped: bool = False
     """Whether a signal has interrupted the scoring, so that the sums are incomplete."""
+    samples: Samples | None = None
+    """On rank 0, a few samples with the consensus model's predictions."""
+
+
+class Copies(NamedTuple):
+    """What a rank has set aside for an observation. The weights are vectors in host memory."""
+
+    own: Tensor
+    consensus: Tensor
+    """The weights whose mean over the ranks is the consensus model. They are `own` itself if no mean is needed."""
+    scored: Tensor
+    """The same for its moving average, or else `consensus` itself."""
+    own_buffers: dict[Tensor, Tensor]
+    """A copy for each buffer. The keys are no names, because a pass may replace one, such as a table of positions."""
+    scored_buffers: dict[Tensor, Tensor]
+    shared: SharedBuffers
+    statistics_weight: float
+    validation_shares: Sequence[int]
 
 
 class Evaluator:
@@ -62,52 +78,64 @@ class Evaluator:
         self._observer = observer
         self._stop_wanted = stop_wanted
         self._reestimates = run.settings.training.batch_norm == "reestimate"
-        self.samples: Samples | None = None
-        """On rank 0, a few samples with the predictions of the consensus model that was scored last."""
 
-    def observe(self, name: str) -> Waiting[Scores]:
-        """Copies this rank's model when it is first resumed, and scores the ranks' mean once that has arrived."""
+    @property
+    def sends_weights(self) -> bool:
+        """Whether an observation has to wait for a mean of weights."""
+        run = self._run
+        return run.communicator.size > 1 and (
+            not run.algorithm.replicas_are_identical or run.moving_average is not None
+        )
+
+    def take_copies(self) -> Copies:
+        """Copies this rank's model between two steps. It does not communicate."""
         run = self._run
         algorithm = run.algorithm
         held = run.rank_model
-        shares = self._validation_shares()
-        # They are remembered by identity, because a pass may replace one, such as a table of positions.
+        own = consensus = held.copy_weights()
+        if algorithm.has_centre:
+            consensus = algorithm.part_of_centre().mul_(run.communicator.size)
+        elif algorithm.forecasts:
+            with algorithm.without_forecast():
+                consensus = held.copy_weights()
+        elif not algorithm.replicas_are_identical and run.communicator.size > 1:
+            consensus = own * weight_in_mean(algorithm)
         own_buffers = {buffer: buffer.clone() for buffer in held.module.buffers()}
         buffers = {buffer: buffer.clone() for buffer in own_buffers}
-        own = mean = held.copy_weights()
-        if algorithm.forecasts:
-            with algorithm.without_forecast():
-                mean = held.copy_weights()
-        handles: list[Handle] = []
-        if not self._are_replicas_identical:
-            mean = self._average(own * weight_in_mean(algorithm), f"{name}.weights", handles)
-        scored = mean
-        with _standing_in(buffers):
-            if (average := run.moving_average) is not None:
-                scored = average.copy_weights().mul_(weight_in_mean(algorithm))
-                self._average(scored, f"{name}.moving_average", handles)
-                average.load_buffers()
-            take_buffers = self._pool_buffers(name, handles)
-        # If nothing has to be waited for, the model still holds `own`, and needs no memory for a second copy.
-        is_live = not handles and scored is own
-        yield from _until_done(handles)
-
-        with _standing_in(buffers):
-            take_buffers()
-        if self._reestimates:
-            handles = []
-            with held.holding(scored), _standing_in(buffers), self._keeping_generators():
-                estimate_batch_norm(held.module, run.workload, held.own_passes)
-                take_buffers = self._pool_buffers(f"{name}.again", handles)
-            is_live = is_live and not handles
-            yield from _until_done(handles)
+        scored = consensus
+        if (average := run.moving_average) is not None:
+            scored = average.copy_weights().mul_(weight_in_mean(algorithm))
             with _standing_in(buffers):
-                take_buffers()
-        scores = Scores(squared_distance=0.0 if mean is own else _squared_distance(own, mean))
-        with nullcontext() if is_live else held.holding(scored), _standing_in(buffers):
-            self._score_consensus(scores, shares)
-        if scored is not own or self._has_own_statistics:
-            with held.holding(own), _standing_in(own_buffers):
+                average.load_buffers()
+        shared, shares = SharedBuffers(held.module), self._validation_shares()
+        return Copies(
+            own, consensus, scored, own_buffers, buffers, shared, algorithm.statistics_weight, shares
+        )
+
+    def observe(self, copies: Copies, name: str) -> Waits[Scores]:
+        """Averages the ranks' copies, and scores the result once it has arrived. All ranks call it."""
+        run = self._run
+        held = run.rank_model
+        handles: list[Handle] = []
+        if not run.algorithm.replicas_are_identical:
+            handles += self._averaging(copies.consensus, f"{name}.weights")
+        if copies.scored is not copies.consensus:
+            handles += self._averaging(copies.scored, f"{name}.moving_average")
+        yield from self._pool_buffers(copies, name)
+        yield from until_done(*handles)
+        flat = run.algorithm.parameters
+        scores = Scores()
+        if copies.consensus is not copies.own:
+            with flat.redirected_to(copies.own):
+                scores.squared_distance = flat.squared_distance(copies.consensus)
+        if self._reestimates:
+            with held.holding(copies.scored), _standing_in(copies.scored_buffers), self._keeping_generators():
+                estimate_batch_norm(held.module, run.workload, held.own_passes)
+            yield from self._pool_buffers(copies, f"{name}.again")
+        with held.holding(copies.scored), _standing_in(copies.scored_buffers):
+            self._score_consensus(scores, copies.validation_shares)
+        if copies.scored is not copies.own or self._has_own_statistics:
+            with held.holding(copies.own), _standing_in(copies.own_buffers):
                 scores.own, _ = self._score(scores, run.workload.common_validation_batches())
         return scores
 
@@ -134,10 +162,6 @@ class Evaluator:
         return scores
 
     @property
-    def _are_replicas_identical(self) -> bool:
-        return self._run.algorithm.replicas_are_identical or self._run.communicator.size == 1
-
-    @property
     def _has_own_statistics(self) -> bool:
         run = self._run
         return self._reestimates or (
@@ -148,36 +172,35 @@ class Evaluator:
         order = self._run.divided_order
         return () if order is None else order.validation_shares()
 
-    def _average(self, values: Tensor, name: str, handles: list[Handle]) -> Tensor:
-        """Starts to replace `values` by their mean over the ranks, adds the handle to `handles`, and returns them."""
-        if self._run.communicator.size > 1:
-            handles.append(self._observer.average_async(values, name))
-        return values
+    def _averaging(self, values: Tensor, name: str) -> list[Handle]:
+        """Starts to replace `values` by their mean over the ranks, and returns what has to be waited for."""
+        return [self._observer.average_async(values, name)] if self._run.communicator.size > 1 else []
 
-    def _pool_buffers(self, name: str, handles: list[Handle]) -> Callable[[], None]:
-        """Starts to pool the model's buffers, and returns a function that loads the result once `handles` are done."""
-        run = self._run
-        ranks = run.communicator
-        buffers = SharedBuffers(run.rank_model.module)
+    def _pool_buffers(self, copies: Copies, name: str) -> Waits[None]:
+        """Does to the scored copies what `average_buffers` does to a model, but never blocks."""
+        ranks = self._run.communicator
+        shared = copies.shared
         if ranks.size == 1:
-            return lambda: None
-        if buffers.statistics:
-            message = buffers.message(run.algorithm.statistics_weight)
-            statistics = self._average(message, f"{name}.statistics", handles)
-        if others := list(buffers.others.values()):
+            return
+        if shared.statistics:
+            with _standing_in(copies.scored_buffers):
+                statistics = shared.message(copies.statistics_weight)
+            yield from until_done(self._observer.average_async(statistics, f"{name}.statistics"))
+            with _standing_in(copies.scored_buffers):
+                shared.take_statistics(statistics)
+        if not (
+            others := [copies.scored_buffers[buffer] for buffer in shared.others.values() if is_plain(buffer)]
+        ):
+            return
+        checksums = [checksum % 2**32 for checksum in checksums_of(others)]
+        by_rank = yield from gather(self._observer, ranks, checksums, f"{name}.checksums")
+        if others := [buffer for buffer, *sums in zip(others, *by_rank, strict=True) if len(set(sums)) > 1]:
             # Those of rank 0 count, and an average is the only message that no rank has to wait for.
             values = torch.cat([buffer.double().reshape(-1) for buffer in others])
-            self._average(values if ranks.rank == 0 else values.zero_(), f"{name}.buffers", handles)
-
-        def take() -> None:
-            if buffers.statistics:
-                buffers.take_statistics(statistics)
-            if others:
-                parts = (values * ranks.size).split([buffer.numel() for buffer in others])
-                for buffer, part in zip(others, parts, strict=True):
-                    buffer.copy_((part if buffer.is_floating_point() else part.round()).view_as(buffer))
-
-        return take
+            values = values.mul_(ranks.size) if ranks.rank == 0 else values.zero_()
+            yield from until_done(self._observer.average_async(values, f"{name}.buffers"))
+            for buffer, part in zip(others, values.split([each.numel() for each in others]), strict=True):
+                buffer.copy_((part if buffer.is_floating_point() else part.round()).view_as(buffer))
 
     def _score_consensus(self, scores: Scores, shares: Sequence[int]) -> None:
         """Fills in the sums of the model that is in place, and draws its samples."""
@@ -188,7 +211,7 @@ class Evaluator:
         # A diverged model has no useful predictions, and sampling from its output distribution would fail.
         is_finite = all(map(math.isfinite, scores.validation.values()))
         with self._keeping_generators():
-            self.samples = run.rank_model.samples(batch if is_finite else None, _NUM_SHOWN_SAMPLES)
+            scores.samples = run.rank_model.samples(batch if is_finite else None, _NUM_SHOWN_SAMPLES)
 
     def _score(self, scores: Scores, batches: Iterable[Batch]) -> tuple[dict[str, float], Batch | None]:
         """Works like `score`, but notes a signal in `scores`, because the other ranks still need this one."""
@@ -206,11 +229,20 @@ class Evaluator:
         return torch.random.fork_rng([device] if device.type == "cuda" else [])
 
 
-def _until_done(handles: Sequence[Handle]) -> Waiting[None]:
+def until_done(*handles: Handle) -> Waits[None]:
+    """Waits until these averages have replaced their buffers."""
     for handle in handles:
         if not handle.done():
-            yield handle.done
+            yield Wait(handle.done)
         handle.wait()
+
+
+def gather(observer: Observer, ranks: Communicator, own: Sequence[int], name: str) -> Waits[list[list[int]]]:
+    """Returns each rank's numbers, by averaging a table of zeros in which each fills its own line."""
+    table = torch.zeros(ranks.size, len(own), dtype=torch.float64, device="cpu")
+    table[ranks.rank] = table.new_tensor(own) * ranks.size
+    yield from until_done(observer.average_async(table.view(-1), name))
+    return table.round().long().tolist()
 
 
 @contextmanager
@@ -224,10 +256,3 @@ def _standing_in(copies: Mapping[Tensor, Tensor]) -> Iterator[None]:
     finally:
         for buffer, data in own:
             buffer.data = data
-
-
-def _squared_distance(first: Tensor, second: Tensor) -> float:
-    pieces = in_cpu_pieces(first, second)
-    return sum(
-        float(torch.linalg.vector_norm(one - other, dtype=torch.float64)) ** 2 for one, other in pieces
-    )

@@ -7,18 +7,18 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
 from pushreduce.algorithms.base.spec import Quantity
-from pushreduce.communication.interface.communicator import Observer, Work
+from pushreduce.algorithms.base.waiting import Wait, Waits
+from pushreduce.communication.interface.communicator import Observer
 from pushreduce.training.evaluate import NO_SAMPLES, total_of
-from pushreduce.training.evaluator import Evaluator, Scores, Waiting
+from pushreduce.training.evaluator import Evaluator, Scores, gather, until_done
 from pushreduce.training.reporting.host_shares import RankWork, WorkMeter, shares_of_hosts
 from pushreduce.training.reporting.metrics import MetricsRecord
 from pushreduce.training.reporting.pending_losses import StepFacts
@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 _REPORT_SECONDS = 0.5
 """The time between two reports of a rank's steps, which keeps rank 0 from spending its time on many ranks' messages."""
 _MAX_OBSERVATIONS, _MAX_OBSERVED_ELEMENTS = 2, 1 << 28
-"""Observations pile up if they exceed both, which happens if the link needs longer for one than they lie apart."""
+"""A rank whose unfinished observations exceed both takes no further copies, and all ranks skip those observations."""
 
 
 class Moment(NamedTuple):
@@ -60,12 +60,6 @@ class Part(NamedTuple):
     """The global sample count, if the ranks have agreed on it in a drain."""
 
 
-@dataclass
-class _Observation:
-    work: Work
-    is_ready: Callable[[], bool] = lambda: True
-
-
 class JobFigures:
     """One rank's part in the job's figures."""
 
@@ -86,8 +80,9 @@ class JobFigures:
         self._windows = OwnWindows(run.milestones.end, run.global_batch_size, run.wall_seconds)
         self._pace = PaceMeter(ranks)
         self.follow_algorithm()
-        self._observations: deque[_Observation] = deque()
-        self._num_samples = self._num_completions = self._num_averages = 0
+        self._observations: dict[int, tuple[Waits[None], Wait]] = {}
+        """The unfinished observations by their milestones, each with what it waits for."""
+        self._num_samples = self._num_copies = self._num_gathers = 0
         self._reported_at = -math.inf
         self._is_complete = True
         # Only rank 0 uses the rest.
@@ -120,28 +115,21 @@ class JobFigures:
         """Begins the observations that are due up to this global sample count. All steps must have been added."""
         milestones = self._run.milestones
         while milestones.next_observation <= samples:
-            milestones.last_observed = int(milestones.next_observation)
-            observation = _Observation(self._observing(milestones.last_observed, wall_seconds))
-            if self._advance(observation):
-                self._observations.append(observation)
+            milestone = int(milestones.next_observation)
+            milestones.mark_observed(milestone)
+            self._resume(milestone, self._observing(milestone, wall_seconds))
 
     @property
     def is_due(self) -> bool:
         """Whether an observation can go on."""
-        return bool(self._observations) and self._observations[0].is_ready()
-
-    @property
-    def are_piling_up(self) -> bool:
-        """Whether the copies for observations take so much memory that the ranks should wait for them."""
-        count = len(self._observations)
-        num_elements = count * self._run.algorithm.parameters.num_elements
-        return count > _MAX_OBSERVATIONS and num_elements > _MAX_OBSERVED_ELEMENTS
+        return any(wait.condition() for _, wait in self._observations.values())
 
     def advance_observations(self) -> None:
         """Takes the observations as far as the other ranks' messages allow."""
         while self.is_due:
-            if not self._advance(self._observations[0]):
-                self._observations.popleft()
+            for milestone, (work, wait) in list(self._observations.items()):
+                if wait.condition():
+                    self._resume(milestone, work)
 
     def report_if_due(self) -> None:
         """Sends this rank's finished windows now and then. Rank 0 records what all have reported."""
@@ -167,53 +155,70 @@ class JobFigures:
         Returns:
             Whether no signal has interrupted an evaluation.
         """
-        self._observer.complete(self._completing())
+        self._observer.complete(wait.condition for wait in self._completing())
         return self._is_complete
 
-    def _completing(self) -> Work:
+    def _completing(self) -> Waits[None]:
         milestones = self._run.milestones
         # A rank's estimate of the count may have reached an observation that another's has not.
-        furthest = max((yield from self._gathering(milestones.last_observed)))
-        self.observe_until(furthest, self._run.wall_seconds)
+        self.observe_until((yield from self._largest(milestones.last_observed)), self._run.wall_seconds)
         while self._observations:
-            yield self._observations[0].is_ready
+            yield Wait(lambda: self.is_due)
             self.advance_observations()
         # The reports of a rank arrive in order, so this one tells rank 0 that it has all.
-        self._observer.report(self._windows.end_all())
-        self._num_completions += 1
-        while self._ranks.rank == 0 and self._pool.num_completions < self._num_completions:
-            yield self._observer.has_reports
+        self._observer.report(sums := self._windows.end_all())
+        while self._ranks.rank == 0 and self._pool.first_open < sums.present:
+            yield Wait(self._observer.has_reports)
             self._receive()
         # An evaluation that a signal has interrupted is repeated when the run resumes.
-        first_dropped, *_ = yield from self._gathering(self._first_dropped)
+        first_dropped = yield from self._largest(self._first_dropped)
         self._first_dropped = 0
         self._is_complete = not first_dropped
         if first_dropped:
-            milestones.last_observed = min(milestones.last_observed, first_dropped - 1)
+            milestones.mark_observed(min(milestones.last_observed, first_dropped - 1))
 
-    def _gathering(self, count: int) -> Waiting[list[int]]:
-        """Returns each rank's count, without blocking."""
-        counts = torch.zeros(self._ranks.size, dtype=torch.float64, device="cpu")
-        counts[self._ranks.rank] = count * self._ranks.size
-        self._num_averages += 1
-        handle = self._observer.average_async(counts, f"counts.{self._num_averages}")
-        while not handle.done():
-            yield handle.done
-        return [round(value) for value in handle.wait().tolist()]
+    def _largest(self, count: int) -> Waits[int]:
+        """Returns the largest of the ranks' counts. All ranks call it in the same order."""
+        self._num_gathers += 1
+        (largest,) = max(
+            (yield from gather(self._observer, self._ranks, [count], f"{self._num_gathers}.counts"))
+        )
+        return largest
 
-    def _advance(self, observation: _Observation) -> bool:
-        """Resumes an observation, and returns whether it is still unfinished."""
-        if (condition := next(observation.work, None)) is not None:
-            observation.is_ready = condition
-        return condition is not None
+    def _resume(self, milestone: int, work: Waits[None]) -> None:
+        if (wait := next(work, None)) is None:
+            self._observations.pop(milestone, None)
+        else:
+            self._observations[milestone] = work, wait
 
-    def _observing(self, milestone: int, wall_seconds: float) -> Work:
-        moment = self._moment(wall_seconds)
-        update = self._observer.average_async(self.update_size.take_message(), f"{milestone}.update")
-        scores = yield from self._evaluator.observe(str(milestone))
-        if not update.done():
-            yield update.done
-        self._observer.report(Part(milestone, moment, scores, mean_norm(update.wait()), None))
+    def _observing(self, milestone: int, wall_seconds: float) -> Waits[None]:
+        num_elements = self._num_copies * self._run.algorithm.parameters.num_elements
+        is_full = self._num_copies > _MAX_OBSERVATIONS and num_elements > _MAX_OBSERVED_ELEMENTS
+        if is_full and self._evaluator.sends_weights:
+            yield from self._is_skipped(milestone, is_full=True)
+            return
+        moment, update = self._moment(wall_seconds), self.update_size.take_message()
+        copies = self._evaluator.take_copies()
+        self._num_copies += 1
+        if not (self._evaluator.sends_weights and (yield from self._is_skipped(milestone, is_full=False))):
+            handle = self._observer.average_async(update, f"{milestone}.update")
+            scores = yield from self._evaluator.observe(copies, str(milestone))
+            yield from until_done(handle)
+            yield Wait(lambda: milestone == min(self._observations))  # Rank 0 records them in order.
+            self._observer.report(Part(milestone, moment, scores, mean_norm(update), None))
+        self._num_copies -= 1
+
+    def _is_skipped(self, milestone: int, *, is_full: bool) -> Waits[bool]:
+        """Returns whether any rank has had no room for its copies. All ranks call it before they send theirs."""
+        share = torch.tensor([float(is_full)], device="cpu")
+        yield from until_done(self._observer.average_async(share, f"{milestone}.full"))
+        if share and self._ranks.rank == 0:
+            logger.warning(
+                "the evaluation at epoch %.3g is skipped, because the copies for earlier ones still wait for a slow "
+                "worker or link: raise --evaluate-every-epochs",
+                milestone / self._run.workload.num_train_samples,
+            )
+        return bool(share)
 
     def _moment(self, wall_seconds: float) -> Moment:
         shown = self._run.algorithm.stats.shown(self._run.run_metadata.shows)
@@ -293,7 +298,7 @@ class JobFigures:
         )
         if run.view:
             run.view.host_labels = live.labels() if live else []
-            run.view.evaluation(record, self._evaluator.samples)
+            run.view.evaluation(record, first.scores.samples)
 
     def _warn_of_straggler(self, paces: Sequence[Pace]) -> None:
         algorithm = self._run.algorithm

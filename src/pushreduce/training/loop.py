@@ -1,8 +1,7 @@
 """The training loop, which is the same for every algorithm on a real, an emulated or a simulated cluster.
 
 The loop takes steps until it reaches a milestone, and then saves a checkpoint or ends. In between, it lets
-`job_figures.py` observe the run. It names no
-algorithm, launcher or signal. The entry point (`cli/train.py`) passes those in.
+`job_figures.py` observe the run. It names no algorithm, launcher or signal, which `cli/train.py` passes in.
 
 A milestone is a count of global samples, that is, of the samples processed by all ranks together. Each rank stops
 stepping when its own estimate of that count reaches the milestone. It then calls `worker.finish()`, which returns
@@ -84,9 +83,8 @@ class TrainingLoop(Run):
         recorded_ranks: Sequence[int] | None = None,
     ) -> None:
         super().__init__(settings, communicator, workload, model, run_directory, device, recorded_ranks)
-        observer = (
-            communicator.open_observer()
-        )  # It is collective, and opening the files may fail on one rank.
+        # This is collective, so it comes before the files, which one rank alone may fail to open.
+        observer = communicator.open_observer()
         self.clock = communicator.clock
         self.stop_signal = stop_signal
         self._clock_started = 0.0
@@ -253,7 +251,7 @@ class TrainingLoop(Run):
                 step_started = time.monotonic()
                 self._step()
                 self._observe(self._count_for_observations())
-                self._has_asked_for_pause |= self._is_pause_due()
+                self._has_asked_for_pause |= self._is_checkpoint_overdue()
                 if self._must_stop() or self._has_asked_for_pause:
                     self.algorithm.request_stop()
             self._losses.fetch_all()
@@ -281,27 +279,28 @@ class TrainingLoop(Run):
                 figures.observe_until(samples, self.wall_seconds + paused_at - self._clock_started)
                 figures.advance_observations()
             self._clock_started += self.clock.now() - paused_at
-        figures.report_if_due()
+        with self._explaining_bad_data():
+            figures.report_if_due()
 
     def _count_for_observations(self) -> int:
-        """Returns the global sample count. Ranks with identical replicas get the same, because they copy no weights."""
+        """Returns the global sample count. Identical replicas get the same, because they average no weights."""
         if self.algorithm.replicas_are_identical and self.divided_order is None:
             return self.algorithm.progress.agreed_samples
         return self._samples_so_far()
 
     @contextmanager
     def _evaluating(self) -> Iterator[None]:
+        with self._explaining_bad_data(), self.account.during("evaluation"):
+            yield
+
+    @contextmanager
+    def _explaining_bad_data(self) -> Iterator[None]:
         try:
-            with self.account.during("evaluation"):
-                yield
+            yield
         except AgreedError:
             raise
         except ValueError as error:  # Only this rank has met the unreadable file.
             self._abort(str(error))
-
-    def _is_pause_due(self) -> bool:
-        """Returns whether this rank wants a checkpoint between two milestones. Its drain ends all observations."""
-        return self._is_checkpoint_overdue() or self.figures.are_piling_up
 
     def _is_fastest_host_due(self) -> bool:
         return self._fastest_host is not None and self._fastest_host.losing_step is not None

@@ -42,8 +42,7 @@ class Milestones:
             self._intervals["checkpoint"].append(steps * global_batch_size)
         self.end = max(1, round(settings.epochs * num_train_samples))
         self._last_passed = 0  # The last milestone passed, in global samples.
-        self.last_observed = 0
-        """The sample count of the last evaluation that this rank has begun."""
+        self.mark_observed(0)
 
     @property
     def ended(self) -> bool:
@@ -64,21 +63,19 @@ class Milestones:
         """The actions due at the next milestone: "evaluate", "checkpoint" or both. Both are due at the end."""
         return [action for action in self._intervals if self._next_of(action) == self.next]
 
-    @property
-    def next_observation(self) -> float:
+    def mark_observed(self, samples: int) -> None:
+        """Notes the sample count of the last evaluation that this rank has begun."""
+        self.last_observed = samples
+        counts = [_next_multiple(interval, samples) for interval in self._observed_intervals]
+        self.next_observation = min((count for count in counts if count < self.end), default=math.inf)
         """The global sample count of the next observation, or infinity if none comes before the end."""
-        counts = [_next_multiple(interval, self.last_observed) for interval in self._observed_intervals]
-        return min((count for count in counts if count < self.end), default=math.inf)
-
-    @property
-    def next_evaluation(self) -> float:
+        self.next_evaluation = min(self.next_observation, self._next_of("evaluate"))
         """The global sample count of the next evaluation of either kind."""
-        return min(self.next_observation, self._next_of("evaluate"))
 
     def pass_next(self) -> None:
-        if "evaluate" in self.next_actions:
-            self.last_observed = self.next
+        observed = self.next if "evaluate" in self.next_actions else self.last_observed
         self._last_passed = self.next
+        self.mark_observed(observed)
 
     def state_dict(self) -> dict[str, int]:
         return {"samples": self._last_passed, "observed": self.last_observed}
@@ -86,9 +83,8 @@ class Milestones:
     def load_state_dict(self, state: dict[str, int], samples: int) -> None:
         """Restores the state of a checkpoint at this sample count. Of overdue observations, only the last remains."""
         self._last_passed = state["samples"]
-        self.last_observed = state.get("observed", self._last_passed)  # Earlier releases drained for all.
-        for interval in self._observed_intervals:
-            self.last_observed = max(self.last_observed, samples - math.ceil(interval))
+        observed = state.get("observed", self._last_passed)  # Earlier releases drained for all.
+        self.mark_observed(max([observed, *(samples - math.ceil(each) for each in self._observed_intervals)]))
 
     def _next_of(self, action: str) -> int:
         """Returns the next multiple of one of the action's intervals, or the end if that comes first."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import weakref
 from dataclasses import replace
 from statistics import fmean
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -13,7 +15,8 @@ from torch import nn
 
 from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
-from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
+from pushreduce.communication.simulated.observer import SimulatedObserver
 from pushreduce.training import job_figures
 from pushreduce.training.evaluate import score
 from pushreduce.training.reporting.metrics import read_records
@@ -23,6 +26,7 @@ from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images import models
+from pushreduce.workloads.images.workload import ImageClassification
 
 SLOWNESS = (1.0, 1.0, 1.0, 4.0)
 
@@ -36,6 +40,7 @@ def train(
     training=None,
     ranks_per_host=1,
     options="",
+    prepare=lambda loop: None,
     **changes,
 ):
     settings = replace(
@@ -48,6 +53,7 @@ def train(
 
     def body(communicator):
         loop = build(settings, communicator, folder)
+        prepare(loop)
         assert loop.run()
         return loop
 
@@ -110,14 +116,14 @@ def test_the_weights_and_the_time_are_the_same_for_any_number_of_evaluations(var
 
 def test_an_observation_scores_the_mean_of_the_workers_weights(tmp_path, monkeypatch):
     copies = {}
-    observe = job_figures.Evaluator.observe
+    take_copies = job_figures.Evaluator.take_copies
 
-    def remember(evaluator, name):
+    def remember(evaluator):
         run = evaluator._run
         copies[run.communicator.rank] = {key: value.clone() for key, value in run.model.state_dict().items()}
-        return observe(evaluator, name)
+        return take_copies(evaluator)
 
-    monkeypatch.setattr(job_figures.Evaluator, "observe", remember)
+    monkeypatch.setattr(job_figures.Evaluator, "take_copies", remember)
     train(tmp_path, lasgd=LASGDSettings(tau_max=5))
     alone = build_workload(SETTINGS.data, SETTINGS.images, seed=0, rank=0, size=1)
     model = alone.build_model()
@@ -177,8 +183,77 @@ def test_equal_models_get_equal_scores(tmp_path):
         assert len(set(record["headline_by_rank"])) == 1
 
 
-def test_observations_that_pile_up_are_completed_by_a_checkpoint(tmp_path, monkeypatch):
+def test_observations_that_pile_up_are_skipped_and_change_nothing(tmp_path, monkeypatch, caplog):
+    held, counts = [], []
+    take_copies = job_figures.Evaluator.take_copies
+
+    def remember(evaluator):
+        copies = take_copies(evaluator)
+        held.append((evaluator, weakref.ref(copies.own)))
+        counts.append(sum(owner is evaluator and own() is not None for owner, own in held))
+        return copies
+
+    monkeypatch.setattr(job_figures.Evaluator, "take_copies", remember)
     monkeypatch.setattr(job_figures, "_MAX_OBSERVED_ELEMENTS", 0)
-    train(tmp_path, every=0.1, slowness=(1.0, 1.0, 1.0, 30.0), lasgd=LASGDSettings(tau_max=50))
-    assert len(records(tmp_path, "evaluation")) == 20
-    assert len(records(tmp_path, "checkpoint")) > 1
+    straggling = {"slowness": (1.0, 1.0, 1.0, 30.0), "lasgd": LASGDSettings(tau_max=50)}
+    rare, often = (train(tmp_path / str(every), every=every, **straggling) for every in (2.0, 0.1))
+    for first, second in zip(rare, often, strict=True):
+        assert first.wall_seconds == second.wall_seconds
+        torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=0)
+    assert max(counts) == job_figures._MAX_OBSERVATIONS + 1
+    samples = [each["samples"] for each in records(tmp_path / "0.1", "evaluation")]
+    assert samples == sorted(samples)
+    assert 0 < caplog.text.count("is skipped") == 20 - len(samples)
+
+
+def test_a_validation_set_without_a_readable_sample_is_one_line(tmp_path, monkeypatch):
+    monkeypatch.setattr(ImageClassification, "validation_batches", lambda _: iter(()))
+    with pytest.raises(Aborted, match="no validation sample can be read") as raised:
+        train(tmp_path, every=0.25)
+    assert raised.value.exit_code == 2
+
+
+def test_the_shown_samples_are_those_of_the_recorded_model(tmp_path, monkeypatch):
+    scored, shown = [], []
+
+    def count(*_):
+        scored.append(len(scored))
+        return scored[-1]
+
+    def prepare(loop):
+        if loop.communicator.rank == 0:
+            loop.view = Mock(evaluation=lambda _, samples: shown.append(samples))
+
+    monkeypatch.setattr(ImageClassification, "samples", count)
+    # The straggler reaches several evaluations in one step.
+    train(tmp_path, every=0.1, slowness=(1, 1, 1, 30), lasgd=LASGDSettings(tau_max=50), prepare=prepare)
+    assert shown == list(range(20))
+
+
+@pytest.mark.slow_except("asynchronous-process", "synchronous-host")
+@pytest.mark.parametrize("worker", ["process", "host"])
+@pytest.mark.parametrize("form", ["asynchronous", "synchronous"])
+def test_every_evaluation_of_easgd_scores_the_centre(form, worker, tmp_path):
+    # This centre hardly moves, while the workers learn.
+    options = f"--algorithm easgd --centre-update {form} --moving-rate 1e-6 --worker {worker}"
+    train(tmp_path, every=0.5, options=options, ranks_per_host=2)
+    *observed, last = (each["validation_loss"] for each in records(tmp_path, "evaluation"))
+    assert observed == pytest.approx([last] * 3, rel=1e-4)
+
+
+def test_an_observation_sends_only_the_buffers_that_differ(tmp_path, monkeypatch):
+    lengths = set()
+    average_async = SimulatedObserver.average_async
+
+    def measure(observer, buffer, name):
+        if name.endswith("buffers"):
+            lengths.add(len(buffer))
+        return average_async(observer, buffer, name)
+
+    def prepare(loop):
+        loop.model.table += 10 * (loop.communicator.rank + 1)
+
+    monkeypatch.setattr(SimulatedObserver, "average_async", measure)
+    loops = train(tmp_path, prepare=prepare, **WITH_STATISTICS)
+    assert lengths == {len(loops[0].model.table)}
+    assert loops[3].model.table[0] == 40

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 if TYPE_CHECKING:  # Reading a run's records should not import torch.
     from pushreduce.training.reporting.pending_losses import StepFacts
@@ -53,7 +53,7 @@ class OwnWindows:
         num_completions, index = self._present
         # An asynchronous worker may correct its estimate of the count downwards.
         self._present = num_completions, max(index, facts["samples"] // self._length)
-        values: dict[str, Any] = dict(facts)
+        values = cast("dict[str, Any]", facts)
         self._add(
             facts["wall_seconds"],
             num_steps=1,
@@ -97,9 +97,9 @@ class Pool:
         self._wall_seconds = wall_seconds
 
     @property
-    def num_completions(self) -> int:
-        """The number of calls of `end_all` that all ranks have reported."""
-        return min(self._present)[0]
+    def first_open(self) -> Window:
+        """The first window to which a rank may still add."""
+        return min(self._present)
 
     def add(self, rank: int, sums: Sums) -> None:
         for window, values in sums.by_window:
@@ -108,7 +108,7 @@ class Pool:
 
     def take_complete(self) -> Iterator[dict[str, Any]]:
         """Yields the fields of a pooled record for each window that all ranks have left."""
-        first_open = min(self._present)
+        first_open = self.first_open
         for window in sorted(window for window in self._sums if window < first_open):
             sums = self._sums.pop(window)
             means = {name: sums[name] / len(self._present) for name in _MEANS}

@@ -311,7 +311,7 @@ def print_summary(summary: Summary, stream: TextIO | None = None) -> None:
     lines += [] if is_alone else _costs(summary, width)
     if any(label == "consensus distance" for label, _ in rows):
         lines.append(
-            "  The consensus distance is that of the workers' models from their mean during the run, in its steps."
+            "  The consensus distance is that of the workers from the consensus model during the run, in its steps."
         )
     # Write the table in one call, because horovodrun prefixes every piece of output with the rank.
     stream.write("\n".join([*lines, *_verdict(summary), *_split(summary), "", ""]))

@@ -155,7 +155,7 @@ def test_a_diverged_model_is_evaluated_but_generates_no_text(tmp_path: Path) -> 
         for parameter in loop.model.parameters():
             parameter.data.mul_(1e30)  # The weights stay finite, but the activations overflow.
         assert loop.figures.evaluate_drained(loop.rank_model.copy_weights())
-        assert loop.figures._evaluator.samples is None
+        assert loop.figures._evaluator.evaluate_drained(loop.rank_model.copy_weights()).samples is None
         loop.record.close()
         return list(read_records(loop.run_directory.metrics(0)))[-1]
 
