@@ -52,7 +52,12 @@ def test_a_fast_worker_does_more_of_each_epoch(options, used, tmp_path):
     ranks_per_host = 1 + ("host" in options)
     cluster = SimulatedCluster(1 + ranks_per_host, ranks_per_host=ranks_per_host, jitter=1.0)
     settings = settings_of(f"{OWN} --epochs 2 {options}", tmp_path)
-    (_, fast), *_, (_, slow) = train(cluster, settings, lambda rank: first_is_fast(rank // ranks_per_host))
+
+    def take_time(loop, rank):
+        if loop.model.training:  # Scoring also asks for a signal, but takes no simulated time.
+            loop.clock.sleep(first_is_fast(rank // ranks_per_host))
+
+    (_, fast), *_, (_, slow) = train(cluster, settings, stop_signal=take_time)
     assert used == ONCE + ONCE
     assert fast.algorithm.progress.samples == 800
     assert fast.num_steps > 3 * slow.num_steps
