@@ -52,6 +52,21 @@ def test_all_ranks_hold_the_same_centre_and_restore_it_from_the_state(ranks, set
     np.testing.assert_allclose(after, before - 0.25 * ranks.size, rtol=1e-11)
 
 
+@pytest.mark.parametrize("settings", VARIANTS["easgd"], ids=str)
+def test_the_ranks_parts_add_up_to_the_centre(ranks, settings):
+    def body(communicator):
+        algorithm = build(communicator, (EASGD, settings), {"lr": 0.25})
+        for number in range(7):
+            step_along(algorithm, float(number))
+            assert algorithm.part_of_centre().isfinite().all()
+        centre, part = centre_of(algorithm), algorithm.part_of_centre().numpy()
+        algorithm.close()
+        return centre, part
+
+    centres, parts = zip(*ranks.run(body), strict=True)
+    np.testing.assert_allclose(sum(parts), centres[0], rtol=1e-12)
+
+
 def test_the_centre_is_stored_on_the_requested_ranks(ranks):
     def body(communicator):
         algorithm = build(communicator, (EASGD, EASGDSettings(centre_shards=2)))

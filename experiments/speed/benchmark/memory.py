@@ -59,7 +59,8 @@ def observe(algorithm: Algorithm, workload: Workload) -> None:
         divided_order=None,
     )
     observer = algorithm.communicator.open_observer()
-    observer.complete(Evaluator(run, observer, stop_wanted=lambda: False).observe("benchmark"))
+    evaluator = Evaluator(run, observer, stop_wanted=lambda: False)
+    observer.complete(wait.condition for wait in evaluator.observe(evaluator.take_copies(), "benchmark"))
 
 
 def main() -> None:

@@ -134,9 +134,8 @@ class HostWorker(Algorithm):
         self._loss_divisor: int | None = None
         agree(communicator, lambda: self.weights.allocate(self, self._host))
         agree(communicator, self._connect)
-        self.has_own_pace, self.follows_shares = agree(communicator, lambda: self._build_inner(build, split))[
-            0
-        ]
+        of_leader, *_ = agree(communicator, lambda: self._build_inner(build, split))
+        self.has_own_pace, self.follows_shares, self.has_centre = of_leader
         own = self.worker_of_rank[communicator.rank]
         ranks = [rank for rank, worker in enumerate(self.worker_of_rank) if worker == own]
         self._record("worker", ranks=ranks)
@@ -160,12 +159,12 @@ class HostWorker(Algorithm):
         if self._host.size > 1:
             self._leaders_progress = self._host.shared(4, torch.float64)
 
-    def _build_inner(self, build: Callable[[Communicator], Algorithm], split: HostSplit) -> tuple[bool, bool]:
-        """Returns whether this rank has built an algorithm that `has_own_pace`, and one that `follows_shares`."""
+    def _build_inner(self, build: Callable[[Communicator], Algorithm], split: HostSplit) -> tuple[bool, ...]:
+        """Returns `has_own_pace`, `follows_shares` and `has_centre` of the algorithm that this rank has built."""
         share = self._host.size / self.communicator.size  # Hosts may have different numbers of ranks.
         if split.leaders is None:
             self.progress = Progress(size=max(self.worker_of_rank) + 1, share=share)
-            return False, False
+            return False, False, False
         # The leaders' communicators are separate, but their all-reduces share one namespace.
         group_of(split.leaders).num_made = self.number
         self._inner = inner = build(split.leaders)
@@ -177,7 +176,7 @@ class HostWorker(Algorithm):
         self.stats = inner.stats
         self.device_timer = inner.device_timer
         self.weights.adopt()
-        return inner.has_own_pace, inner.follows_shares
+        return inner.has_own_pace, inner.follows_shares, inner.has_centre
 
     def weigh_by(self, shares: Sequence[float]) -> None:
         before = self.progress.share  # It is that of the host.
@@ -300,6 +299,9 @@ class HostWorker(Algorithm):
     def _parameters_averaged(self) -> AbstractContextManager[None]:  # type: ignore[override]
         of_leader = self._inner._parameters_averaged() if self._inner else nullcontext()
         return self.weights.averaged(of_leader, self._follow)
+
+    def part_of_centre(self) -> torch.Tensor:
+        return self._inner.part_of_centre() if self._inner else super().part_of_centre()
 
     def _state(self) -> dict[str, Any]:
         # The state is the same as that of a single-process worker.

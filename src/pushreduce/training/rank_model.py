@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
@@ -48,9 +49,21 @@ class RankModel:
         flat.copy_to(weights)
         return weights
 
-    def holding(self, weights: Tensor) -> AbstractContextManager[None]:
-        """Returns a context in which the model computes with a result of `copy_weights`."""
-        return self._algorithm.parameters.standing_in(weights)
+    @contextmanager
+    def holding(self, weights: Tensor) -> Iterator[None]:
+        """Lets the model compute with a result of `copy_weights`, without taking more of a GPU's memory."""
+        flat = self._algorithm.parameters
+        if flat.device.type == "cpu":  # The host's other ranks may be reading these buffers.
+            with flat.standing_in(weights):
+                yield
+            return
+        torch.cuda.synchronize(flat.device)  # So may another stream.
+        flat.swap(weights)
+        try:
+            yield
+        finally:
+            flat.swap(weights)
+            torch.cuda.synchronize(flat.device)
 
     def squared_distance(self, weights: Tensor) -> float:
         """Returns the squared distance of the worker's weights from its ranks' `copy_weights`. All ranks call it."""

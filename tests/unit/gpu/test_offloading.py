@@ -109,6 +109,26 @@ def test_the_peak_of_train_includes_evaluations_and_checkpoints(tmp_path, monkey
     assert len(list((tmp_path / "run" / "checkpoints").iterdir())) == 2
 
 
+def test_scoring_other_weights_needs_no_second_copy_on_the_gpu(tmp_path, monkeypatch):
+    def build_mlp(image_shape, num_classes):
+        hidden = (nn.Linear(WIDTH, WIDTH) for _ in range(NUM_LAYERS))
+        return nn.Sequential(nn.Flatten(), nn.Linear(3 * 64, WIDTH), *hidden, nn.Linear(WIDTH, num_classes))
+
+    monkeypatch.setattr("pushreduce.workloads.images.models._build_mlp", build_mlp)
+
+    def body(communicator, gpu):
+        loop = build(SETTINGS, communicator, tmp_path, CUDA)
+        held = loop.rank_model
+        own, before = held.copy_weights(), gpu.num_bytes
+        with held.holding(torch.zeros_like(own)):
+            assert gpu.num_bytes - before < own.nbytes / 4
+            assert not any(parameter.any() for parameter in loop.model.parameters())
+        assert torch.equal(held.copy_weights(), own)
+        loop.record.close()
+
+    run_on_fake_gpus(SimulatedCluster(1), body)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("outer", "tolerance"), [("nesterov", 0), ("whitened", 1e-5), ("scaled", 1e-5)])
 def test_offloading_does_not_change_the_result(outer, tolerance):

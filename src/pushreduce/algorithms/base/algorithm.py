@@ -84,6 +84,8 @@ class Algorithm(ABC):
     """Whether all ranks apply the same mean gradients, so that weights are never averaged."""
     forecasts = False
     """Whether such ranks hold their own forecasts of the weights between two steps, until `finish()`."""
+    has_centre = False
+    """Whether the consensus model is a further model, and not the workers' mean. See `part_of_centre`."""
     has_own_pace = False
     """Whether workers take different numbers of steps, and share out the data accordingly. See `deal_batches_to`."""
     follows_shares = False
@@ -313,6 +315,10 @@ class Algorithm(ABC):
 
     def discard_state(self) -> None:
         """Drops the copies of the weights after `close()`, to make room for the algorithm that replaces this one."""
+
+    def part_of_centre(self) -> torch.Tensor:
+        """Returns a new vector in host memory whose sum over the ranks is the centre. It does not communicate."""
+        return torch.zeros(self.parameters.num_elements, dtype=self.parameters.payload_dtype, device="cpu")
 
     def without_forecast(self) -> AbstractContextManager[None]:
         """Returns a context with the shared weights in place, if it `forecasts`. It does not communicate."""

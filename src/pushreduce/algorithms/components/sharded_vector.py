@@ -75,6 +75,11 @@ class ShardedVector:
 
         return self.change(copy)
 
+    def peek(self, into: torch.Tensor) -> None:
+        """Copies this rank's shard, if it has one, to its place in a CPU tensor [num_elements]. It takes no lock."""
+        if (rank := self._vectors.rank) < len(self._places):
+            into[self._places[rank]] = self._vectors.peek()
+
     def set(self, vector: torch.Tensor) -> None:
         """Overwrites the vector with `vector` [num_elements], which must be equal on all ranks. It is collective."""
         rank = self._vectors.rank

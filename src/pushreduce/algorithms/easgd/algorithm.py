@@ -63,6 +63,8 @@ class AsynchronousEASGD(AsyncAlgorithm):
         ValueError: on all ranks, if the communicator has no remote locks.
     """
 
+    has_centre = True
+
     def _set_up_worker(self, settings: EASGDSettings, seed: int) -> None:
         super()._set_up_worker(settings, seed)
         self._exchanges = self._new_exchange_loop(self._begin, self._apply)
@@ -115,6 +117,10 @@ class AsynchronousEASGD(AsyncAlgorithm):
             self._record("change", **change)
         self._record("take", pull=self._num_exchanges)
 
+    def part_of_centre(self) -> torch.Tensor:
+        self._centre.peek(part := super().part_of_centre())
+        return part
+
     # -- finishing -------------------------------------------------------------------------------------------------
 
     def _drain(self) -> Waits[None]:
@@ -159,6 +165,8 @@ class SynchronousEASGD(WeightAveraging):
 
     Every worker keeps an identical copy of the centre. The base class runs the all-reduce and drains it in `finish()`.
     """
+
+    has_centre = True
 
     def __init__(
         self,
@@ -208,6 +216,9 @@ class SynchronousEASGD(WeightAveraging):
         )
         self.parameters.add_(pull, alpha=-self._alpha)
         self._centre.lerp_(fragment.mean, self.settings.moving_rate)
+
+    def part_of_centre(self) -> torch.Tensor:
+        return self._centre.cpu() / self.communicator.size
 
     @contextmanager
     def _parameters_averaged(self) -> Iterator[None]:

@@ -56,6 +56,10 @@ class LockedVectors(ABC):
         A rank may have several changes in flight. Those with the same owner run in the order of the calls.
         """
 
+    @abstractmethod
+    def peek(self) -> torch.Tensor:
+        """Returns this rank's vector without a lock, so a change may show in only some elements. Do not keep it."""
+
     @property
     @abstractmethod
     def num_changed(self) -> int:

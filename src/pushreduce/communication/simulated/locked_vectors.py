@@ -49,7 +49,7 @@ class SimulatedVectors(LockedVectors):
         barrier: Callable[[], None],
     ) -> None:
         self.rank = rank
-        self._vector = own.detach().to("cpu", copy=True)
+        self._vector = self._latest = own.detach().to("cpu", copy=True)
         self._put = put
         self._put_counter = put_counter
         self._barrier = barrier
@@ -100,6 +100,7 @@ class SimulatedVectors(LockedVectors):
             return
         change.changer._count_change(self.rank, copy.nbytes, has_changed)
         if has_changed:
+            self._latest = copy
             self._vector.fill_(torch.nan)
             self._put(rank, self.rank, copy.nbytes, partial(self._release, copy))
         else:
@@ -113,6 +114,9 @@ class SimulatedVectors(LockedVectors):
         change.changer._num_in_flight -= 1
         if self._queue:
             self._grant()
+
+    def peek(self) -> torch.Tensor:
+        return self._latest
 
     @property
     def num_changed(self) -> int:

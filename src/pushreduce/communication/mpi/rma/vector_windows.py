@@ -124,6 +124,10 @@ class VectorWindows(LockedVectors):
         self._helper.wake()
         return change
 
+    def peek(self) -> Any:
+        self._vectors.Sync()
+        return self._view(np.frombuffer(self._vectors.tomemory(), self._dtype, self.num_elements[self.rank]))
+
     @property
     def num_changed(self) -> int:
         self._communicator.Iprobe()  # Let MPI progress other ranks' changes of this vector.
