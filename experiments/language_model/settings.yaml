@@ -19,7 +19,6 @@ optimizer:
   min_lr_factor: 0.1
   warmup_steps: 50
 training:
-  drain_to_evaluate: true
   epochs: 0.2034
   evaluate_every_epochs: 0.0339
   checkpoint_every_epochs: 1.0

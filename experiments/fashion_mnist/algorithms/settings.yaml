@@ -15,7 +15,6 @@ optimizer:
   decay_epochs: [1.0, 2.0, 2.7]
   decay_factor: 0.1
 training:
-  drain_to_evaluate: true
   epochs: 3.0
   checkpoint_every_epochs: 3.0
   keep_checkpoints: 1

@@ -17,7 +17,6 @@ optimizer:
   min_lr_factor: 0.1
   warmup_steps: 20
 training:
-  drain_to_evaluate: true
   autocast: bfloat16
   epochs: 0.0134
   evaluate_every_epochs: 0.0067

@@ -16,7 +16,6 @@ optimizer:
   schedule: cosine
   warmup_steps: 100
 training:
-  drain_to_evaluate: true
   epochs: 1.0
   evaluate_every_epochs: 0.25
   checkpoint_every_epochs: 0.5

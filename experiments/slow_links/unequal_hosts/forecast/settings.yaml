@@ -4,7 +4,6 @@ optimizer:
   learning_rate: 0.004
   global_batch_size: 32
 training:
-  drain_to_evaluate: true
   max_steps: 300
 emulation:
   emulated_step_seconds: 2.0

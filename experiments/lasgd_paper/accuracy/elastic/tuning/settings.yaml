@@ -13,7 +13,6 @@ optimizer:
   decay_epochs: [3.0, 6.0, 8.0]
   decay_factor: 0.1
 training:
-  drain_to_evaluate: true
   epochs: 9.0
   checkpoint_every_epochs: 9.0
   keep_checkpoints: 1
