@@ -1,5 +1,5 @@
 # Settings shared by all runs. runs.yaml holds the differences.
-# The learning rate is that of lasgd_paper/accuracy, with the schedule compressed into a third of the epochs.
+# The learning rate is that of lasgd_paper/accuracy, with the schedule compressed into 3 epochs.
 data:
   dataset: fashion-mnist
   model: mlp

@@ -1,4 +1,5 @@
-# Settings shared by all runs. runs.yaml holds the differences. They match ../../lasgd_paper/accuracy.
+# Settings shared by all runs. runs.yaml holds the differences.
+# They are those of ../../lasgd_paper/accuracy/longer, with the schedule compressed into 9 epochs.
 data:
   dataset: fashion-mnist
   model: mlp

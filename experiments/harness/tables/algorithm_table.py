@@ -1,8 +1,8 @@
 """Prints the tables that compare the algorithms, from the registry and the stored results of the experiments.
 
     scripts/algorithms            prints the tables
-    scripts/algorithms --write    also updates them in experiments/ and in the pages that show them, redraws
-                                  algorithms.png, and updates the accuracies that `pushreduce plan` uses
+    scripts/algorithms --write    also updates them in experiments/ and in the pages that show them, and
+                                  updates the accuracies that `pushreduce plan` uses
 
 The first table has the measured accuracy and speed of each variant. The others have each algorithm's traffic, memory,
 sensitivity to stragglers and invariant, as its spec declares them.
@@ -18,7 +18,6 @@ from pathlib import Path
 from experiments.harness.checkout import EXPERIMENTS, ROOT
 from experiments.harness.readme_tables import documents, insert_table
 from experiments.harness.table_files import markdown_table, read_rows
-from experiments.harness.tables.choice_plot import draw_choice
 from experiments.harness.tables.measured_accuracies import measured_accuracies
 from pushreduce import algorithms
 from pushreduce.algorithms.base.spec import AlgorithmSpec
@@ -39,20 +38,19 @@ CHOICE_HEADINGS = (
 CHOICE_NOTES = (
     "¹ Percentage points relative to SGD-AR (all-reduce SGD), averaged over 3 to 5 paired seeds. A perceptron with one "
     "hidden layer was trained on Fashion-MNIST for 3 epochs by 8 simulated workers. Non-IID shards follow "
-    "Dirichlet(0.1). LASGD(5) was trained on a six times slower simulated link, where an average takes five steps. "
-    "The intervals and the options of each variant are in "
+    "Dirichlet(0.1). The intervals and the options of each variant are in "
     f"`experiments/{Path(ACCURACY).parent}`.\n\n"
     "² Relative to SGD-AR, so lower is faster, as the median of 3 rounds on 8 emulated hosts. This is a separate "
     "experiment with a 1 MiB model and `sleep` as compute. Sending the model takes 2.75 times the compute time of a "
     "step on the slow link and 0.28 times on the fast link, as it would for ResNet-50 on 1 and 10 Gbit/s. "
     f"See `experiments/{Path(SPEED).parent}`.\n\n"
-    "A dash means that the value was not measured."
+    "A dash means that the value was not measured. Variants without any value are left out."
 )
 COST_HEADINGS = ("`--algorithm`", "Name", "Traffic¹", "Extra memory²", "Effect of a straggler³")
 COST_NOTES = (
     "¹ Bytes sent per step and host, in model sizes, with default settings.\n\n"
     "² Memory beyond the model, gradients and optimizer state, in model sizes, with default settings.\n\n"
-    "³ During training steps. At an evaluation or a checkpoint, all workers wait for several of the straggler's steps."
+    "³ During training steps. At a checkpoint, all workers wait for several of the straggler's steps."
 )
 _PROPERTY_HEADINGS = ("`--algorithm`", "Payload", "Invariant", "When to choose it")
 
@@ -139,7 +137,7 @@ def main() -> None:
 
 
 def write_tables() -> None:
-    """Updates the stored tables, their copies in the pages, the plot and the planner's accuracies."""
+    """Updates the stored tables, their copies in the pages and the planner's accuracies."""
     for name, text in (
         ("algorithms.md", choice_table(EXPERIMENTS)),
         ("costs_of_algorithms.md", cost_table()),
@@ -147,7 +145,6 @@ def write_tables() -> None:
         (EXPERIMENTS / name).write_text(text)
         for page in documents(ROOT):
             insert_table(page, EXPERIMENTS / name)
-    draw_choice(EXPERIMENTS, EXPERIMENTS / "algorithms.png")
     Path(accuracy.__file__).with_name(accuracy.FILE).write_text(measured_accuracies(EXPERIMENTS))
 
 

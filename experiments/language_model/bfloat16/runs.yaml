@@ -5,5 +5,4 @@ seeds: [0, 1, 2]
 baseline: SGD-AR
 variants:
   SGD-AR: --algorithm allreduce
-  LASGD(1): --algorithm lasgd
   SGP: --algorithm sgp

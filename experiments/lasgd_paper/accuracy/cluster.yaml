@@ -1,5 +1,5 @@
 # The LASGD paper's cluster, scaled to a model of 203,560 bytes. Sending it takes 80 ms, like ResNet-50's 100 MB at
-# 10 Gbit/s. A step takes 180 ms, like 64 images on a V100. runs.yaml sets the numbers of hosts and ranks.
+# 10 Gbit/s. A step takes 180 ms, like 64 images on a V100. A runs.yaml sets the numbers of hosts and ranks.
 num_hosts: 8
 link_bits_per_second: 20.356e+6
 latency_seconds: 50.0e-6

@@ -23,11 +23,6 @@ from experiments.harness.table_files import markdown_table, read_rows, replace_r
 
 HERE = Path(__file__).parent
 _JOB = "--global-batch-size 32 --max-steps 300 --emulated-step-seconds 2"
-_OF_TRAIN = "--algorithm forecast --optimizer adamw --learning-rate 0.004 --run-dir run"
-_PROGRAMS = {
-    "`train`": f"-m pushreduce train {_OF_TRAIN}".split(),
-    "`Trainer`": [str(HERE / "with_trainer.py")],
-}
 _FLEETS = {
     "One host": (1,),
     "With a host that is three times as slow": (1, 3),
@@ -42,13 +37,13 @@ _SECONDS_BETWEEN_STARTS, _TIMEOUT_SECONDS = 15, 1800
 def measure(seed: int) -> list[dict[str, Any]]:
     cluster = Emulated("divided")
 
-    def run(program: str, fleet: str, hosts: range) -> dict[str, Any]:
+    def run(fleet: str, hosts: range) -> dict[str, Any]:
         processes, variables = [], f"WORLD_SIZE={len(hosts)} MASTER_ADDR=node{hosts[0]} MASTER_PORT=29500"
         job = f"{_JOB} --seed {seed} --emulated-rank-slowness {' '.join(map(str, _FLEETS[fleet]))}"
         for rank, host in enumerate(hosts):
             time.sleep(_SECONDS_BETWEEN_STARTS * (rank > 0))
             place = f"RANK={rank} LOCAL_RANK=0 LOCAL_WORLD_SIZE=1 {variables}"
-            command = ["env", *place.split(), sys.executable, *_PROGRAMS[program], *job.split()]
+            command = ["env", *place.split(), sys.executable, str(HERE / "with_trainer.py"), *job.split()]
             start = timing.now()
             processes.append(cluster.start("run", "--host", str(host), "--", *command, cwd=cluster.disks))
         ended = [cluster.finish(each, _TIMEOUT_SECONDS) for each in processes]
@@ -58,7 +53,6 @@ def measure(seed: int) -> list[dict[str, Any]]:
             each.check_returncode()
         loss = re.findall(r"validation loss +([\d.]+)", output)[-1]
         return {
-            "program": program,
             "hosts": fleet,
             "seed": seed,
             "seconds": seconds,
@@ -66,25 +60,22 @@ def measure(seed: int) -> list[dict[str, Any]]:
             "choice": re.findall(r"forecast chose `(.*?)`|$", output)[0],
         }
 
-    wanted = [(program, fleet) for fleet in _FLEETS for program in _PROGRAMS]
-    with tempfile.TemporaryDirectory() as disks, ThreadPoolExecutor(len(wanted)) as pool:
+    with tempfile.TemporaryDirectory() as disks, ThreadPoolExecutor(len(_FLEETS)) as pool:
         try:
-            num_hosts = sum(len(_FLEETS[fleet]) for _, fleet in wanted)
+            num_hosts = sum(map(len, _FLEETS.values()))
             cluster.up(*f"--hosts {num_hosts} --rate 20mbit --delay 50 --private-disks {disks}/disks".split())
             jobs, first = [], 0
-            for program, fleet in wanted:
-                jobs.append(
-                    pool.submit(run, program, fleet, range(first, first := first + len(_FLEETS[fleet])))
-                )
+            for fleet in _FLEETS:
+                jobs.append(pool.submit(run, fleet, range(first, first := first + len(_FLEETS[fleet]))))
                 time.sleep(_SECONDS_BETWEEN_STARTS * len(_FLEETS[fleet]))
             return [each.result() for each in jobs]
         finally:
             cluster.remove()
 
 
-def table_of(rows: list[dict[str, Any]], program: str) -> str:
+def table_of(rows: list[dict[str, Any]]) -> str:
     def column(fleet: str, name: str) -> list[float]:
-        own = (row for row in rows if (row["program"], row["hosts"]) == (program, fleet))
+        own = (row for row in rows if row["hosts"] == fleet)
         return [float(row[name]) for row in sorted(own, key=lambda row: row["seed"])]
 
     lines = []
@@ -105,16 +96,14 @@ def table_of(rows: list[dict[str, Any]], program: str) -> str:
 
 
 def report(folder: Path) -> None:
-    for program in _PROGRAMS:
-        table = table_of(read_rows(folder / "divided.csv"), program)
-        write_table(folder / f"divided_{program.strip('`').lower()}.md", table)
+    write_table(folder / "divided_trainer.md", table_of(read_rows(folder / "divided.csv")))
 
 
 def main() -> None:
     parser = own_results.argument_parser(__doc__)
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     arguments = parser.parse_args()
-    files = ["divided.csv", "divided_train.md", "divided_trainer.md"]
+    files = ["divided.csv", "divided_trainer.md"]
     with own_results.beside(HERE, files, publish=arguments.publish) as folder:
         for seed in arguments.seeds:
             replace_rows(folder / "divided.csv", measure(seed), ["seed"])

@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from experiments.harness.tables.algorithm_table import choice_table, cost_table
-from experiments.harness.tables.choice_plot import draw_choice, read_points
 from experiments.harness.tables.measured_accuracies import measured_accuracies
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
@@ -27,7 +26,9 @@ def test_the_stored_tables_are_current() -> None:
     ):
         assert (experiments / name).read_text() == text, "run scripts/algorithms --write"
         heading, _, *rows = text.split("\n\n")[0].splitlines()
-        assert list(dict.fromkeys(row.split("`")[1] for row in rows)) == list(algorithms.specs())
+        names = list(dict.fromkeys(row.split("`")[1] for row in rows))
+        needs_no_measurement = name == "costs_of_algorithms.md"
+        assert names == [each for each in algorithms.specs() if needs_no_measurement or each in names]
         assert all(row.count("|") == heading.count("|") for row in rows)
 
 
@@ -42,12 +43,6 @@ def test_each_measured_cell_holds_one_value() -> None:
 def test_the_planners_accuracies_are_current() -> None:
     text = Path(accuracy.__file__).with_name(accuracy.FILE).read_text()
     assert text == measured_accuracies(ROOT / "experiments"), "run scripts/algorithms --write"
-
-
-def test_the_plot_has_space_for_every_label(tmp_path: Path) -> None:
-    """Drawing fails if a label would cover another one, which new measurements could cause."""
-    draw_choice(ROOT / "experiments", tmp_path / "choice.png")
-    assert {"SGD-AR", "DDP, PowerSGD(4)"} <= {point.system for point in read_points(ROOT / "experiments")}
 
 
 def test_every_spec_has_the_facts_for_the_tables() -> None:

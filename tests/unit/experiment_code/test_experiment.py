@@ -183,14 +183,18 @@ def test_two_runs_really_train_at_once(folder, call):
     assert min(first, second) > 30.0
 
 
-@pytest.mark.parametrize(
-    "path", sorted(ROOT.glob("experiments/**/runs.yaml")), ids=lambda path: path.parent.name
-)
+PLANS = sorted(ROOT.glob("experiments/**/runs.yaml"))
+
+
+@pytest.mark.parametrize("path", PLANS, ids=lambda path: path.parent.name)
 def test_published_tables_are_drawn_from_their_rows(path: Path) -> None:
     rows = list(experiment.read_results(path.parent).values())
     headline = workloads.spec(load(path.parent / "settings.yaml").data.dataset).metrics[0]
-    table = experiment.table(rows, experiment.read_plan(path.parent).baseline, headline)
-    assert table == (path.parent / "results.md").read_text()
+    baseline = experiment.read_plan(path.parent).baseline
+    if rows:
+        assert experiment.table(rows, baseline, headline) == (path.parent / "results.md").read_text()
+    else:
+        assert not (path.parent / "results.md").exists()
 
 
 def test_differences_to_the_baseline_are_paired_by_seed_within_a_group():

@@ -11,19 +11,6 @@ from pushreduce.sweep.plan import read_content
 from pushreduce.training.settings.command_line import parse
 
 
-def test_differences_are_paired_by_seed_and_stand_beside_the_papers(monkeypatch):
-    monkeypatch.setattr(analyse, "predicted_hours", lambda row: 1.5)
-    results = {
-        (f"{nodes} nodes", variant, seed): {"top1_percent": 80 + 4 * seed - index, "wall_seconds": 120}
-        for nodes in analyse.NODES
-        for index, variant in enumerate(analyse.VARIANT_OF_METHOD.values())
-        for seed in (0, 1)
-    }
-    _, _, *lines = analyse.table_1(results).splitlines()
-    assert len(lines) == 12
-    assert "| 16 | SGP | 2 | 81.0 | 75.5 | -1.0 [-1.0, -1.0] | -0.6 | 2.0 | 1.50 | 3.15 |" in lines
-
-
 def test_the_tables_of_90_epochs_have_our_figures_beside_the_papers():
     top1_of_variant = {"SGD-AR": 88.0, "SGP, authors": 88.2, "LASGD": 87.9, "WLASGD": 87.5}
     results = {
@@ -55,27 +42,24 @@ def test_table_3_pairs_each_limit_of_lasgd_with_the_papers_row() -> None:
 def test_a_curve_is_read_from_a_run_of_today(tmp_path):
     settings = parse(["--model", "mlp", "--epochs", "2", "--run-dir", str(tmp_path / "run")])
     assert train_simulated(settings, ClusterModel(2, 1e9, latency_seconds=1e-3, step_seconds=0.1)) == 0
-    first, second = analyse.read_curve(tmp_path / "run", {})
+    first, second = figures.read_epochs(tmp_path / "run")
+    assert (first["epoch"], second["epoch"]) == ("1", "2")
     assert 0 < float(second["training_loss"]) < float(first["training_loss"])
-    assert float(second["epoch"]) == pytest.approx(2, abs=0.1)
-    epochs = figures.read_epochs(tmp_path / "run")
-    assert [row["epoch"] for row in epochs] == ["1", "2"]
-    assert [row["top1_percent"] for row in epochs] == [first["top1_percent"], second["top1_percent"]]
+    assert 0 < float(first["top1_percent"]) < float(second["top1_percent"])
 
 
 @pytest.mark.parametrize(
     ("copy", "original"),
-    [("half_batch", "longer"), ("learning_curves", "longer"), ("elastic", "."), ("elastic/tuning", ".")],
+    [("half_batch", "longer"), ("learning_curves", "longer"), ("elastic/tuning", "elastic")],
 )
-def test_a_further_series_has_the_settings_of_table_1(copy: str, original: str) -> None:
+def test_a_further_series_has_the_settings_of_its_original(copy: str, original: str) -> None:
     copied_text = (analyse.FOLDER / copy / "settings.yaml").read_text()
     original_text = (analyse.FOLDER / original / "settings.yaml").read_text()
     assert yaml.safe_load(copied_text) == yaml.safe_load(original_text)
 
 
-def test_both_series_train_the_same_methods_with_the_authors_sgp():
-    short = read_content(analyse.FOLDER / "runs.yaml")["variants"]
-    longer = read_content(analyse.FOLDER / "longer" / "runs.yaml")["variants"]
-    assert longer == {variant: short[variant] for variant in analyse.VARIANT_OF_METHOD.values()}
-    sgp = parse(short[analyse.VARIANT_OF_METHOD["SGP"]].split()).of_algorithm
+def test_table_1_has_the_authors_sgp():
+    variants = read_content(analyse.FOLDER / "longer" / "runs.yaml")["variants"]
+    assert variants.keys() == set(analyse.VARIANT_OF_METHOD.values())
+    sgp = parse(variants[analyse.VARIANT_OF_METHOD["SGP"]].split()).of_algorithm
     assert (sgp.tau, sgp.send_ahead, sgp.graph) == (1, True, "alternating-exponential")

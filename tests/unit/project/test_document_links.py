@@ -28,7 +28,7 @@ SMALL_GPT = "slow_links/small_gpt/results.md"
 RATIO = "slow_links/small_gpt/ratio.md"
 ORDINARY_JOB = "slow_links/unchanged_script/ordinary_job.md"
 QLORA = "slow_links/fine_tuning/whole_job.md"
-DIVIDED = "slow_links/unequal_hosts/divided_train.md"
+DIVIDED = "slow_links/unequal_hosts/divided_trainer.md"
 SAME_JOB = "slow_links/task_suite/same_job_bounds.md"
 
 

@@ -11,9 +11,4 @@ groups:
     {num_hosts: 128, options: --max-grad-norm 1 --batch-size-per-rank 8 --reference-batch-size 32}
 variants:
   SGD-AR: --algorithm allreduce
-  LASGD, point 1: --algorithm lasgd --gradient-point 1
-  LASGD, point 0.65: --algorithm lasgd --gradient-point 0.65
   PowerSGD(4), feedback: --algorithm powersgd --residual feedback
-  LASGD, default point, not clipped: --algorithm lasgd --max-grad-norm None
-  Pipe-SGD(1), damped: --algorithm pipesgd --damped-rank 4
-  Pipe-SGD(1), damped, rank 8: --algorithm pipesgd --damped-rank 4 --compression-rank 8

@@ -1,4 +1,4 @@
-# Each form has the options of its best trial in tuning/results.md.
+# Give each form the options of its best trial in tuning/.
 cluster: ../cluster.yaml
 seeds: [0, 1, 2, 3, 4]
 baseline: plain

@@ -1,4 +1,4 @@
-# The settings of ../settings.yaml, which has the short schedule.
+# The settings of ../longer/settings.yaml, with the schedule compressed into 9 epochs.
 data:
   dataset: fashion-mnist
   model: mlp

@@ -9,16 +9,17 @@ You can stop and restart it.
 from __future__ import annotations
 
 import statistics
+import subprocess
 from collections import defaultdict
 from pathlib import Path
 
 import matplotlib
 
 from experiments.harness import experiment, own_results
+from experiments.harness.checkout import ROOT
 from experiments.harness.table_files import read_rows, write_rows
-from experiments.lasgd_paper.accuracy.analyse import COLOURS, PAPER, VARIANT_OF_METHOD
+from experiments.lasgd_paper.accuracy.analyse import PAPER, VARIANT_OF_METHOD
 from experiments.lasgd_paper.accuracy.hours import predicted_hours
-from experiments.lasgd_paper.table_1 import fetch_data
 
 matplotlib.use("Agg")
 
@@ -29,9 +30,13 @@ from pushreduce.cli import sweep
 from pushreduce.cli.entry import clean_exit, run
 from pushreduce.training.reporting.curves import STYLE, use_logarithmic_scale
 from pushreduce.training.reporting.metrics import read_records
+from pushreduce.workloads.images.arrays import open_fashion_mnist
+from pushreduce.workloads.images.settings import ImageSettings
+from pushreduce.workloads.settings import DataSettings
 
 FOLDER = Path(__file__).resolve().parent
 NUM_NODES = 32
+COLOURS = {"SGD-AR": "#0072B2", "SGP": "#D55E00", "LASGD": "#009E73", "WLASGD": "#CC79A7"}
 
 
 def main() -> None:
@@ -51,6 +56,13 @@ def main() -> None:
         ]
         write_rows(folder / "curves.csv", rows)
         report(folder)
+
+
+def fetch_data() -> None:
+    """Takes Fashion-MNIST from Debian's package, or else from its authors' server. Raises ValueError if both fail."""
+    if subprocess.run([ROOT / "scripts" / "get_fashion_mnist.sh"], timeout=1800).returncode:
+        print("Looking for Fashion-MNIST on this machine and on its authors' server instead", flush=True)
+    open_fashion_mnist(DataSettings(dataset="fashion-mnist", download=True), ImageSettings(), 0)
 
 
 def read_epochs(run_dir: Path) -> list[dict[str, str]]:

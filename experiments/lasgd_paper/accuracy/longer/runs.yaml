@@ -1,4 +1,5 @@
-# The four methods of ../runs.yaml that are in table 1.
+# The methods of table 1. A worker is one GPU in WLASGD and a node of four GPUs otherwise.
+# A GPU's batch is 4 here and 64 in the paper.
 cluster: ../cluster.yaml
 seeds: [0]
 baseline: SGD-AR
@@ -9,6 +10,7 @@ groups:
 variants:
   WLASGD: {options: --algorithm lasgd --tau-max 1 --gradient-point 1 --batch-size-per-rank 4, ranks_per_host: 4}
   LASGD: --algorithm lasgd --tau-max 1 --gradient-point 1 --batch-size-per-rank 16
+  # With overlap, the authors' code applies half of the weight decay (docs/algorithms.md).
   SGP, authors: >-
     --algorithm sgp --tau 1 --send-ahead --graph alternating-exponential --weight-decay 5e-5 --batch-size-per-rank 16
   SGD-AR: --algorithm allreduce --batch-size-per-rank 16

@@ -1,4 +1,5 @@
-# The settings of ../settings.yaml with the paper's whole schedule of 90 epochs.
+# The paper's optimizer and its whole schedule of 90 epochs.
+# A node's batch of 16 stands for the paper's 256, so the learning rate per node is the paper's 0.1 divided by 16.
 data:
   dataset: fashion-mnist
   model: mlp

@@ -1,4 +1,4 @@
-# The settings of ../../settings.yaml, which has the short schedule.
+# The settings of ../settings.yaml.
 data:
   dataset: fashion-mnist
   model: mlp

@@ -1,1 +1,0 @@
-"""The accuracy of all algorithms on Fashion-MNIST."""
