@@ -1,5 +1,5 @@
 # Settings shared by all runs. runs.yaml holds the differences.
-# The learning rate is that of lasgd_paper/accuracy, with the schedule compressed into a third of the epochs.
+# The learning rate is that of lasgd_paper/accuracy, with the schedule compressed into 3 epochs.
 data:
   dataset: fashion-mnist
   model: mlp
@@ -15,7 +15,6 @@ optimizer:
   decay_epochs: [1.0, 2.0, 2.7]
   decay_factor: 0.1
 training:
-  drain_to_evaluate: true
   epochs: 3.0
   checkpoint_every_epochs: 3.0
   keep_checkpoints: 1

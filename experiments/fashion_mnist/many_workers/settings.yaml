@@ -1,4 +1,5 @@
-# Settings shared by all runs. runs.yaml holds the differences. They match ../../lasgd_paper/accuracy.
+# Settings shared by all runs. runs.yaml holds the differences.
+# They are those of ../../lasgd_paper/accuracy/longer, with the schedule compressed into 9 epochs.
 data:
   dataset: fashion-mnist
   model: mlp
@@ -14,7 +15,6 @@ optimizer:
   decay_epochs: [3.0, 6.0, 8.0]
   decay_factor: 0.1
 training:
-  drain_to_evaluate: true
   epochs: 9.0
   checkpoint_every_epochs: 9.0
   keep_checkpoints: 1
