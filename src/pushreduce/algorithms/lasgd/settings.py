@@ -10,9 +10,8 @@ from pushreduce.compression.setting import SIXTEEN_BITS
 from pushreduce.settings.section import Alias, SettingsError, SharedName
 
 MANY_WORKERS, POINT_OF_MANY, MAX_MOMENTUM = 16, 0.65, 0.9
-"""With at least MANY_WORKERS workers and Nesterov momentum up to MAX_MOMENTUM, the gradient point POINT_OF_MANY was
-more accurate than the paper's (experiments/fashion_mnist has 32 workers). Plain momentum and Adam do not look ahead,
-and do worse with it.
+"""With at least MANY_WORKERS workers and Nesterov momentum up to MAX_MOMENTUM, the gradient point defaults to
+POINT_OF_MANY. On a quadratic, it allows a higher learning rate than the paper's point, but only with such momentum.
 """
 
 
@@ -66,8 +65,8 @@ class LASGDSettings(WireSettings):
         """Returns `gradient_point`, or its default for such a run. Pass 0 unless the momentum is Nesterov's."""
         if self.gradient_point is not None:
             return self.gradient_point
-        is_as_measured = 0.0 < nesterov_momentum <= MAX_MOMENTUM and self.tau_max == 1 and not self.is_elastic
-        return POINT_OF_MANY if is_as_measured and num_workers >= MANY_WORKERS else 1.0
+        is_suited = 0.0 < nesterov_momentum <= MAX_MOMENTUM and self.tau_max == 1 and not self.is_elastic
+        return POINT_OF_MANY if is_suited and num_workers >= MANY_WORKERS else 1.0
 
     @classmethod
     def check_alias(cls, shared: SharedName, value: Any) -> None:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 CONSENSUS_DISTANCE_LIMIT = 4.0
-"""The consensus distance, in updates, above which a run warns. See experiments/fashion_mnist for the evidence."""
+"""The consensus distance, in updates, above which a run warns. It is a rule of thumb."""
 
 _LINE_FORMAT = "{percentage:3.0f}% {n_fmt}/{total_fmt}{unit} [{elapsed}<{remaining}, {rate_fmt}{postfix}]"
 # Values are smoothed over about this many steps. A single batch or wait then does not make the display jump, and even a
@@ -105,15 +105,15 @@ class RunView:
         hosts = record.get("hosts", ())
         if have_changed(self._listed_hosts, hosts):
             self._list_hosts(hosts)
-        # The limit was measured early in training. Once the model fits its data, the mean update shrinks faster than
+        # The limit suits the start of training. Once the model fits its data, the mean update shrinks faster than
         # the distance, so their ratio grows although the workers come closer.
         self._largest_update = max(self._largest_update, update_norm(record))
         is_far = distance and record["consensus_distance"] > CONSENSUS_DISTANCE_LIMIT * self._largest_update
         if is_far and self._may_warn:
             self._may_warn = False
             logger.warning(
-                "warning: the workers' models are %.3g updates away from their mean, and in our experiments accuracy "
-                "dropped at %g or more: compare with a short run of --algorithm allreduce, or lower %s",
+                "warning: the workers' models are %.3g updates away from their mean, and %g or more may cost "
+                "accuracy: compare with a short run of --algorithm allreduce, or lower %s",
                 distance,
                 CONSENSUS_DISTANCE_LIMIT,
                 self._settings.optimizer.rate_option,
