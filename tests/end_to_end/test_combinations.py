@@ -1,4 +1,4 @@
-"""Trains every cell of docs/combinations.md that says yes, and checks that the others are refused."""
+"""Trains every combination that docs/slowest_links.md allows, and checks that the others are refused."""
 
 import json
 import re
@@ -37,9 +37,8 @@ PROGRAM = str(PROGRAMS / "combinations.py")
 
 def read_table():
     """Returns the options of each job, and the result that the manual promises."""
-    lines = [
-        each for each in (ROOT / "docs" / "combinations.md").read_text().splitlines() if each.startswith("| ")
-    ]
+    _, section = (ROOT / "docs" / "slowest_links.md").read_text().split("\n## What combines with what\n")
+    lines = [each for each in section.splitlines() if each.startswith("| ")]
     assert re.findall(r"\[(.*?)\]", lines[0]) == list(COLUMNS)
     cells = {}
     for row, *answers in (line.strip("| ").split(" | ") for line in lines[1:]):

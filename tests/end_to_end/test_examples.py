@@ -14,8 +14,8 @@ import torch
 from launch import ROOT, launched, python, run_command
 from slow_cases import slow
 
-PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("your_own_loop.md", "script_reference.md"))
-CHANGES = dict(re.findall(r"<!-- tested: (\w+) -->\n```diff\n(.*?)```", PAGES, flags=re.DOTALL))
+PAGE = (ROOT / "docs" / "your_own_loop.md").read_text()
+CHANGES = dict(re.findall(r"<!-- tested: (\w+) -->\n```diff\n(.*?)```", PAGE, flags=re.DOTALL))
 CHECKS = Path(__file__).parent / "trainers"
 PROGRAMS = {
     "one_machine": ROOT / "examples" / "plain_loop.py",
@@ -124,10 +124,10 @@ def test_every_example_is_tested_and_linked():
     unchanged = {ROOT / "examples" / name for name in ("finetune.py", "small_gpt.py")}
     assert examples <= {*PROGRAMS.values(), *unchanged}  # test_first_hour.py runs the unchanged ones.
     assert all(f"]({path.name})" in (ROOT / "examples" / "README.md").read_text() for path in examples)
-    assert all(f"](../{path.relative_to(ROOT)})" in PAGES for path in PROGRAMS.values())
+    assert all(f"](../{path.relative_to(ROOT)})" in PAGE for path in PROGRAMS.values())
     # The changes of the plain loop and of SFTTrainer stand for these.
     assert CHANGES.keys() == PROGRAMS.keys() - {"ddp", "transformers", "trl_dpo"}
-    assert PAGES.count("```diff") == len(CHANGES)
+    assert PAGE.count("```diff") == len(CHANGES)
 
 
 @pytest.mark.slow

@@ -92,7 +92,7 @@ def assert_same_model(jobs, folders, num_samples, num_early=0, max_loss=0.2):
 
 def script_of_manual(epochs=20, step_seconds=0.0):
     """Returns the example with the manual's lines to join and resume. It takes the hosts and a checkpoint."""
-    page = (ROOT / "docs" / "joining.md").read_text()
+    page = (ROOT / "docs" / "slowest_links.md").read_text()
     wrap, load, save = re.findall(r"```python\n(.*?)```", page, flags=re.DOTALL)
     script = (ROOT / "examples" / "plain_loop.py").read_text()
     for old, new in {

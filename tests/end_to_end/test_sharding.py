@@ -135,7 +135,7 @@ def test_a_rank_that_gathers_the_weights_alone_gives_up_at_the_time_limit(tmp_pa
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["2", "2,1"])
 def test_the_manuals_script_saves_a_whole_model(hosts, tmp_path):
-    page = (ROOT / "docs" / "sharding.md").read_text()
+    page = (ROOT / "docs" / "your_own_loop.md").read_text()
     (script,) = re.findall(r"<!-- tested: sharding -->\n```python\n(.*?)```", page, flags=re.DOTALL)
     (tmp_path / "script.py").write_text(script)
     succeed(command_on(hosts, "script.py"), tmp_path)

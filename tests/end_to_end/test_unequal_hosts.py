@@ -1,4 +1,4 @@
-"""Runs what docs/unequal_hosts.md describes on real ranks."""
+"""Runs divided batches and own pace on real ranks, as the manual describes them."""
 
 import re
 from itertools import product

@@ -1,4 +1,4 @@
-"""Counts on the fake GPU what a forecast adds to a step of LoRA. `pytest -s` prints the figures of docs/forecast.md."""
+"""Counts on the fake GPU what a forecast adds to a step of LoRA. `pytest -s` prints its time and memory."""
 
 import gc
 from collections import Counter
