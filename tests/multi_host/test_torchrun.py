@@ -48,7 +48,7 @@ def test_the_manual_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path
     for host, prefix in enumerate(prefixes):
         install(wheel.as_uri(), prefix, with_mpi=False)
         (cluster.disk(host) / f"work{host}").mkdir()
-    commands = documented("docs/torchrun.md", "torchrun")
+    commands = documented("docs/several_hosts.md", "torchrun")
     processes = []
     for host, prefix in enumerate(prefixes):
         # The option only shortens the runs.

@@ -49,7 +49,7 @@ def in_vpn(own, tmp_path):
 
 @pytest.mark.slow
 def test_a_job_stays_inside_the_vpn(own, in_vpn, tmp_path):
-    manual = (ROOT / "docs" / "torchrun.md").read_text()
+    manual = (ROOT / "docs" / "several_hosts.md").read_text()
     (launch,) = re.findall(
         r"`torchrun (--nnodes 2 --node-rank \$N --master-addr 10\.8\.0\.1) \.\.\.`", manual
     )
