@@ -14,11 +14,13 @@ INLINE_TOKEN = re.compile(r"`[^`]*`|--[a-z][a-z-]*|[<>|*&]")
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
-    """Replaces the mark on the commands page by the reference."""
+    """Replaces the mark by a table of the commands, and by the reference of each."""
     if MARK not in markdown:
         return markdown
     blocks = [block for name in COMMANDS for block in _describe(f"pushreduce {name}", parser_of(name), "##")]
-    return markdown.replace(MARK, "\n\n".join(blocks))
+    rows = [f"| `pushreduce {name}` | {command.summary} |" for name, command in COMMANDS.items()]
+    overview = "\n".join(["| Command | Purpose |", "|---|---|", *rows])
+    return markdown.replace(MARK, "\n\n".join([overview, *blocks]))
 
 
 def _describe(command: str, parser: argparse.ArgumentParser, level: str) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Installs and undoes every replacement of another library's function. docs/patches.md gives the reason for each."""
+"""Installs and undoes every replacement of another library's function."""
 
 from __future__ import annotations
 
@@ -27,9 +27,11 @@ FUNCTIONAL_GATHERS = ("all_gather_single", "all_gather_tensor", "all_gather_tens
 """The names that the functional form of an all-gather has in different versions of torch."""
 
 TARGETS = (
+    # When the ranks connect, and under `run`: Python does not pass the exit code to exit handlers.
     "sys:exit",
+    # In the built-in LoRA: beside an old torchao, peft 0.19 and 0.20 refuse models that do not use it.
     "peft.import_utils:is_torchao_available",
-    "safetensors.torch:load_file",
+    # On the other hosts of `run --ssh`, until the process ends: these write files without an audit event.
     "safetensors:serialize_file",
     "pyarrow.parquet.core:ParquetWriter.__init__",
     "h5py:File.__init__",
@@ -37,43 +39,61 @@ TARGETS = (
     "torch.jit:RecursiveScriptModule.save",
     "torch.jit:ScriptModule.save",
     "torch.export:save",
+    # Under `run`: hosts compare their checkpoints. With `--ddp`, `load` also translates other hosts' paths.
     "torch:load",
     "torch:save",
+    "safetensors.torch:load_file",
+    # With divided batches, a rank's weight depends on its loss. `run` also times DDP, and notices lone training.
     "torch.autograd:backward",
+    # Under `run`: a script passes its local rank, but sees only its own GPU.
     "torch.cuda:set_device",
+    # The algorithm must restart from loaded weights, or compare them. Torch's hooks would end up in pickled models.
     "torch.nn:Module.load_state_dict",
+    # Under `run --ddp`, and where gradients may be averaged in `step()`: these must clip the mean gradient.
     "torch.nn.utils:clip_grad_norm_",
     "torch.nn.utils:clip_grad_value_",
+    # Under `run --ddp`: a wrapper skips weights that all hosts have, and gets our hook unless the script has one.
     "torch.nn.parallel:DistributedDataParallel.__init__",
     "torch.nn.parallel:DistributedDataParallel._lazy_init",
     "torch.nn.parallel:DistributedDataParallel.join_hook",
     "torch.nn.parallel:DistributedDataParallel.__getstate__",
+    "torch.distributed:_register_comm_hook",
+    # Under `run --ddp`: the script's optimizer runs a named algorithm. Its `step` stays wrapped until the end.
     "torch.optim:Optimizer.__init__",
+    # A plain optimizer and `torch.distributed.checkpoint` would drop the algorithm's state, or mix the ranks' tensors.
     "torch.optim:Optimizer.state_dict",
     "torch.optim:Optimizer.load_state_dict",
     "torch.distributed.checkpoint.state_dict:_init_optim_state",
     "torch.distributed.checkpoint.state_dict:_get_optim_state_dict",
     "torch.distributed.checkpoint.state_dict:_load_optim_state_dict",
-    "torch.distributed.checkpoint:async_save",
     "torch.distributed.checkpoint.default_planner:DefaultSavePlanner.set_up_planner",
     "torch.distributed.checkpoint.default_planner:DefaultLoadPlanner.set_up_planner",
+    # Its collective calls must not overlap with steps, so it warns and waits for the write, unless `no_dist=True`.
+    "torch.distributed.checkpoint:async_save",
+    # A default group exists after `init()`. `run --ddp` connects the ranks at any address, and drains them at the end.
     "torch.distributed:init_process_group",
     "torch.distributed:destroy_process_group",
+    # In pushreduce's process group: further groups before torch 2.13, timeouts and `join()` would not work.
     "torch.distributed:new_group",
     "torch.distributed:Work.wait",
     "torch.distributed:Reducer._set_forward_pass_work_handle",
-    "torch.distributed:send",
-    "torch.distributed:isend",
-    "torch.distributed:_broadcast_coalesced",
-    "torch.distributed:_register_comm_hook",
+    # A script's NCCL group could deadlock with ours. `run --ddp` notes its sockets, to end a wait for a lost host.
     "torch.distributed.distributed_c10d:_new_process_group_helper",
+    # Under `run --ddp`: longer timeouts must count, and gloo must use the job's address.
     "torch.distributed.distributed_c10d:set_timeout",
     "torch.distributed.distributed_c10d:_set_pg_timeout",
     "torch.distributed:ProcessGroupGloo.__init__",
+    # Under `run`: calls such as `all_gather_object` would unpickle another host's bytes.
     "torch.distributed.distributed_c10d:_object_to_tensor",
     "torch.distributed.distributed_c10d:_tensor_to_object",
+    # On a script's own group, ranks meet first, because one that waits inside gloo or NCCL cannot serve the others.
+    # `run` raises a refused object's error on all ranks. `--ddp` also waits for shared files, and watches the calls.
+    "torch.distributed:send",
+    "torch.distributed:isend",
+    "torch.distributed:_broadcast_coalesced",
     *(f"torch.distributed:{name}" for name in (*COLLECTIVES, *OBJECT_COLLECTIVES)),
     *(f"torch.distributed.{FUNCTIONAL_MODULE}:{name}" for name in FUNCTIONAL_GATHERS),
+    # These refuse sharded models and batches that all ranks repeat, and support divided batches and clipping.
     "accelerate.accelerator:Accelerator.prepare",
     "accelerate.accelerator:Accelerator.prepare_optimizer",
     "accelerate.accelerator:Accelerator.prepare_data_loader",
@@ -82,23 +102,27 @@ TARGETS = (
     "accelerate.accelerator:Accelerator.gather",
     "accelerate.accelerator:Accelerator._prepare_one",
     "accelerate.data_loader:skip_first_batches",
+    # A script without MPI's variables must see one process. Under `run`, a process's index is not that of its GPU.
     "accelerate.state:PartialState._prepare_backend",
     "accelerate.state:PartialState.set_device",
     "accelerate.accelerator:Accelerator.prepare_model",
+    # These give `PushReduceCallback` its trainer, and refuse a trainer without it. `run` connects the script here.
     "transformers.trainer:Trainer.train",
     "transformers.trainer_callback:CallbackHandler.on_train_begin",
+    # Under `run`: only one process uploads.
     "transformers.trainer:Trainer.init_hf_repo",
     "transformers.trainer:Trainer.push_to_hub",
     "transformers.trainer:Trainer._push_from_checkpoint",
     "transformers.utils.hub:PushToHubMixin.push_to_hub",
     "huggingface_hub.hf_api:HfApi.create_commit",
     "huggingface_hub.hf_api:HfApi.upload_folder",
+    # Under `run`: these connect an unchanged Lightning script.
     "lightning.pytorch.trainer.trainer:Trainer.__init__",
     "lightning.pytorch.trainer.trainer:Trainer._run",
     "pytorch_lightning.trainer.trainer:Trainer.__init__",
     "pytorch_lightning.trainer.trainer:Trainer._run",
 )
-"""The only functions that may be replaced. A test checks that the manual lists them all."""
+"""The only functions that may be replaced. The manual's table shows each group with the comment above it."""
 
 TrainerClient = Literal[
     "set-up",  # Gives the trainer its `DistributedOptimizer`, and runs its loop with the other clients.
@@ -201,7 +225,7 @@ def install(
             touches every module's objects, so a forked rank ends up with its own copy of 100 MB of them.
         layer: a name under which the replacement goes around another one of the same target.
     """
-    assert target in TARGETS, f"add {target} to TARGETS and to docs/patches.md"
+    assert target in TARGETS, f"add {target} to TARGETS, below its reason"
     key = target + layer
     if key in _installed:
         return
@@ -221,7 +245,7 @@ def install(
 
 def install_until_exit(target: str, replacement: Callable[..., Any]) -> None:
     """Patches `target` when its module is imported, which must not have happened yet. `undo_all` leaves it in place."""
-    assert target in TARGETS, f"add {target} to TARGETS and to docs/patches.md"
+    assert target in TARGETS, f"add {target} to TARGETS, below its reason"
 
     def patch() -> None:
         original = resolve_name(target)

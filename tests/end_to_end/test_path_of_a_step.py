@@ -102,9 +102,10 @@ def forbidden_for_papers():
 
 
 def files_of_tour(subject):
-    """Returns the files in the code tour's table for one step of the subject."""
-    section = (ROOT / "docs" / "code.md").read_text().split(f"## One step of {subject}")[1].split("\n## ")[0]
-    named = set(re.findall(r"^\| .*?\(\.\./src/pushreduce/(\S+\.py)\)", section, re.MULTILINE))
+    """Returns the files in the code tour's list for one step of the subject."""
+    tour = (ROOT / "docs" / "design.md").read_text()
+    section = tour.split(f"## One step of {subject}")[1].split("\n## ")[0]
+    named = set(re.findall(r"^\d+\. .*?\(\.\./src/pushreduce/(\S+\.py)\)", section, re.MULTILINE))
     assert 0 < len(named) <= 10
     return named
 

@@ -1,15 +1,19 @@
 """Every patch of another library is documented and can be undone, and torch's private API stays in one module."""
 
 import re
+import runpy
 import sys
 from pathlib import Path
 from types import ModuleType
+from typing import get_args
 
 import pytest
 
 from pushreduce import patches
 
 PACKAGE = Path(patches.__file__).parent
+DOCS = PACKAGE.parents[1] / "docs"
+HOOK = runpy.run_path(str(DOCS / "hooks" / "patch_reference.py"))
 
 
 @pytest.fixture
@@ -49,11 +53,29 @@ def test_undoing_keeps_the_wrapper_that_another_tool_has_added(library):
 
 
 def test_the_manual_lists_every_patch():
-    page = (PACKAGE.parents[1] / "docs" / "patches.md").read_text().replace("`sys.", "`")
-    assert not [each for each in patches.TARGETS if f"`{each.partition(':')[2]}`" not in page]
-    assert not [
-        each for each in (*patches.TRAINER_METHODS, *patches.TRAINER_VALUES) if f"`{each}`" not in page
-    ]
+    page = HOOK["on_page_markdown"]((DOCS / "design.md").read_text())
+    names = (*patches.TARGETS, *patches.TRAINER_METHODS, *patches.TRAINER_VALUES, *patches.LIGHTNING_NAMES)
+    assert not [each for each in names if f"`{each}`" not in page]
+    assert not [each for each in get_args(patches.TrainerClient) if f"| {each} |" not in page]
+
+
+def test_the_manual_gives_each_patch_the_comment_above_it():
+    source = """TARGETS = (
+        # The first reason
+        # has two lines.
+        "sys:exit",
+        *(f"torch.distributed:{name}" for name in COLLECTIVES[:2]),
+        # The second has one.
+        "torch:load",
+    )"""
+    assert HOOK["targets_by_reason"](source) == {
+        "The first reason has two lines.": [
+            "sys:exit",
+            "torch.distributed:all_reduce",
+            "torch.distributed:reduce",
+        ],
+        "The second has one.": ["torch:load"],
+    }
 
 
 def test_only_one_module_uses_private_names_of_torch():

@@ -1,12 +1,13 @@
 """Calculates the share of its time that a GPU trains, from the work that the fake GPU counts in one average.
 
-`pytest -s tests/unit/gpu/test_gpu_share.py` prints the tables of docs/gpus.md. Each model has the layers of a real one
+`pytest -s tests/unit/gpu/test_gpu_share.py` prints the rows of `EXPECTED`. Each model has the layers of a real one
 at 1/32 of its width, and all limits on the size of pieces are scaled to match, so the numbers of kernels carry over.
+
+Two hosts run `streaming` with `--outer whitened`. No kernel of the average is taken to overlap with training.
 """
 
 from collections import Counter, defaultdict
 from dataclasses import replace
-from pathlib import Path
 from pkgutil import resolve_name
 
 import pytest
@@ -55,6 +56,19 @@ STEP_SECONDS_PER_WEIGHT = 0.25 / 124e6
 PCIE_BYTES_PER_SECOND, MEMORY_BYTES_PER_SECOND, KERNEL_SECONDS = 25e9, 1.5e12, 5e-6
 WHITENING_SECONDS_PER_WEIGHT = 4 * 128 / 15e12
 GPUS_PER_SHARDED_HOST = 8
+EXPECTED = [
+    "| 124 M, state on the GPU | 1 | 0 | 3,500 | 0 | 93 % (93 %) | 98 % (98 %) |",
+    "| 124 M, offloading | 76 | 4 | 6,200 | 0 | 91 % (77 %) | 97 % (91 %) |",
+    "| 124 M, join | 76 | 4 | 6,000 | 0 | 91 % (91 %) | 97 % (97 %) |",
+    "| 124 M in odd sizes, join | 80 | 4 | 6,800 | 0 | 90 % (90 %) | 96 % (96 %) |",
+    "| 1 B, state on the GPU | 1 | 0 | 11,100 | 0 | 94 % (94 %) | 98 % (98 %) |",
+    "| 1 B, offloading | 61 | 4 | 11,700 | 0 | 93 % (82 %) | 98 % (93 %) |",
+    "| 1 B, join | 58 | 4 | 11,000 | 0 | 94 % (94 %) | 98 % (98 %) |",
+    "| 8 B, FSDP2 | 83 | 10 | 56,300 | 4 | 91 % (81 %) | 97 % (93 %) |",
+]
+"""The case, the bytes copied per weight, those that a step waits for, the kernels, the waits per step, and the shares
+with 4 and 12 local steps. The shares in brackets apply if the outer step's copies cannot run beside the computation.
+"""
 
 
 def count_work(model_name, mode, monkeypatch, mesh):
@@ -145,7 +159,7 @@ def count_work(model_name, mode, monkeypatch, mesh):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("model_name", "mode"), CASES)
-def test_the_manual_gives_the_calculated_share_of_a_gpus_time(model_name, mode, monkeypatch):
+def test_the_calculated_share_of_a_gpus_time(model_name, mode, monkeypatch):
     with mesh_of_one_rank() as mesh:
         num_weights, work, num_waits = count_work(model_name, mode, monkeypatch, mesh)
 
@@ -184,5 +198,4 @@ def test_the_manual_gives_the_calculated_share_of_a_gpus_time(model_name, mode, 
     # These are the checksums of the messages, which here are far shorter than the rows to which they are padded.
     assert work["all"]["cpu_elements"] < 3 * num_weights
     assert shares[0] >= 0.9 or model_name == ODD
-    manual = (Path(__file__).parents[3] / "docs" / "gpus.md").read_text()
-    assert row in manual
+    assert row in EXPECTED

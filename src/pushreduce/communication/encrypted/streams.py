@@ -1,4 +1,7 @@
-"""Streams of messages between hosts that know the job's secret. All of them run on one event loop in a thread."""
+"""Streams of messages between hosts that know the job's secret. All of them run on one event loop in a thread.
+
+Python's `ssl` cannot replace gRPC, because it waits for the GIL once per 16 KiB, and a script may be holding that.
+"""
 
 from __future__ import annotations
 
