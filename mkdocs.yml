@@ -7,53 +7,37 @@ nav:
   - Start:
       - Overview: README.md
       - Installation: docs/install.md
-      - Tutorial: docs/tutorial.md
-      - Glossary: docs/glossary.md
-  - Guides:
+      - Tutorial for engineers: docs/tutorial.md
+      - Tutorial for researchers: docs/comparing.md
+      - Troubleshooting and glossary: docs/troubleshooting.md
+  - Your script:
       - An unchanged script: docs/run.md
       - From one terminal: docs/ssh.md
       - A program for torchrun: docs/run_ddp.md
       - Your own loop: docs/your_own_loop.md
-      - Your machines: docs/your_machines.md
       - What auto chooses: docs/automatic_choice.md
-      - Fine-tuning: docs/fine_tuning.md
-      - Joining without restarts: docs/joining.md
-      - Sharding: docs/sharding.md
-      - Troubleshooting: docs/troubleshooting.md
+      - The slowest links: docs/slowest_links.md
+      - What run does: docs/run_reference.md
   - Research:
-      - Comparing algorithms: docs/comparing.md
-      - Sweeps: docs/sweeps.md
+      - Training runs: docs/training.md
+      - Your own data: docs/own_data.md
       - Algorithms: docs/algorithms.md
-      - Forecasts: docs/forecast.md
-      - Compression: docs/compression.md
-      - MPI and Slurm: docs/several_hosts.md
+      - Clusters: docs/several_hosts.md
       - Simulating and planning: docs/simulate_and_plan.md
-      - Emulated cluster: docs/emulated_cluster.md
-      - Results: docs/results.md
-      - Experiments: experiments/README.md
       - Extending: docs/extending.md
   - Reference:
-      - Commands: docs/commands.md
-      - Python API: docs/api.md
-      - What run does: docs/run_reference.md
-      - The shared directory: docs/shared_directory.md
-      - What a script may do: docs/script_reference.md
-      - Divided batches and own pace: docs/unequal_hosts.md
-      - Runs and checkpoints: docs/training.md
-      - Data formats: docs/own_data.md
-      - torchrun and backends: docs/torchrun.md
+      - Python API and commands: docs/api.md
       - GPUs: docs/gpus.md
-      - DDP's settings: docs/ddp.md
-      - Combinations: docs/combinations.md
-      - Patches: docs/patches.md
+      - Results: docs/results.md
+      - Experiments: experiments/README.md
       - Compatibility: docs/compatibility.md
       - Changelog: CHANGELOG.md
-      - Contributing: CONTRIBUTING.md
-      - Code tour: docs/code.md
       - Design: docs/design.md
+      - Contributing: CONTRIBUTING.md
 
 hooks:
   - docs/hooks/command_reference.py
+  - docs/hooks/patch_reference.py
   - docs/hooks/repository_files.py
 watch: [README.md, CONTRIBUTING.md, CHANGELOG.md, experiments, src]
 exclude_docs: /hooks/

@@ -273,12 +273,18 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.slow
 def test_the_site_lists_every_option_of_every_command(site: Path):
-    sections = re.split(r'<h2 id="([\w-]+)"', (site / "docs" / "commands" / "index.html").read_text())
+    page = (site / "docs" / "api" / "index.html").read_text()
+    sections = re.split(r'<h2 id="([\w-]+)"', page)
     section_of = dict(zip(sections[1::2], sections[2::2], strict=True))
     for name in COMMANDS:
         listed = set(re.findall(r"<code>(--?[\w-]+)", section_of[f"pushreduce-{name}"]))
         assert visible_options(parser_of(name)) - {"-h", "--help"} <= listed, name
-        assert f"| `pushreduce {name}` |" in (ROOT / "docs" / "commands.md").read_text()
+        assert f"<td><code>pushreduce {name}</code></td>" in page
+
+
+@pytest.mark.slow
+def test_the_site_lists_the_patches(site: Path):
+    assert "sys:exit" in (site / "docs" / "design" / "index.html").read_text()
 
 
 @pytest.mark.slow

@@ -108,7 +108,8 @@ def build_parser() -> Parser:
     parser.add_argument(
         "--script-resumes",
         action="store_true",
-        help="Restart a plain loop or a Lightning script if a host is lost. It must load its own checkpoints.",
+        help="Restart a plain loop, or a script for Lightning or --ddp, if a host is lost. It must load its own "
+        "checkpoints.",
     )
     parser.add_argument(
         "--seed", type=int, default=0, metavar="N", help="The seed of a script that sets none. (default: 0)"

@@ -8,7 +8,6 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-import yaml
 
 from experiments.lasgd_paper.accuracy import analyse
 
@@ -177,14 +176,7 @@ def test_every_script_is_listed() -> None:
 
 
 def test_the_manual_stays_short() -> None:
-    assert sum(len(page.read_text().split()) for page in ROOT.glob("docs/*.md")) <= 49_100
-
-
-def test_start_and_guides_stay_short() -> None:
-    start, guides, *_ = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
-    pages = [page for entry in start["Start"] + guides["Guides"] for page in entry.values()]
-    assert "README.md" in pages
-    assert sum(len((ROOT / page).read_text().split()) for page in pages) < 10_200
+    assert sum(len(page.read_text().split()) for page in ROOT.glob("docs/*.md")) <= 25_000
 
 
 def test_every_page_is_in_the_navigation_and_in_the_readme() -> None:
