@@ -105,3 +105,22 @@ def test_a_scripts_all_reduce_does_not_queue_behind_gradients_on_the_gpu():
         optimizer.close()
 
     run_on_fake_gpus(SimulatedCluster(2), body)
+
+
+def test_ranks_that_work_alone_clip_their_gradients_on_the_gpu():
+    def body(communicator, gpu):
+        model = nn.Linear(4, 1).to(CUDA)
+        plain = torch.optim.SGD(model.parameters(), 0.1)
+        optimizer = DistributedOptimizer(
+            plain, model, "allreduce", communicator=communicator, divide_batches=True
+        )
+        divider = optimizer.batches.divide_micro_batches(1)
+        divider.repeat_everywhere()
+        divider.accumulate(1, lambda _: model(torch.ones(4, device=CUDA)).sum().backward(), factor=2)
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        norm = nn.utils.get_total_norm([parameter.grad for parameter in model.parameters()]).item()
+        optimizer.step()
+        optimizer.close()
+        return norm
+
+    assert run_on_fake_gpus(SimulatedCluster(2), body) == pytest.approx([0.5, 0.5], rel=1e-4)

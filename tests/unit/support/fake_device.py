@@ -210,10 +210,11 @@ class _FakeGpus(TorchDispatchMode):
                 gpu.wait_for_stream()
         elif name in _BLOCKING or (name.startswith("index") and any(each.dim() for each in on_host)):
             gpu.wait_for_stream()
-        elif not all(
-            map(_is_reachable, [*written, *(each for each in on_host if each.dim() and each.numel())])
-        ):
-            self.faults.append(f"{name} mixes devices in {call_site()}")
+        else:
+            is_product = name == "mul"  # It checks the device of an empty tensor too.
+            checked = [each for each in on_host if each.dim() and (each.numel() or is_product)]
+            if not all(map(_is_reachable, [*written, *checked])):
+                self.faults.append(f"{name} mixes devices in {call_site()}")
 
 
 def _is_cuda(device) -> bool:

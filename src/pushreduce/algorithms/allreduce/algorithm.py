@@ -584,7 +584,8 @@ class AllReduceSGD(Algorithm):
     def clip_mean(self, factor: torch.Tensor) -> None:
         # A write through `.data` changes no version, so it does not count as an edit of the loop.
         torch_private.foreach_mul_([gradient.data for gradient in self._gradients()], factor)
-        self._placed_sample = self._placed_sample * factor
+        if self._placed_sample.numel():  # An empty one is on the CPU, unlike the factor.
+            self._placed_sample = self._placed_sample * factor
         self._is_clipped = True
 
     def before_accumulating(self) -> bool:
