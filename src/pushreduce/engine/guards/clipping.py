@@ -165,8 +165,8 @@ class DeferredClipping(Guard):
             earlier = None
         if self._early is not None and self._early.is_averaged:
             self._is_of_mean = True
-            # This is torch's factor. A rank may yet withdraw the part that has made the mean non-finite.
-            self._early.clip_mean((limit / (norm + 1e-6)).clamp(max=1.0).where(norm.isfinite(), 1.0))
+            # This is torch's factor, unless it is NaN: a rank may yet withdraw the part that has caused that.
+            self._early.clip_mean((limit / (norm + 1e-6)).clamp(max=1.0).nan_to_num(1.0))
         self.request = _Request(parameters, limit, norm)
         # If all ranks have seen the same norm of a mean, they have skipped the step together.
         if earlier is not None and not was_of_mean:

@@ -289,6 +289,18 @@ def test_clipping_after_any_pass_and_later_edits_are_those_of_one_machine(edit, 
         assert_like_one_process(loop)
 
 
+def test_a_finite_gradient_whose_norm_overflows_is_clipped_to_zero_as_on_one_machine():
+    def loop(script):
+        for index, rows in enumerate(script.loader):
+            logits = script.forward(rows)
+            logits.register_hook(lambda gradient, index=index: gradient * (1e200 if index == 3 else 1.0))
+            cross_entropy(logits, LABELS[rows]).backward()
+            nn.utils.clip_grad_norm_(script.model.parameters(), 0.1)
+            script.step()
+
+    assert_like_one_process(loop)
+
+
 def test_a_norm_that_only_one_rank_logs_changes_nothing():
     def loop(script):
         for index, rows in enumerate(script.loader):
@@ -419,7 +431,7 @@ def test_an_overflow_in_one_part_skips_the_step_as_on_one_machine():
         assert_like_one_process(loop)
 
 
-@pytest.mark.parametrize("how", ["not finite", "error", "further pass"])
+@pytest.mark.parametrize("how", ["not finite", "infinite", "error", "further pass"])
 def test_a_mean_that_one_rank_gives_up_leaves_the_others_their_own_gradients(how):
     """The result must be that of a loop whose passes never average."""
 
@@ -433,6 +445,8 @@ def test_a_mean_that_one_rank_gives_up_leaves_the_others_their_own_gradients(how
             logits = script.forward(rows) * (math.nan if now == "not finite" else 1.0)
             if now == "error":
                 logits.register_hook(fail)
+            if now == "infinite":
+                hook = script.model[2].bias.register_hook(lambda gradient: gradient + math.inf)
             loss = cross_entropy(logits, LABELS[rows])
             try:
                 with context():
@@ -441,7 +455,9 @@ def test_a_mean_that_one_rank_gives_up_leaves_the_others_their_own_gradients(how
                         cross_entropy(script.model(-INPUTS[rows]), LABELS[rows]).backward()
             except MemoryError:
                 continue
-            if loss.isfinite():
+            if now == "infinite":
+                hook.remove()
+            elif loss.isfinite():
                 nn.utils.clip_grad_norm_(script.model.parameters(), 0.1)
                 script.step()
 
