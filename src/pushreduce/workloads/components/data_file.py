@@ -73,6 +73,7 @@ _COMPANION_NAMES = (
     "notice",
     "citation",
     "makefile",
+    "nohup",
     "md5sums",
     "sha256sums",
 )

@@ -154,6 +154,7 @@ def unused_data(
     suffixes = {plain_name(path).suffix.lower() for path in splits.train if is_named_as_table(path)} - {
         ".json"
     }
+    num_read_bytes = bytes_of(splits.train)
     documents = []
     for path, name in source.names.items():
         is_held_out = _split_of_file(path, name) in ("validation", "test") or (
@@ -171,11 +172,11 @@ def unused_data(
             yield f"{path} cannot be read like {splits.train[0].name}: give it the same columns"
         elif not are_chats and may_be_unread_text(path):
             yield f"{path} has a format that is not read: save its text as {path.stem}.txt"
-        elif not are_chats and is_named_as_table(path) and path.stat().st_size > bytes_of(splits.train):
+        elif not are_chats and is_named_as_table(path) and path.stat().st_size > num_read_bytes:
             yield f"{path} is larger than the text that is read, but is skipped: name its --text-column"
         elif is_document(path) or may_be_unread_text(path):
             documents.append(path)
-    if bytes_of(documents) > bytes_of(splits.train):
+    if bytes_of(documents) > num_read_bytes:
         yield f"{folder} has more text than chats, but only the chats are used: train on one kind at a time"
 
 

@@ -22,7 +22,7 @@ from pushreduce.workloads.settings import DataSettings
 
 _KAGGLE = Path("ILSVRC", "Data", "CLS-LOC")
 """The directory that contains train and val in the archive of Kaggle's ImageNet competition."""
-_LABEL_SUFFIXES = (".txt", ".csv", ".json", ".xml", ".md", ".mat")
+_LABEL_SUFFIXES = (".txt", ".csv", ".tsv", ".xlsx", ".json", ".jsonl", ".xml", ".xmp", ".md", ".mat")
 """Labels and descriptions often lie next to the images, and are no samples."""
 
 

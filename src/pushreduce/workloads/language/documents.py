@@ -31,7 +31,11 @@ _FORMAT_OF_SUFFIX = {
     **dict.fromkeys((".csv", ".tsv"), "csv"),
     ".parquet": "parquet",
 }
-_ILLUSTRATIONS = (".png", ".jpg", ".jpeg", ".gif", ".svg", ".webp")
+_WITHOUT_TEXT = (
+    *(".png", ".jpg", ".jpeg", ".gif", ".svg", ".webp"),
+    *(".safetensors", ".pt", ".pth", ".ckpt", ".gguf", ".onnx", ".bin", ".npy", ".npz", ".model"),
+)
+"""The suffixes of illustrations, weights, token files and vocabularies."""
 _START_OF_JSON = re.compile(r'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:')
 
 _PART_CHARACTERS = 2**18
@@ -65,7 +69,7 @@ def may_be_unread_text(path: Path) -> bool:
 
     It does not if a file of its name has a format that is read, since the user has then converted it.
     """
-    if named_format(path) or is_arrow(path) or _suffix(path) in _ILLUSTRATIONS:
+    if named_format(path) or is_arrow(path) or _suffix(path) in _WITHOUT_TEXT:
         return False
     name = plain_name(path)
     converted = (

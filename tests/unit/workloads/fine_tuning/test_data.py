@@ -4,13 +4,14 @@ import csv
 import json
 import shutil
 from pathlib import Path
+from unittest.mock import Mock, call
 
 import datasets
 import pytest
 from tiny_pretrained import END, chat, save_chats, save_model, save_rows
 from transformers import AutoTokenizer
 
-from pushreduce.workloads.fine_tuning import chat_examples
+from pushreduce.workloads.fine_tuning import chat_examples, sources
 from pushreduce.workloads.fine_tuning.chats import read_chats
 from pushreduce.workloads.fine_tuning.examples import Totals, read_examples
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
@@ -148,6 +149,26 @@ def test_documents_that_are_not_read_count_as_unused_data(name, read, tmp_path):
     (folder / name).write_text("More words.")
     (line,) = read(folder).unused_data
     assert f"{name} has a format that is not read" in line
+
+
+@pytest.mark.parametrize("are_chats", [False, True])
+def test_weights_and_tokens_beside_the_data_are_no_unused_data(are_chats, read, tmp_path):
+    (folder := tmp_path / "data").mkdir()
+    rows = [{"prompt": "Q", "response": text} if are_chats else {"text": text} for _, _, text in PAIRS]
+    save(folder / "rows.jsonl", rows)
+    for name in ("model.safetensors", "tokenizer.model", "tokens.npy", "nohup.out"):
+        (folder / name).write_bytes(bytes(10_000))
+    assert read(folder).unused_data == []
+
+
+def test_the_text_is_measured_once_however_many_tables_lie_beside_it(tmp_path, monkeypatch):
+    for number in range(20):
+        (tmp_path / f"{number}.txt").write_text("Some words.")
+        (tmp_path / f"{number}.json").write_text('{"year": 1900}')
+    splits = sources.Splits(sorted(tmp_path.glob("*.txt")), [], [], [])
+    monkeypatch.setattr(sources, "bytes_of", bytes_of := Mock(wraps=sources.bytes_of))
+    assert not list(sources.unused_data(sources.open_source(tmp_path, ""), splits, None, are_chats=False))
+    assert bytes_of.call_args_list.count(call(splits.train)) == 1
 
 
 def test_a_table_counts_as_unused_data_if_it_is_larger_than_the_text(read, tmp_path):

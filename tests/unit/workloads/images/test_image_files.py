@@ -342,7 +342,8 @@ def test_images_that_would_be_left_out_need_an_option(folders: Path, name: str) 
     def open_checked(**options: bool) -> None:
         SimulatedCluster(1).run(lambda ranks: open_same_data(ranks, lambda: open_data(folders), **options))
 
-    for harmless in ("README", "unpack.sh", f"{CLASSES[0]}.tar", f"{CLASSES[0]}/boxes.xml"):
+    labels = "metadata.jsonl", "labels.tsv", f"{CLASSES[0]}/boxes.xml"
+    for harmless in ("README", "unpack.sh", f"{CLASSES[0]}.tar", *labels):
         (folders / "train" / harmless).touch()
     open_checked()
     (folders / "train" / name).touch()

@@ -192,6 +192,11 @@ def test_every_skipped_file_is_named(texts: Path, tmp_path: Path, capsys) -> Non
     ]
 
 
+def test_the_tokens_of_an_earlier_call_are_no_unused_data(texts: Path) -> None:
+    prepare_text.main(f"{texts} --output {texts}/tokens --vocabulary-size 300".split())
+    assert Documents([texts], None).unused_data() == []
+
+
 def test_too_little_text_is_reported_with_the_largest_skipped_file(tmp_path: Path, capsys) -> None:
     for name, content in {"a.txt": "A short note.", "b.png": "", "c.html": book(100)}.items():
         (tmp_path / name).write_text(content, encoding="utf-8")
