@@ -298,7 +298,7 @@ class Checkpoints:
         """Returns the first intact state of a rank that this disk has in a checkpoint. It does not communicate."""
         manifest, _ = read_sealed_json(path / MANIFEST)
         # If hosts are the workers, only the lowest rank of each has run its optimizer.
-        states = sorted(path.glob("rank*.pt"), key=lambda state: int(state.stem[4:])) if manifest else []
+        states = sorted(path.glob("rank*.pt"), key=lambda state: (len(state.name), state)) if manifest else []
         return next(
             (
                 load_state(state_path)

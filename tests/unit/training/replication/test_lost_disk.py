@@ -124,6 +124,15 @@ def test_other_ranks_take_the_optimizer_state_from_any_disk(tmp_path):
         torch.testing.assert_close(state["optimizer"], saved[1]["optimizer"], rtol=0, atol=0)
 
 
+def test_other_ranks_pass_over_a_stray_copy_of_a_state(tmp_path):
+    settings = settings_of("--algorithm lasgd")
+    _, _, saved = job(tmp_path, "aab", settings, stop_after=8)
+    folder = max((tmp_path / "a" / "run" / "checkpoints").iterdir())
+    shutil.copy(folder / "rank1.pt", folder / "rank0.from-b.pt")
+    _, (resumed, _), _ = job(tmp_path, "ab", settings, resume=True)
+    torch.testing.assert_close(resumed["optimizer"], saved[0]["optimizer"], rtol=0, atol=0)
+
+
 def test_other_ranks_continue_with_the_samples_that_the_epoch_has_left(tmp_path, caplog):
     settings = settings_of("--algorithm allreduce")
     settings = replace(settings, images=replace(settings.images, num_synthetic_samples=400))
