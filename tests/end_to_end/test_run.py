@@ -13,7 +13,7 @@ from ports import reserve_port
 from safetensors.torch import load_file
 from tiny_pretrained import save_chats, save_model, save_rows
 
-from pushreduce.integrations.attached import state_file
+from pushreduce.integrations.run import state_file
 
 SCRIPTS = Path(__file__).with_name("unchanged")
 FINETUNE = str(SCRIPTS / "finetune.py")

@@ -13,9 +13,9 @@ import psutil
 import pytest
 from launch import launched, python, run_command
 
-from pushreduce.simulation.self_test.checks import all_checks
-from pushreduce.simulation.self_test.features import FEATURES
-from pushreduce.simulation.self_test.scripts import SCRIPTS
+from pushreduce.self_test.checks import all_checks
+from pushreduce.self_test.features import FEATURES
+from pushreduce.self_test.scripts import SCRIPTS
 
 ALL_PASSED = f"result:   {len(all_checks())} passed, 0 failed, 0 skipped"
 MAIN = "import sys\n{}\nfrom pushreduce.cli.main import main\nmain()\n"
@@ -47,7 +47,7 @@ def test_all_checks_pass_on_real_ranks(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_under_torchrun_the_algorithms_with_locks_are_skipped(tmp_path: Path) -> None:
     shorten = (
-        "from pushreduce.simulation.self_test import checks\n"
+        "from pushreduce.self_test import checks\n"
         "some = [each for each in checks.all_checks() if each.title in ('sgp', 'adpsgd', 'lasgd --worker host')]\n"
         "checks.all_checks = lambda: some"
     )

@@ -8,7 +8,7 @@ import re
 import pytest
 import torch
 
-from pushreduce.simulation.self_test import scripts
+from pushreduce.self_test import scripts
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(700)]
 
@@ -17,7 +17,7 @@ import runpy
 from pushreduce.algorithms.pipesgd.algorithm import PipeSGD
 from pushreduce.algorithms.pipesgd.forecast import Forecast
 {fault}
-runpy.run_module("pushreduce.simulation.self_test.{module}", run_name="__main__")
+runpy.run_module("pushreduce.self_test.{module}", run_name="__main__")
 """
 FAULTS = {
     "no_forecast": "Forecast._step = lambda self: None",

@@ -59,10 +59,10 @@ def _alone(argv: Sequence[str] | None) -> int:
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # More threads only slow such a small model down.
     # These import torch, which takes seconds that --help should not wait for.
     from pushreduce.communication.interface.agreement import AgreedError
-    from pushreduce.simulation.self_test.checks import all_checks
-    from pushreduce.simulation.self_test.features import FEATURES
-    from pushreduce.simulation.self_test.report import check_alone
-    from pushreduce.simulation.self_test.scripts import SCRIPTS
+    from pushreduce.self_test.checks import all_checks
+    from pushreduce.self_test.features import FEATURES
+    from pushreduce.self_test.report import check_alone
+    from pushreduce.self_test.scripts import SCRIPTS
 
     checks = [] if arguments.only == "features" else all_checks()
     features = [] if arguments.only == "algorithms" else FEATURES
@@ -87,8 +87,8 @@ def _on_ranks(argv: Sequence[str] | None) -> int:
         problem, worker="host", settings={"--device": arguments.device}, backend=arguments.backend
     )
     from pushreduce.communication.interface.agreement import AgreedError
-    from pushreduce.simulation.self_test.checks import all_checks
-    from pushreduce.simulation.self_test.report import check_on_ranks
+    from pushreduce.self_test.checks import all_checks
+    from pushreduce.self_test.report import check_on_ranks
 
     try:
         has_passed = check_on_ranks(all_checks(), arguments.device, communicator)

@@ -11,8 +11,8 @@ from test_ssh_results import job_on
 
 from pushreduce.cluster.ssh import named_paths
 from pushreduce.cluster.ssh.selection import Selection
-from pushreduce.integrations.attached import with_startup_folder
-from pushreduce.integrations.attached.write_log import LOG_VARIABLE, WORK_VARIABLE, Entry, WriteLog
+from pushreduce.integrations.run import with_startup_folder
+from pushreduce.integrations.run.write_log import LOG_VARIABLE, WORK_VARIABLE, Entry, WriteLog
 
 __all__ = ["job_on"]
 PRELUDE = """

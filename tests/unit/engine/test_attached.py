@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.integrations.attached import STARTUP_FOLDER, state_file
+from pushreduce.integrations.run import STARTUP_FOLDER, state_file
 
 
 def test_a_python_without_pushreduce_may_help_but_not_train(tmp_path):
@@ -41,7 +41,7 @@ def test_a_state_is_read_as_it_was_written_or_called_damaged(damage, tmp_path):
 def test_a_restart_continues_the_run_of_wandb_after_the_script_has_logged_in(tmp_path):
     program = """if True:
         import wandb
-        from pushreduce.integrations.attached.last_step import _continuing_wandb_run
+        from pushreduce.integrations.run.last_step import _continuing_wandb_run
         wandb.login()
         with _continuing_wandb_run("earlier1"):
             assert wandb.init().id == "earlier1"

@@ -14,7 +14,7 @@ from pushreduce.algorithms.auto.explanation import same_as
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.integrations.attached import facts
+from pushreduce.integrations.run import facts
 
 FILES = {
     "own_entry.py": "import own_losses, own_library\n\ndef later():\n    from own_package.inner import late\n",

@@ -5,8 +5,8 @@ import hashlib
 import pytest
 
 from pushreduce.communication.interface.agent_messages import RankEnvironment
-from pushreduce.integrations.attached import state_file
-from pushreduce.integrations.attached.earlier_states import EarlierStates
+from pushreduce.integrations.run import state_file
+from pushreduce.integrations.run.earlier_states import EarlierStates
 
 OF_TRAINER = {"learning_rate": "0.1"}
 OF_JOB = {"the script": "1", "the module losses": "1", "the model's hidden_act": "silu"}

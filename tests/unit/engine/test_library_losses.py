@@ -11,7 +11,7 @@ from accelerate.hooks import ModelHook, add_hook_to_module
 from peft import LoraConfig
 from tiny_pretrained import save_model
 
-from pushreduce.integrations.attached.library_losses import DPO_LOSSES, LANGUAGE_MODELS, known_split
+from pushreduce.integrations.run.library_losses import DPO_LOSSES, LANGUAGE_MODELS, known_split
 from pushreduce.integrations.splitting.equivalence_check import check_equivalence
 from pushreduce.integrations.transformers_trainer.pass_logs import holding_back
 

@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 import pytest
 import torch
 
-from pushreduce.integrations.attached.lightning.steps import DividedSteps
+from pushreduce.integrations.run.lightning.steps import DividedSteps
 
 
 @pytest.mark.parametrize("mixes_devices", [False, True])

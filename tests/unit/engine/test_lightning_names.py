@@ -27,7 +27,7 @@ def test_a_missing_name_is_refused(monkeypatch):
 
 def test_the_list_has_the_private_names_of_the_trainer_and_its_loops():
     folder = Path(pushreduce.integrations.__file__).parent
-    paths = [*folder.glob("lightning*.py"), *folder.glob("attached/lightning/*.py")]
+    paths = [*folder.glob("lightning*.py"), *folder.glob("run/lightning/*.py")]
     used = {name for path in paths for name in OF_LIGHTNING.findall(path.read_text())}
     listed = {word for name in LIGHTNING_NAMES for word in re.split("[.:]", name)}
     assert len(used) > 10

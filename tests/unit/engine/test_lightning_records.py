@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from pushreduce.integrations.attached.lightning.records import Recorder
+from pushreduce.integrations.run.lightning.records import Recorder
 
 
 def module_and_recorder(**attributes):

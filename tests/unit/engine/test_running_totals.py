@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from pushreduce.integrations.attached.totals import RunningTotals, Totals
+from pushreduce.integrations.run.totals import RunningTotals, Totals
 
 
 class Ranks:

@@ -49,8 +49,8 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import UploadBan
 from pushreduce.communication.runtime.launch import AGENT_VARIABLE
 from pushreduce.communication.runtime.script_notes import ScriptNotes
-from pushreduce.integrations.attached import UNATTACHED, with_startup_folder
 from pushreduce.integrations.ddp.request import RankPosition, RankRequest
+from pushreduce.integrations.run import UNATTACHED, with_startup_folder
 from pushreduce.settings.section import BAD_INPUT
 
 _LAUNCHER_VARIABLES = (

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from pushreduce.communication.runtime import launch
-from pushreduce.integrations.attached import with_startup_folder
 from pushreduce.integrations.ddp.request import RankPosition, RankRequest
+from pushreduce.integrations.run import with_startup_folder
 
 _ADDRESS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 _LOCAL_RANK_VARIABLES = (

@@ -8,8 +8,8 @@ from typing import Any
 
 from pushreduce import patches
 from pushreduce.communication.runtime.script_notes import Note
-from pushreduce.integrations.attached.loaded_weights import LoadedWeights, path_of, tell_agent
 from pushreduce.integrations.ddp import other_paths
+from pushreduce.integrations.run.loaded_weights import LoadedWeights, path_of, tell_agent
 
 
 class Checkpoints(LoadedWeights):

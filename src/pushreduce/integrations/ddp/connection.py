@@ -24,12 +24,12 @@ from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine import process
 from pushreduce.engine.collectives import process_group
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.integrations.attached import facts
 from pushreduce.integrations.ddp import shared_files, time_limits, torch_group
 from pushreduce.integrations.ddp.message_store import MessageStore
 from pushreduce.integrations.ddp.messages import PeerMessages
 from pushreduce.integrations.ddp.own_groups import WorldGroup
 from pushreduce.integrations.ddp.request import RankRequest
+from pushreduce.integrations.run import facts
 
 _has_made_calls = False
 _num_setup_calls: int | None = None

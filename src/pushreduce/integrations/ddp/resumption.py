@@ -19,9 +19,9 @@ from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.speed.step_clock import steps_in_state
-from pushreduce.integrations.attached import facts
-from pushreduce.integrations.attached.loaded_weights import Content, digest_of_weights
 from pushreduce.integrations.ddp.checkpoints import Checkpoints
+from pushreduce.integrations.run import facts
+from pushreduce.integrations.run.loaded_weights import Content, digest_of_weights
 
 
 class ResumePoint(NamedTuple):

@@ -29,7 +29,7 @@ from pushreduce.engine.collectives.group_calls import GroupCalls
 from pushreduce.engine.guards.conventions import copies_buffers
 from pushreduce.engine.guards.ddp import PassiveDDP
 from pushreduce.engine.guards.parameters import layout_of_tensors
-from pushreduce.integrations.attached import facts
+from pushreduce.integrations.run import facts
 
 
 class Wrappers:

@@ -1,6 +1,6 @@
 """Decides whether a step's micro-batches are split by rows.
 
-A known loss (see `attached/library_losses`) needs no check. Any other is split only while its equivalence checks pass.
+A known loss (see `run/library_losses`) needs no check. Any other is split only while its equivalence checks pass.
 They run in steps 1, 2, 5, 10, 20 and so on, and in the last step.
 
 If all rows have equally many labels, a check cannot tell a mean over the rows from a mean over the labels. A further

@@ -5,5 +5,5 @@ the standard library, and names from the modules before them in `MODULES`.
 """
 
 _OWN_MODULES = ("wire", "files", "packages", "outside", "ports", "agent_process", "server")
-_SHARED_MODULES = ("pushreduce.cluster.directory.entries", "pushreduce.integrations.attached.write_log")
+_SHARED_MODULES = ("pushreduce.cluster.directory.entries", "pushreduce.integrations.run.write_log")
 MODULES = (*_SHARED_MODULES, *(f"{__name__}.{module}" for module in _OWN_MODULES))

@@ -16,7 +16,7 @@ from typing import Any
 from pushreduce.cluster.directory.entries import MARK_OF_CACHES, MARKS_OF_ENVIRONMENTS
 from pushreduce.cluster.ssh.helper.files import entries_below, stamp_of
 from pushreduce.cluster.ssh.helper.packages import CODE, DEPENDENCIES
-from pushreduce.integrations.attached.write_log import WriteLog
+from pushreduce.integrations.run.write_log import WriteLog
 
 _MAX_ENTRIES = 20_000
 """The most entries that are searched for doubtful files below one path. A larger folder holds data."""

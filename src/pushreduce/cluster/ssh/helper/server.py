@@ -26,7 +26,7 @@ from pushreduce.cluster.ssh.helper.outside import written_outside
 from pushreduce.cluster.ssh.helper.packages import Packages, installed_versions
 from pushreduce.cluster.ssh.helper.ports import Reservation, probe
 from pushreduce.cluster.ssh.helper.wire import GREETING, Wire
-from pushreduce.integrations.attached.write_log import LOG_VARIABLE, WORK_VARIABLE, WriteLog
+from pushreduce.integrations.run.write_log import LOG_VARIABLE, WORK_VARIABLE, WriteLog
 
 WORK = "work"
 """The copy of the working directory."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from pushreduce.simulation.self_test.script_model import (
+from pushreduce.self_test.script_model import (
     ADAM_EPSILON,
     BATCH_SIZE,
     LEARNING_RATE,

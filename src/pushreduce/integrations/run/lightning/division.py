@@ -18,9 +18,9 @@ from lightning_utilities.core.apply_func import apply_to_collection
 
 from pushreduce.engine.batches.random_state import Generators, reseed
 from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.integrations.attached.lightning.package import Package
-from pushreduce.integrations.attached.lightning.records import Record, Recorder, is_empty
 from pushreduce.integrations.overrides import overriding
+from pushreduce.integrations.run.lightning.package import Package
+from pushreduce.integrations.run.lightning.records import Record, Recorder, is_empty
 from pushreduce.integrations.splitting.logged_values import MicroBatchId
 from pushreduce.integrations.splitting.policy import SplitPolicy
 from pushreduce.integrations.splitting.rows import Layout

@@ -27,7 +27,7 @@ from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.membership.description import describe_samples, describe_split, short_hash
-from pushreduce.integrations.attached.model_settings import settings_of
+from pushreduce.integrations.run.model_settings import settings_of
 
 if TYPE_CHECKING:
     from transformers.trainer import Trainer

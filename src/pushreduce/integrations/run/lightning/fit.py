@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.integrations.attached.lightning import facts
-from pushreduce.integrations.attached.lightning.package import Package
-from pushreduce.integrations.attached.lightning.steps import DividedSteps
 from pushreduce.integrations.overrides import wrapping
+from pushreduce.integrations.run.lightning import facts
+from pushreduce.integrations.run.lightning.package import Package
+from pushreduce.integrations.run.lightning.steps import DividedSteps
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

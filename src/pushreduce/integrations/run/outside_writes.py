@@ -16,7 +16,7 @@ from typing import Any
 from pushreduce import patches
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.launch import has_agent
-from pushreduce.integrations.attached.write_log import LOG_VARIABLE, WORK_VARIABLE, Entry, Kind, WriteLog
+from pushreduce.integrations.run.write_log import LOG_VARIABLE, WORK_VARIABLE, Entry, Kind, WriteLog
 
 _NATIVE_WRITERS = {
     "torch.serialization:_open_zipfile_writer_file.__init__": "name",

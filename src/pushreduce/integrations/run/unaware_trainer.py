@@ -14,8 +14,8 @@ from torch.utils.data import IterableDataset
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.integrations.attached.library_losses import known_split, layout_of
 from pushreduce.integrations.overrides import overriding
+from pushreduce.integrations.run.library_losses import known_split, layout_of
 from pushreduce.integrations.splitting.policy import SplitPolicy
 from pushreduce.integrations.splitting.split import RowSlice
 from pushreduce.integrations.transformers_trainer.data_order import broadcast_from_rank_0

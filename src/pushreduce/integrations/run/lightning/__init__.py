@@ -22,8 +22,8 @@ from functools import partial
 from typing import Any
 
 from pushreduce import patches
-from pushreduce.integrations.attached.lightning import files
-from pushreduce.integrations.attached.lightning.package import Package
+from pushreduce.integrations.run.lightning import files
+from pushreduce.integrations.run.lightning.package import Package
 
 _attached: set[str] = set()
 """The names of Lightning's packages that have been patched."""
@@ -47,8 +47,8 @@ def _with_strategy(package: Package, original: Callable[..., None], self: Any, *
     The new strategy trains with the other hosts, while the trainer (`self`) sees one device.
     """
     # These imports are late because this module may be loaded while the script is still importing those modules.
-    from pushreduce.integrations.attached.lightning.strategy import strategy_for
     from pushreduce.integrations.lightning_consensus import ConsensusStrategy
+    from pushreduce.integrations.run.lightning.strategy import strategy_for
 
     if not isinstance(keywords.get("strategy"), ConsensusStrategy):
         keywords["strategy"] = strategy_for(package)
@@ -61,7 +61,7 @@ def _run(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: A
     If `_with_strategy` has replaced the strategy, the call runs in its context, which connects the hosts. A
     script that has chosen a strategy of pushreduce itself gets the unchanged method.
     """
-    from pushreduce.integrations.attached.lightning.strategy import UnawareStrategy
+    from pushreduce.integrations.run.lightning.strategy import UnawareStrategy
 
     if not isinstance(self.strategy, UnawareStrategy):
         return original(self, *arguments, **keywords)

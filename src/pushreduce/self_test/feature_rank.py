@@ -19,8 +19,8 @@ from pushreduce.communication.runtime.devices import gpus
 from pushreduce.engine import process
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.sampler import SharedBatchSampler
-from pushreduce.simulation.self_test.features import FEATURES, Feature
-from pushreduce.simulation.self_test.processes import NUM_RANKS
+from pushreduce.self_test.features import FEATURES, Feature
+from pushreduce.self_test.processes import NUM_RANKS
 from pushreduce.training.compute.autocast import autocast
 
 _NUM_INPUTS = 33

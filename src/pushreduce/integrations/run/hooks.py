@@ -23,8 +23,8 @@ from pushreduce.communication.interface.agent_messages import Failed
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.job import config_files
 from pushreduce.communication.runtime.launch import has_agent, is_under_ddp
-from pushreduce.integrations.attached import UNATTACHED
-from pushreduce.integrations.attached.loaded_weights import WeightsBeforeSteps
+from pushreduce.integrations.run import UNATTACHED
+from pushreduce.integrations.run.loaded_weights import WeightsBeforeSteps
 from pushreduce.settings.section import BAD_INPUT
 from pushreduce.settings.wrapping import wrapped
 
@@ -107,7 +107,7 @@ def _note_errors() -> None:
 
 def _attach(module: str) -> None:
     """Imports the module of this package that has this name, and lets it patch its library's trainer."""
-    import_module(f"pushreduce.integrations.attached.{module}").install()
+    import_module(f"pushreduce.integrations.run.{module}").install()
 
 
 def _register_comparison_of_ranks() -> None:
@@ -120,7 +120,7 @@ def _register_comparison_of_ranks() -> None:
 
     def compare(model: object, ranks: Any) -> None:
         # `facts` imports the engine, which is still being imported when this check is registered.
-        from pushreduce.integrations.attached import facts
+        from pushreduce.integrations.run import facts
 
         facts.compare_code_and_model(model, ranks)
 

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import torch
 
 from pushreduce.communication.runtime.devices import gpus
-from pushreduce.simulation.self_test.processes import NUM_RANKS, Program, reserved_ports, run_programs
-from pushreduce.simulation.self_test.running import Result
+from pushreduce.self_test.processes import NUM_RANKS, Program, reserved_ports, run_programs
+from pushreduce.self_test.running import Result
 
 _MAX_DIFFERENCE = 0.05
 """The largest difference that passes, as a share of the distance that the weights have moved.

@@ -29,7 +29,7 @@ from pushreduce.communication.runtime.job import own_code
 from pushreduce.engine import process
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import starting_afresh
-from pushreduce.integrations.attached import earlier_states, facts, outputs, state_file
+from pushreduce.integrations.run import earlier_states, facts, outputs, state_file
 from pushreduce.integrations.transformers_trainer.stages import check_attributes, stages_of
 
 if TYPE_CHECKING:
@@ -65,8 +65,8 @@ def _train_together(trainer: Trainer, loop: Callable[..., Any], *arguments: Any,
         loop: The trainer's original `_inner_training_loop`, which gets the remaining arguments.
     """
     # These imports are late because they need `transformers.trainer`, whose import is what loads this module.
-    from pushreduce.integrations.attached.last_step import LastStep
-    from pushreduce.integrations.attached.unaware_trainer import UnawareTrainer, check
+    from pushreduce.integrations.run.last_step import LastStep
+    from pushreduce.integrations.run.unaware_trainer import UnawareTrainer, check
 
     check(trainer)
     ranks, file = _connect(trainer)

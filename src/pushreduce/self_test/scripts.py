@@ -12,9 +12,9 @@ from typing import NamedTuple
 import torch
 
 from pushreduce.algorithms import WITH_FORECAST
-from pushreduce.simulation.self_test.processes import Program, reserved_ports, run_programs
-from pushreduce.simulation.self_test.running import Result
-from pushreduce.simulation.self_test.script_model import OUTPUT_VARIABLE, Model
+from pushreduce.self_test.processes import Program, reserved_ports, run_programs
+from pushreduce.self_test.running import Result
+from pushreduce.self_test.script_model import OUTPUT_VARIABLE, Model
 
 _FORECAST = (
     "--algorithm",

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from pushreduce.integrations.attached.lightning import metric_states
-from pushreduce.integrations.attached.lightning.outlines import filled, outline_of
-from pushreduce.integrations.attached.lightning.package import Package
 from pushreduce.integrations.overrides import overriding, wrapping
+from pushreduce.integrations.run.lightning import metric_states
+from pushreduce.integrations.run.lightning.outlines import filled, outline_of
+from pushreduce.integrations.run.lightning.package import Package
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

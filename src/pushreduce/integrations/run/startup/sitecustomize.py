@@ -36,7 +36,7 @@ if __name__ == "sitecustomize":  # An import under the full name in the package 
     if find_spec("pushreduce") is None:
         sys.meta_path.insert(0, _RefusalOfTorch())
     else:
-        from pushreduce.integrations.attached import hooks, outside_writes
+        from pushreduce.integrations.run import hooks, outside_writes
 
         outside_writes.install()
         hooks.install()

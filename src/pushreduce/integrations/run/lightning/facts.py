@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.engine.membership.description import describe_samples
-from pushreduce.integrations.attached.facts import (
+from pushreduce.integrations.run.facts import (
     compare,
     describe_data,
     describe_in_worker,

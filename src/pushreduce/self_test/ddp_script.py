@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import default_collate
 
-from pushreduce.simulation.self_test.script_model import (
+from pushreduce.self_test.script_model import (
     ADAM_EPSILON,
     BATCH_SIZE,
     LEARNING_RATE,

@@ -95,7 +95,7 @@ def _common_variables() -> dict[str, str]:
     variables = {name: value for name, value in os.environ.items() if not name.startswith(_OF_OTHER_JOBS)}
     # The programs have another working directory, in which a relative path would lead nowhere.
     given = [os.path.abspath(path) for path in variables.get("PYTHONPATH", "").split(os.pathsep) if path]
-    variables["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parents[3]), *given])
+    variables["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parents[2]), *given])
     variables["PYTHONUNBUFFERED"] = "1"  # A process that is killed would lose its last lines.
     return variables
 

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from pushreduce import torch_private
-from pushreduce.integrations.attached.lightning.division import Division, MicroBatch
-from pushreduce.integrations.attached.lightning.package import Package
 from pushreduce.integrations.overrides import overriding, wrapping
+from pushreduce.integrations.run.lightning.division import Division, MicroBatch
+from pushreduce.integrations.run.lightning.package import Package
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -20,13 +20,13 @@ from pushreduce.communication.interface.remedies import note_unchanged_script
 from pushreduce.communication.runtime.agent import client
 from pushreduce.engine import process
 from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.integrations.attached.lightning import facts, files
-from pushreduce.integrations.attached.lightning.fit import SharedFit
-from pushreduce.integrations.attached.lightning.metric_states import keep_from_syncing
-from pushreduce.integrations.attached.lightning.package import Package
 from pushreduce.integrations.lightning_consensus import ConsensusStrategy
 from pushreduce.integrations.lightning_names import check_names
 from pushreduce.integrations.overrides import overriding, wrapping
+from pushreduce.integrations.run.lightning import facts, files
+from pushreduce.integrations.run.lightning.fit import SharedFit
+from pushreduce.integrations.run.lightning.metric_states import keep_from_syncing
+from pushreduce.integrations.run.lightning.package import Package
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

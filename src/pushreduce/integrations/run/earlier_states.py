@@ -18,8 +18,8 @@ from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.communication.runtime.job import job_facts
 from pushreduce.communication.runtime.job.job_facts import Facts
-from pushreduce.integrations.attached import state_file
-from pushreduce.integrations.attached.state_file import Origin
+from pushreduce.integrations.run import state_file
+from pushreduce.integrations.run.state_file import Origin
 from pushreduce.settings.error_text import listed_up_to
 
 _MAX_LISTED = 3

@@ -10,8 +10,8 @@ import math
 import pytest
 import torch
 
-from pushreduce.simulation.self_test import scripts
-from pushreduce.simulation.self_test.script_model import Model
+from pushreduce.self_test import scripts
+from pushreduce.self_test.script_model import Model
 
 
 @pytest.mark.parametrize(

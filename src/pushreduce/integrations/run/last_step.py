@@ -45,9 +45,9 @@ from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.resuming.part import STATE_KEY, for_other_hosts
 from pushreduce.integrations.accelerate import distributed_optimizer_in
-from pushreduce.integrations.attached import state_file
-from pushreduce.integrations.attached.totals import RunningTotals, Totals
 from pushreduce.integrations.overrides import overriding
+from pushreduce.integrations.run import state_file
+from pushreduce.integrations.run.totals import RunningTotals, Totals
 from pushreduce.integrations.transformers_trainer.data_order import STATES_FILE
 from pushreduce.integrations.transformers_trainer.divided_trainer import DividedTrainer
 from pushreduce.integrations.transformers_trainer.stages import (

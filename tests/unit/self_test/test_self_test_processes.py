@@ -8,8 +8,8 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from pushreduce.simulation.self_test import processes
-from pushreduce.simulation.self_test.processes import Program, run_programs
+from pushreduce.self_test import processes
+from pushreduce.self_test.processes import Program, run_programs
 
 NOISY = r"""
 import os

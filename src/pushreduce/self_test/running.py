@@ -18,8 +18,8 @@ from pushreduce.algorithms.oracles.global_view import Event
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.engine.worker import build_algorithm
+from pushreduce.self_test.checks import Check
 from pushreduce.simulation.replay import Recording, replay_recording
-from pushreduce.simulation.self_test.checks import Check
 from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.workloads.batches import Batch
