@@ -72,7 +72,7 @@ class HorovodMPI(RealCommunicator):
             without_nccl, self._messages.poll, lambda: mixed or _conflict_with_script()
         )
         self._has_nccl_answered = False
-        self._compressed = CompressedAverages(self._process_set, self._transfers, self._messages)
+        self._compressed = CompressedAverages(self._transfers, self._messages)
         shutdown.before_shut_down(horovod_thread.close, first=True)
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:

@@ -14,14 +14,12 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 
-import horovod.torch as hvd
 import torch
-from horovod.torch.mpi_ops import _allgather_async, _alltoall_async
 
 from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
 from pushreduce.communication.mpi.channels import MPIByteChannel
-from pushreduce.communication.mpi.collectives.transfers import Steps, Transfer, Transfers, completion
+from pushreduce.communication.mpi.collectives.transfers import Steps, Transfer, Transfers
 
 _KEY_BYTES = 16
 
@@ -30,15 +28,11 @@ class CompressedAverages:
     """The compressed averages of one communicator.
 
     Args:
-        process_set: the Horovod process set of the participating ranks.
         transfers: the communicator's transfers, whose thread must poll `messages`.
-        messages: the direct connection between those ranks. If it is None, Horovod carries all messages.
+        messages: the direct connection between its ranks.
     """
 
-    def __init__(
-        self, process_set: hvd.ProcessSet, transfers: Transfers, messages: NamedMessages | None
-    ) -> None:
-        self._process_set = process_set
+    def __init__(self, transfers: Transfers, messages: NamedMessages) -> None:
         self._transfers = transfers
         self._messages = messages
 
@@ -110,24 +104,14 @@ class CompressedAverages:
     ) -> Steps:
         """Starts an all-to-all if `source` has a row for each rank, and otherwise an all-gather."""
         name = f"{average.name}.{stage}"
-        if self._messages is None:
-            return completion(self._send_with_horovod(name, source, result))
-        messages = self._messages
-        have_arrived = messages.send(name, source.expand_as(result).unbind())
+        have_arrived = self._messages.send(name, source.expand_as(result).unbind())
 
         def steps() -> Steps:
             yield have_arrived
-            for sender in messages.receive(name, result):
+            for sender in self._messages.receive(name, result):
                 average.report(sender, "has the wrong length")
 
         return steps()
-
-    def _send_with_horovod(self, name: str, source: torch.Tensor, result: torch.Tensor) -> int:
-        # Horovod's public calls cannot write to a given output.
-        if source.dim() == 1:
-            return _allgather_async(source, result.view(-1), name, self._process_set)
-        counts = torch.empty(len(source), dtype=torch.int32, device="cpu")
-        return _alltoall_async(source.view(-1), None, result.view(-1), counts, name, self._process_set)
 
 
 class NamedMessages:
