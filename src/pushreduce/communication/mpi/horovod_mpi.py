@@ -31,7 +31,7 @@ from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.mpi.channels import MPIByteChannel, MPISideChannel
 from pushreduce.communication.mpi.collectives import horovod_thread, host_leaders
 from pushreduce.communication.mpi.collectives.compressed_averages import CompressedAverages, NamedMessages
-from pushreduce.communication.mpi.collectives.transfers import Steps, Transfers, completion, raise_first_error
+from pushreduce.communication.mpi.collectives.transfers import Transfers, raise_first_error
 from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma import one_sided
 from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
@@ -189,17 +189,13 @@ class HorovodMPI(RealCommunicator):
                 return self._in_flight(name, [start(*pair) for start, pair in named], work, result)
             except HorovodInternalError as error:
                 raise _other_rank_ended(name, self.rank, error) from error
-        transfers = self._transfers
-        staged = [
-            transfers.start(transfers.exchange(partial(_as_steps, start), *pair, in_place=True), work.device)
-            for start, pair in named
-        ]
+        staged = [self._transfers.start_staged(start, *pair) for start, pair in named]
 
         def take() -> torch.Tensor:
             raise_first_error(staged)
             return result if result is work else result.copy_(work)
 
-        return HorovodHandle(self, name, lambda: transfers.are_done(staged), take)
+        return HorovodHandle(self, name, lambda: self._transfers.are_done(staged), take)
 
     def _average_segment(self, name: str, source: torch.Tensor, result: torch.Tensor) -> int:
         is_large_on_cpu = source.nbytes >= RING_THRESHOLD_BYTES and not source.is_cuda
@@ -294,10 +290,6 @@ def _conflict_with_script() -> str:
     # The ranks must come to the same result without a message, so a group that only some know of cannot count.
     sizes = nccl.sizes_of_scripts_groups()
     return nccl.USED_BY_SCRIPT if nccl.is_left_to_script or (sizes and hvd.size() in sizes) else ""
-
-
-def _as_steps(start: Callable[..., int], source: torch.Tensor, result: torch.Tensor) -> Steps:
-    return completion(start(source, result))
 
 
 def _other_rank_ended(name: str, rank: int, error: HorovodInternalError) -> RankEndedError:

@@ -25,8 +25,6 @@ from pushreduce.communication.runtime.devices.gpus import SideStream
 from pushreduce.communication.runtime.health import shutdown
 
 Steps = Iterator[Callable[[], bool]]
-Operation = Callable[[torch.Tensor, torch.Tensor], Steps]
-"""Starts sending an input and receiving an output, and returns the remaining steps."""
 
 
 class Transfer:
@@ -70,10 +68,7 @@ class Transfers:
     """
 
     def __init__(
-        self,
-        ranks_without_nccl: Sequence[int] = (),
-        poll: Callable[[], bool] = lambda: False,
-        nccl_problem: Callable[[], str] = lambda: "",
+        self, ranks_without_nccl: Sequence[int], poll: Callable[[], bool], nccl_problem: Callable[[], str]
     ) -> None:
         self._ranks_without_nccl = tuple(ranks_without_nccl)
         self._poll = poll
@@ -90,47 +85,42 @@ class Transfers:
         """Returns the stream for work on received data. It never waits for the computation."""
         return self._stream(device, "arrivals")
 
-    def exchange(
+    def start_staged(
         self,
-        operation: Operation,
+        operation: Callable[[torch.Tensor, torch.Tensor], int],
         source: torch.Tensor,
         result: torch.Tensor,
-        *,
-        in_place: bool = False,
-        stream: SideStream | None = None,
-    ) -> Steps:
-        """Begins `operation` on `source` as the current stream's work leaves it, and returns the remaining steps.
+    ) -> Transfer:
+        """Starts `operation` on a copy in host memory of `source`, as the current stream's work leaves that.
 
-        After those steps `result` is complete, and any stream may read it. Both tensors must be contiguous.
+        After the transfer `result` is complete, and any stream may read it. Both tensors must be contiguous.
 
         Args:
-            in_place: whether the operation accepts one tensor as both its input and its output.
-            stream: the stream for the copy to the host. The default is one that only such copies use.
+            operation: starts a Horovod operation, and returns its handle. It gets the copy as input and output.
         """
-        if not self.stages(source):
-            return operation(source, result)
         if self._ranks_without_nccl:
             _announce_staging(self._ranks_without_nccl[0])
         elif hvd.rank() == 0:
             nccl.announce_fallback("host memory", self._nccl_problem())
-        sent = _pinned_like(source)
-        received = sent if in_place else _pinned_like(result)
-        stream = stream or self._stream(source.device, "departures")
-        with stream.after_queued_work():
-            sent.copy_(source.detach(), non_blocking=True)
-        has_left = stream.mark()
+        on_host = pinned_memory.empty(source.shape, source.dtype)
+        departures = self._stream(source.device, "departures")
+        with departures.after_queued_work():
+            on_host.copy_(source.detach(), non_blocking=True)
+        has_left = departures.mark()
         arrivals = self.arrival_stream(result.device)
 
         def steps(source: torch.Tensor) -> Steps:
             yield has_left
             del source  # Its memory had to stay allocated until now.
-            yield from operation(sent, received)
+            handle = operation(on_host, on_host)
+            yield lambda: hvd.poll(handle)
+            hvd.synchronize(handle)
             with arrivals.at_once():
                 # Like Horovod's writes, this bypasses autograd.
-                result.data.copy_(received, non_blocking=True)
+                result.data.copy_(on_host, non_blocking=True)
             yield arrivals.mark()
 
-        return steps(source)
+        return self.start(steps(source), result.device)
 
     def start(self, steps: Steps, device: torch.device) -> Transfer:
         """Hands `steps` to the helper thread."""
@@ -170,16 +160,6 @@ def raise_first_error(transfers: Sequence[Transfer]) -> None:
     for transfer in transfers:
         if transfer.error is not None:
             raise transfer.error
-
-
-def completion(handle: int) -> Steps:
-    """Returns the steps that complete a Horovod operation."""
-    yield lambda: hvd.poll(handle)
-    hvd.synchronize(handle)
-
-
-def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
-    return pinned_memory.empty(tensor.shape, tensor.dtype)
 
 
 @cache
