@@ -71,7 +71,7 @@ def _has_kernels(index: int) -> bool:
 
 
 class SideStream:
-    """A stream of high priority on `device`. On the CPU there is none, and the work in its blocks runs at once.
+    """A stream of high priority on the GPU `device`.
 
     PyTorch reuses a freed tensor's memory without regard to other streams. Keep every tensor that was allocated outside
     a block and used inside it until a `mark` after the block has been reached.
@@ -79,28 +79,24 @@ class SideStream:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._stream = torch.cuda.Stream(device, priority=_HIGH_PRIORITY) if device.type == "cuda" else None
+        self._stream = torch.cuda.Stream(device, priority=_HIGH_PRIORITY)
 
     @contextmanager
     def at_once(self) -> Iterator[None]:
         """Queues the block's work on this stream. Its inputs must be complete, or come from this stream."""
-        if self._stream is None:
-            yield
-            return
         with torch.cuda.device(self._device), torch.cuda.stream(self._stream):
             yield
 
     @contextmanager
     def after_queued_work(self) -> Iterator[None]:
         """Queues the block's work on this stream, after the work that the current stream has been given so far."""
-        if self._stream is not None:
-            self._stream.wait_stream(torch.cuda.current_stream(self._device))
+        self._stream.wait_stream(torch.cuda.current_stream(self._device))
         with self.at_once():
             yield
 
     def mark(self) -> Callable[[], bool]:
         """Returns a function that tells, without blocking, whether the work queued here so far is complete."""
-        return (lambda: True) if self._stream is None else self._stream.record_event().query
+        return self._stream.record_event().query
 
 
 def pin(tensor: torch.Tensor) -> None:
