@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import random
 import zlib
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from functools import cache, partial
 
@@ -28,6 +29,7 @@ import torch
 
 from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES
+from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import CorruptMessageError
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat, scratch
@@ -44,6 +46,29 @@ _spare_buffers: list[torch.Tensor] = []
 """CPU memory for the messages of a chunk, which later averages use again. `pop` and `append` are thread-safe."""
 
 _ROW_WORDS = 1024
+
+
+class CompressedAveraging(ABC):
+    """Implements both compressed averages of `Communicator` for a backend that can move a `CompressedAverage`."""
+
+    rank: int
+    size: int
+
+    def average_compressed_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
+    ) -> Handle:
+        return self._start_compressed(CompressedAverage(buffer, name, wire_format, out, self.rank, self.size))
+
+    def average_deferred_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
+    ) -> Handle:
+        return self._start_compressed(
+            CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
+        )
+
+    @abstractmethod
+    def _start_compressed(self, average: CompressedAverage) -> Handle:
+        """Starts sending the messages of an average."""
 
 
 class CompressedAverage:

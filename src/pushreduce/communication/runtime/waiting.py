@@ -10,11 +10,9 @@ from typing import NoReturn
 import torch
 
 from pushreduce.communication.interface.clock import WallClock
-from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.communication.interface.compressed_average import CompressedAverage
-from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.compressed_average import CompressedAveraging
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
-from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.observer import RealObserver
 
@@ -44,7 +42,7 @@ class SingleRankHandle:
         return self._mean
 
 
-class RealCommunicator(Communicator):
+class RealCommunicator(CompressedAveraging, Communicator):
     """What the communicators of both real backends share: the clock, the names in flight, and the end of the job."""
 
     is_real = True
@@ -58,24 +56,6 @@ class RealCommunicator(Communicator):
     @property
     def stood_still_seconds(self) -> float:  # type: ignore[override]
         return stalled_seconds
-
-    def average_compressed_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
-    ) -> Handle:
-        return self._start_compressed(CompressedAverage(buffer, name, wire_format, out, self.rank, self.size))
-
-    def average_deferred_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
-    ) -> Handle:
-        return self._start_compressed(
-            CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
-        )
-
-    def _start_compressed(self, average: CompressedAverage) -> Handle:
-        """Starts sending the messages of a compressed average. By default, a backend refuses that."""
-        return super().average_compressed_async(
-            average.buffer, average.name, average.wire_format, out=average.out
-        )
 
     def open_observer(self) -> RealObserver:
         return RealObserver(self)

@@ -24,10 +24,8 @@ from pushreduce.communication.interface.communicator import (
     HostSplit,
     dtype_of_sum,
 )
-from pushreduce.communication.interface.compressed_average import CompressedAverage
-from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.compressed_average import CompressedAverage, CompressedAveraging
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.simulated.exchange import (
     AverageHandle,
     CompressedHandle,
@@ -121,7 +119,7 @@ class SimulatedCluster:
         return scheduler.run([partial(body, communicator) for communicator in communicators])
 
 
-class SimulatedCommunicator(Communicator):
+class SimulatedCommunicator(CompressedAveraging, Communicator):
     """One rank's communicator. Other ranks run only while this one waits, sleeps or polls `done()`."""
 
     can_wait_in_backward = False  # A switch to another rank would leave autograd's frames on the stack.
@@ -166,20 +164,8 @@ class SimulatedCommunicator(Communicator):
         release = partial(self._outstanding.remove, name)
         return AverageHandle(self._exchange, self.rank, name, meeting, buffer.detach(), out, release)
 
-    def average_compressed_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
-    ) -> CompressedHandle:
-        """Starts a compressed average, which is matched in the same way as in `average_async`."""
-        return self._start_compressed(CompressedAverage(buffer, name, wire_format, out, self.rank, self.size))
-
-    def average_deferred_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
-    ) -> CompressedHandle:
-        return self._start_compressed(
-            CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
-        )
-
     def _start_compressed(self, average: CompressedAverage) -> CompressedHandle:
+        """Starts a compressed average, which is matched in the same way as in `average_async`."""
         name = average.name
         self._count_average(average.buffer, name, average.wire_format)
         return CompressedHandle(

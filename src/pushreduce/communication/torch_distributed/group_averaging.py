@@ -20,7 +20,7 @@ from pushreduce import torch_private
 from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.clock import Clock, WallClock
 from pushreduce.communication.interface.communicator import Handle
-from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.interface.compressed_average import CompressedAverage, CompressedAveraging
 from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
 from pushreduce.communication.torch_distributed import bootstrap, codec, links
@@ -103,7 +103,7 @@ class _GroupHandle:
         return self._result()
 
 
-class GlooAveraging:
+class GlooAveraging(CompressedAveraging):
     """Averages in background threads, over gloo connections of its own among the ranks of a group.
 
     All ranks must start the same averages in the same order. The first one connects them, with a call in the group.
@@ -128,17 +128,8 @@ class GlooAveraging:
             Operation(name, "average", buffer, torch.empty_like(buffer) if out is None else out)
         )
 
-    def average_compressed_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
-    ) -> Handle:
-        average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
-        return self._post(Operation(name, "compressed average", buffer, out, average))
-
-    def average_deferred_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
-    ) -> Handle:
-        average = CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
-        return self._post(Operation(name, "compressed average", buffer, buffer, average))
+    def _start_compressed(self, average: CompressedAverage) -> Handle:
+        return self._post(Operation(average.name, "compressed average", average.buffer, average.out, average))
 
     def _post(self, operation: Operation) -> Handle:
         return self._lanes[next(self._turns)].post(operation)
