@@ -33,24 +33,12 @@ class Topology(ABC):
     size: int
     is_doubly_stochastic = True
     """Whether every rank receives as much as it sends, so that mixing needs no PushSum weight."""
-
-    @property
-    @abstractmethod
-    def max_in_degree(self) -> int:
-        """The largest number of in-neighbours of any rank in any round."""
-
-    @property
-    def period(self) -> int | None:
-        """The number of rounds after which the sequence of graphs repeats, or None if it never does.
-
-        The period applies from round `num_initial_rounds` on.
-        """
-        return None
-
-    @property
-    def num_initial_rounds(self) -> int:
-        """The number of rounds before the periodic sequence starts."""
-        return 0
+    max_in_degree: int
+    """The largest number of in-neighbours of any rank in any round."""
+    period: int | None = None
+    """The number of rounds after which the sequence of graphs repeats, or None if it never does."""
+    num_initial_rounds = 0
+    """The number of rounds before the periodic sequence starts."""
 
     @abstractmethod
     def out_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
@@ -234,14 +222,8 @@ class Circulant(Topology):
             assert all(0 < hop < size for hop in hops), hops
         self.size = size
         self._hops_by_round = hops_by_round
-
-    @property
-    def max_in_degree(self) -> int:
-        return max(len(hops) for hops in self._hops_by_round)
-
-    @property
-    def period(self) -> int:
-        return len(self._hops_by_round)
+        self.max_in_degree = max(map(len, hops_by_round))
+        self.period = len(hops_by_round)
 
     def out_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
         return tuple((rank + hop) % self.size for hop in self._hops(round_number))
@@ -250,7 +232,7 @@ class Circulant(Topology):
         return tuple((rank - hop) % self.size for hop in self._hops(round_number))
 
     def _hops(self, round_number: int) -> Hops:
-        return self._hops_by_round[round_number % self.period]
+        return self._hops_by_round[round_number % len(self._hops_by_round)]
 
 
 class FixedGraph(Topology):
@@ -268,6 +250,8 @@ class FixedGraph(Topology):
         for sender, receiver in sorted(edges.weights):
             self._receivers[sender].append(receiver)
             self._senders[receiver].append(sender)
+        self.max_in_degree = max(map(len, self._senders))
+        self.period = 1
         self._shares = {edge: given or self._default_share(*edge) for edge, given in edges.weights.items()}
         sent = [[self._shares[rank, to] for to in self._receivers[rank]] for rank in range(self.size)]
         received = [[self._shares[by, rank] for by in self._senders[rank]] for rank in range(self.size)]
@@ -279,14 +263,6 @@ class FixedGraph(Topology):
     def _default_share(self, sender: int, receiver: int) -> float:
         ends = [sender] if self.edges.is_directed else [sender, receiver]
         return 1 / (1 + max(len(self._receivers[end]) for end in ends))
-
-    @property
-    def max_in_degree(self) -> int:
-        return max(map(len, self._senders))
-
-    @property
-    def period(self) -> int:
-        return 1
 
     def out_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
         return tuple(self._receivers[rank])
@@ -311,18 +287,14 @@ class BipartiteExponential(Topology):
     always an even rank, because there is one more of those, and it is a different one in each round of a period.
     """
 
+    period: int
+
     def __init__(self, size: int) -> None:
         assert size > 1
         self.size = size
         self._even_size = size + size % 2
-
-    @property
-    def max_in_degree(self) -> int:
-        return 1
-
-    @property
-    def period(self) -> int:
-        return self._even_size.bit_length() - 1
+        self.max_in_degree = 1
+        self.period = self._even_size.bit_length() - 1
 
     def out_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
         hop = (2 << (round_number % self.period)) - 1
@@ -345,10 +317,7 @@ class RandomPermutation(Topology):
         self.size = size
         self._seed = seed
         self._permutations = lru_cache(_NUM_CACHED_ROUNDS)(self._draw)
-
-    @property
-    def max_in_degree(self) -> int:
-        return 1
+        self.max_in_degree = 1
 
     def out_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
         return (self._permutations(round_number)[0][rank],)
@@ -375,20 +344,10 @@ class Switched(Topology):
         assert first.size == later.size
         self.size = first.size
         self._first = first
-        self._num_first_rounds = num_first_rounds
         self._later = later
-
-    @property
-    def max_in_degree(self) -> int:
-        return max(self._first.max_in_degree, self._later.max_in_degree)
-
-    @property
-    def period(self) -> int | None:
-        return self._later.period
-
-    @property
-    def num_initial_rounds(self) -> int:
-        return self._num_first_rounds
+        self.max_in_degree = max(first.max_in_degree, later.max_in_degree)
+        self.period = later.period
+        self.num_initial_rounds = num_first_rounds
 
     def out_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
         return self._at(round_number).out_neighbours(rank, round_number)
@@ -397,4 +356,4 @@ class Switched(Topology):
         return self._at(round_number).in_neighbours(rank, round_number)
 
     def _at(self, round_number: int) -> Topology:
-        return self._first if round_number < self._num_first_rounds else self._later
+        return self._first if round_number < self.num_initial_rounds else self._later
