@@ -206,9 +206,7 @@ class SimulatedCommunicator(CompressedAveraging, Communicator):
             topology,
             num_payload_bytes=num_payload_bytes,
             num_slot_rounds=num_slot_rounds,
-            scheduler=self._exchange.scheduler,
-            put=self._exchange.put,
-            put_counter=self._exchange.put_counter,
+            exchange=self._exchange,
             barrier=self.barrier,
         )
         kind = f"open_mailbox({num_payload_bytes=}, {num_slot_rounds=})"
@@ -217,13 +215,7 @@ class SimulatedCommunicator(CompressedAveraging, Communicator):
         return mailbox
 
     def open_vectors(self, own: torch.Tensor) -> SimulatedVectors:
-        vectors = SimulatedVectors(
-            self.rank,
-            own,
-            put=self._exchange.put,
-            put_counter=self._exchange.put_counter,
-            barrier=self.barrier,
-        )
+        vectors = SimulatedVectors(self.rank, own, self._exchange, self.barrier)
         vectors.count_bytes = self.count_bytes
         vectors.connect(self._collective(f"open_vectors({own.dtype})", vectors, 0))
         return vectors

@@ -14,6 +14,7 @@ from functools import partial
 import torch
 
 from pushreduce.communication.interface.locked_vectors import Function, LockedVectors, failed
+from pushreduce.communication.simulated.exchange import Exchange
 
 
 @dataclass(eq=False)
@@ -35,23 +36,14 @@ class SimulatedVectors(LockedVectors):
 
     Args:
         own: the initial value of this rank's vector, which is copied to CPU memory.
-        put, put_counter: the methods of `Transport` with these names.
+        exchange: carries the messages between the communicator's ranks.
         barrier: the communicator's barrier.
     """
 
-    def __init__(
-        self,
-        rank: int,
-        own: torch.Tensor,
-        *,
-        put: Callable[[int, int, int, Callable[[], None]], None],
-        put_counter: Callable[[int, int, Callable[[], None]], None],
-        barrier: Callable[[], None],
-    ) -> None:
+    def __init__(self, rank: int, own: torch.Tensor, exchange: Exchange, barrier: Callable[[], None]) -> None:
         self.rank = rank
         self._vector = self._latest = own.detach().to("cpu", copy=True)
-        self._put = put
-        self._put_counter = put_counter
+        self._exchange = exchange
         self._barrier = barrier
         self._all: Mapping[int, SimulatedVectors] = {}
         self._queue: deque[_Change] = deque()  # for this rank's vector; the first holds the lock
@@ -80,14 +72,14 @@ class SimulatedVectors(LockedVectors):
                 vectors._grant()
 
         self._requested[owner].append(change)
-        self._put_counter(self.rank, owner, enqueue)
+        self._exchange.put_counter(self.rank, owner, enqueue)
         return change
 
     def _grant(self) -> None:
         """Sends this rank's vector to the first rank in the queue."""
         changer = self._queue[0].changer
         self._queue[0].number = self._num_changed
-        self._put(self.rank, changer.rank, self._vector.nbytes, self._got)
+        self._exchange.put(self.rank, changer.rank, self._vector.nbytes, self._got)
 
     def _got(self) -> None:
         change = self._queue[0]
@@ -102,9 +94,9 @@ class SimulatedVectors(LockedVectors):
         if has_changed:
             self._latest = copy
             self._vector.fill_(torch.nan)
-            self._put(rank, self.rank, copy.nbytes, partial(self._release, copy))
+            self._exchange.put(rank, self.rank, copy.nbytes, partial(self._release, copy))
         else:
-            self._put_counter(rank, self.rank, partial(self._release, self._vector))
+            self._exchange.put_counter(rank, self.rank, partial(self._release, self._vector))
 
     def _release(self, vector: torch.Tensor) -> None:
         self._vector = vector

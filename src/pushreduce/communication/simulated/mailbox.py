@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from pushreduce.communication.interface.mailbox import Apply, Bytes, Mailbox, Message
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.simulated.scheduler import Scheduler
+from pushreduce.communication.simulated.exchange import Exchange
 
 _GARBAGE = 0xFF  # This byte gives NaN in every floating-point type.
 
@@ -32,7 +32,7 @@ class SimulatedMailbox(Mailbox):
     sent, a message is applied twice, or something is still in flight at `free`.
 
     Args:
-        put, put_counter: the methods of `Transport` with these names.
+        exchange: carries the messages between the communicator's ranks.
         barrier: the communicator's barrier.
     """
 
@@ -43,9 +43,7 @@ class SimulatedMailbox(Mailbox):
         *,
         num_payload_bytes: int,
         num_slot_rounds: int,
-        scheduler: Scheduler,
-        put: Callable[[int, int, int, Callable[[], None]], None],
-        put_counter: Callable[[int, int, Callable[[], None]], None],
+        exchange: Exchange,
         barrier: Callable[[], None],
     ) -> None:
         super().__init__(
@@ -53,12 +51,10 @@ class SimulatedMailbox(Mailbox):
             topology,
             num_payload_bytes=num_payload_bytes,
             num_slot_rounds=num_slot_rounds,
-            wait_until=scheduler.wait_until,
+            wait_until=exchange.scheduler.wait_until,
         )
-        self._scheduler = scheduler
+        self._exchange = exchange
         self._barrier = barrier
-        self._transport_put = put
-        self._transport_counter = put_counter
         self._mailboxes: Mapping[int, SimulatedMailbox] = {}
         shape = (num_slot_rounds, self.num_places)
         self._slots = np.full((*shape, self.num_message_bytes), _GARBAGE, np.uint8)
@@ -83,11 +79,11 @@ class SimulatedMailbox(Mailbox):
         for to, slot in slots:
             self._claim(round_number, to, slot)
             memory = self._mailboxes[to]._slot_memory(*slot)
-            seen_early = self._scheduler.random.randrange(self.num_message_bytes + 1)
+            seen_early = self._exchange.scheduler.random.randrange(self.num_message_bytes + 1)
             memory[:seen_early] = buffer[:seen_early]
             memory[seen_early:] = _GARBAGE
             land = partial(self._land, buffer, snapshot, in_flight, round_number, to, slot)
-            self._transport_put(self.rank, to, self.num_message_bytes, land)
+            self._exchange.put(self.rank, to, self.num_message_bytes, land)
         if not slots:
             self._free_buffers.append(buffer)
 
@@ -141,7 +137,7 @@ class SimulatedMailbox(Mailbox):
             self._mailboxes[to]._arrived[slot] = value
             self._mailboxes[to]._counters_changed = True
 
-        self._transport_counter(self.rank, to, arrive)
+        self._exchange.put_counter(self.rank, to, arrive)
 
     # -- receiving -------------------------------------------------------------------------------------------------
 
@@ -173,7 +169,7 @@ class SimulatedMailbox(Mailbox):
             sender._granted[self.rank, s] = self._grants_in_flight[to, s].popleft()
             sender._publish_granted_skips()
 
-        self._transport_counter(self.rank, to, arrive)
+        self._exchange.put_counter(self.rank, to, arrive)
 
     def _read_arrived(self) -> NDArray[np.int64]:
         return self._arrived
