@@ -13,7 +13,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 
@@ -40,8 +40,6 @@ from pushreduce.communication.simulated.scheduler import Deadlock, Scheduler
 from pushreduce.communication.simulated.transport import JitteryTransport, Transport
 
 __all__ = ["Aborted", "Deadlock", "SimulatedCluster", "SimulatedCommunicator"]
-
-T = TypeVar("T")
 
 
 class Aborted(Exception):  # noqa: N818
@@ -100,7 +98,7 @@ class SimulatedCluster:
             jitter=jitter,
         )
 
-    def run(self, body: Callable[[SimulatedCommunicator], T]) -> list[T]:
+    def run[T](self, body: Callable[[SimulatedCommunicator], T]) -> list[T]:
         """Runs `body(communicator)` to completion on every rank. A second call repeats the same interleaving.
 
         Returns:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import cache, partial
 from typing import NamedTuple
 
@@ -109,16 +110,16 @@ def shards(rank: int, num_servers: int, num_elements: int, element_bytes: int) -
     return [(owner, size) for owner, size in sizes if size]
 
 
+@dataclass(slots=True)
 class _Worker:
-    __slots__ = ("is_in_flight", "is_waiting", "num_exchanges", "num_pending", "step", "steps_since")
-
-    def __init__(self) -> None:
-        self.step = self.steps_since = self.num_exchanges = 0
-        self.num_pending = 0
-        """The number of unfinished changes of the current exchange."""
-        self.is_in_flight = False
-        """Whether an exchange has started and its result has not been collected yet."""
-        self.is_waiting = False
+    step: int = 0
+    steps_since: int = 0
+    num_exchanges: int = 0
+    num_pending: int = 0
+    """The number of unfinished changes of the current exchange."""
+    is_in_flight: bool = False
+    """Whether an exchange has started and its result has not been collected yet."""
+    is_waiting: bool = False
 
 
 class Vectors:
