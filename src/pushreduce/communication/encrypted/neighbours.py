@@ -254,22 +254,19 @@ class Neighbours:
         async with AsyncExitStack() as stack:
 
             async def greet(lane: Lane, stream: Stream) -> Hello:
-                await stream.write(encode(replace(own, lane=lane)))
-                return decode(await stream.read(), Hello)
+                async with asyncio.timeout(_CALL_SECONDS):
+                    await stream.write(encode(replace(own, lane=lane)))
+                    return decode(await stream.read(), Hello)
 
-            # A task that is cancelled before it starts would leave a greeting that was created for it unawaited.
-            async def greet_in_time(lane: Lane, stream: Stream) -> Hello:
-                return await asyncio.wait_for(greet(lane, stream), _CALL_SECONDS)
-
-            streams = {"control": await stack.enter_async_context(self._endpoint.call(address))}
-            peer = await greet_in_time("control", streams["control"])
+            control = await stack.enter_async_context(self._endpoint.call(address))
+            peer = await greet("control", control)
             if not self._admits(peer, address) or self.link_to(peer.name):
                 return peer.name
             link = Link(peer, address)
-            link.streams["control"] = streams["control"]
+            link.streams["control"] = control
             for lane in _LANES[1:]:
                 link.streams[lane] = await stack.enter_async_context(self._endpoint.call(address))
-            greetings = [greet_in_time(lane, link.streams[lane]) for lane in _LANES[1:]]
+            greetings = [greet(lane, link.streams[lane]) for lane in _LANES[1:]]
             answers = await asyncio.gather(*greetings, return_exceptions=True)
             if error := next((answer for answer in answers if isinstance(answer, Exception)), None):
                 raise error
