@@ -19,14 +19,9 @@ from urllib.parse import unquote
 from pushreduce.communication.encrypted.addresses import Address
 from pushreduce.communication.encrypted.certificates import HOST_NAME, certificates_for
 from pushreduce.communication.encrypted.messages import PROTOCOL
-from pushreduce.communication.encrypted.unproven import (
-    UnprovenConnections,
-    max_connections,
-    peer_of,
-    plain_ip,
-)
+from pushreduce.communication.encrypted.unproven import UnprovenConnections, max_connections, peer_of
 from pushreduce.communication.interface.peer_messages import MAX_MESSAGE_BYTES
-from pushreduce.communication.runtime.sockets import borrowed, open_sockets
+from pushreduce.communication.runtime.sockets import borrowed, open_sockets, plain_ip
 
 # gRPC would log every failed call, and its handlers would hold up the fork of a data loader's process.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")

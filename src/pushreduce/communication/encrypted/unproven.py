@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from pushreduce.communication.encrypted.addresses import Address
-from pushreduce.communication.runtime.sockets import borrowed, open_sockets
+from pushreduce.communication.runtime.sockets import borrowed, open_sockets, plain_ip
 
 MAX_UNPROVEN = 128
 _MAX_CONNECTIONS = 8192
@@ -34,11 +34,6 @@ def peer_of(connection: socket.socket) -> Address:
     """Returns the other end of a TCP connection."""
     ip, port, *_ = connection.getpeername()
     return Address(plain_ip(ip), port)
-
-
-def plain_ip(ip: str) -> str:
-    """Returns an IP address without a zone, and one of IPv4 in its usual form."""
-    return ip.partition("%")[0].removeprefix("::ffff:")
 
 
 class UnprovenConnections:

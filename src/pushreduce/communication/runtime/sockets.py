@@ -24,6 +24,11 @@ def open_sockets() -> dict[str, int]:
     return found
 
 
+def plain_ip(ip: str) -> str:
+    """Returns an IP address without a zone, and one of IPv4 in its usual form."""
+    return ip.partition("%")[0].removeprefix("::ffff:")
+
+
 class Borrowed(socket.socket):
     """A socket that is only being examined, so Python is not its owner."""
 

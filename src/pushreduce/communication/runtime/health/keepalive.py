@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain
 
-from pushreduce.communication.runtime.sockets import Borrowed, borrowed, open_sockets
+from pushreduce.communication.runtime.sockets import Borrowed, borrowed, open_sockets, plain_ip
 
 _IDLE_SECONDS = 30
 _NUM_PROBES = 127
@@ -63,7 +63,7 @@ def for_server(host: str, port: int) -> None:
     """Enables keepalive on the process's connections to a server, and on the server's sockets if they are here."""
     addresses: set[str] = set()
     with suppress(OSError):
-        addresses = {_plain(str(ip)) for *_, (ip, *_) in socket.getaddrinfo(host, port)}
+        addresses = {plain_ip(str(ip)) for *_, (ip, *_) in socket.getaddrinfo(host, port)}
     is_here = any(address.startswith("127.") for address in addresses) or bool(addresses & own_addresses())
     _enable(
         descriptor
@@ -77,11 +77,7 @@ def own_addresses() -> set[str]:
     import psutil
 
     found = chain.from_iterable(psutil.net_if_addrs().values())
-    return {_plain(entry.address) for entry in found if entry.family in (socket.AF_INET, socket.AF_INET6)}
-
-
-def _plain(address: str) -> str:
-    return address.removeprefix("::ffff:").partition("%")[0]
+    return {plain_ip(entry.address) for entry in found if entry.family in (socket.AF_INET, socket.AF_INET6)}
 
 
 def _held_by_python() -> list[int]:
@@ -105,7 +101,7 @@ def _ends(descriptors: Iterable[int]) -> dict[int, tuple[int, tuple[str, int] | 
                 if connection.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
                 else connection.getpeername()
             )
-            found[descriptor] = connection.getsockname()[1], (_plain(peer[0]), peer[1]) if peer else None
+            found[descriptor] = connection.getsockname()[1], (plain_ip(peer[0]), peer[1]) if peer else None
     return found
 
 
