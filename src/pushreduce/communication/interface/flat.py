@@ -363,9 +363,9 @@ class FlatParameters:
             for piece in buffer.split(_PIECE_ELEMENTS)
         )
 
-    def squared_distance(self, payload: torch.Tensor, first: int = 0) -> float:
-        """Returns ||payload - parameters||^2, starting at element `first` and accumulated in float64."""
-        return sum(norm**2 for norm in self.partial_distances(payload, first).tolist())
+    def squared_distance(self, payload: torch.Tensor) -> float:
+        """Returns ||payload - parameters||^2, accumulated in float64."""
+        return sum(norm**2 for norm in self.partial_distances(payload).tolist())
 
     def partial_distances(self, payload: torch.Tensor, first: int = 0) -> torch.Tensor:
         """Returns a short float64 vector on the device whose norm is ||payload - parameters||. It does not wait."""

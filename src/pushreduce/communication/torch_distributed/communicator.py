@@ -70,7 +70,7 @@ class TorchDistributed(RealCommunicator):
             on_host = buffer.cpu()
             return _CopyingBack(self.average_async(on_host, name, out=on_host), (result, on_host))
         self._count_average(buffer, name)
-        return self._post(Operation(name, "average", buffer, result), result)
+        return self._post(Operation(name, "average", buffer, result))
 
     def _start_compressed(self, average: CompressedAverage) -> Handle:
         name = average.name
@@ -87,7 +87,7 @@ class TorchDistributed(RealCommunicator):
             average.deferred.add(lambda: out.copy_(mean))
             return _CopyingBack(handle, (buffer, values))
         self._count_average(buffer, name, average.wire_format)
-        return self._post(Operation(name, "compressed average", buffer, out, average), out)
+        return self._post(Operation(name, "compressed average", buffer, out, average))
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
         if self.mixes_devices and buffer.device.type != "cpu":
@@ -95,7 +95,7 @@ class TorchDistributed(RealCommunicator):
             self.broadcast(on_host, name)
             buffer.data.copy_(on_host)
         elif buffer.numel() > 0 and self.size > 1:
-            self._post(Operation(name, "broadcast", buffer, buffer), buffer).wait()
+            self._post(Operation(name, "broadcast", buffer, buffer)).wait()
 
     def explain_slow_link(self) -> None:
         if self.size > 1 and self._scheduler.encryption is not None:
@@ -151,18 +151,18 @@ class TorchDistributed(RealCommunicator):
             host_of_rank=[hosts.index(machine) for machine in self._machines],
         )
 
-    def _post(self, operation: Operation, result: torch.Tensor) -> _Handle:
+    def _post(self, operation: Operation) -> _Handle:
         self._claim(operation.name)
         self._scheduler.post(operation)
-        return _Handle(self, operation, result)
+        return _Handle(self, operation)
 
 
 class _Handle:
-    """An operation in flight, which leaves its outcome in `result`."""
+    """An operation in flight."""
 
-    def __init__(self, communicator: TorchDistributed, operation: Operation, result: torch.Tensor) -> None:
+    def __init__(self, communicator: TorchDistributed, operation: Operation) -> None:
         self._communicator = communicator
-        self._result = result
+        self._result = operation.target
         self._operation: Operation | None = operation
         self._limit_seconds = time_limit_seconds()
         self._stalled_before = waiting.stalled_seconds

@@ -46,11 +46,11 @@ start the stages of their chunks in the same order.
 """
 
 
-def stages(group: Any, source: torch.Tensor, target: torch.Tensor, divisor: int | None = None) -> Stages:
+def stages(group: Any, source: torch.Tensor, target: torch.Tensor, divisor: int) -> Stages:
     """Yields the stages that average one chunk [num_elements] into `target`, which may be `source` itself.
 
     Args:
-        divisor: the number of ranks whose values the group's sum includes. By default, it is the group's size.
+        divisor: the number of ranks whose values the group's sum includes.
     """
     rank, size = group.rank(), group.size()
     values = source.to("cpu", dtype_of_sum(source.dtype))
@@ -65,7 +65,7 @@ def stages(group: Any, source: torch.Tensor, target: torch.Tensor, divisor: int 
         for part in received[2:]:
             total.add_(part)
         # Dividing last keeps sums of whole numbers exact.
-        return torch.div(total, divisor or size, out=means[rank])
+        return torch.div(total, divisor, out=means[rank])
 
     yield from exchange(group, (parts, received), reduce, None if is_small else means)
     if result is not target:
