@@ -13,7 +13,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 
@@ -24,10 +24,8 @@ from pushreduce.communication.interface.communicator import (
     HostSplit,
     dtype_of_sum,
 )
-from pushreduce.communication.interface.compressed_average import CompressedAverage
-from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.compressed_average import CompressedAverage, CompressedAveraging
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.communication.simulated.exchange import (
     AverageHandle,
     CompressedHandle,
@@ -42,8 +40,6 @@ from pushreduce.communication.simulated.scheduler import Deadlock, Scheduler
 from pushreduce.communication.simulated.transport import JitteryTransport, Transport
 
 __all__ = ["Aborted", "Deadlock", "SimulatedCluster", "SimulatedCommunicator"]
-
-T = TypeVar("T")
 
 
 class Aborted(Exception):  # noqa: N818
@@ -102,7 +98,7 @@ class SimulatedCluster:
             jitter=jitter,
         )
 
-    def run(self, body: Callable[[SimulatedCommunicator], T]) -> list[T]:
+    def run[T](self, body: Callable[[SimulatedCommunicator], T]) -> list[T]:
         """Runs `body(communicator)` to completion on every rank. A second call repeats the same interleaving.
 
         Returns:
@@ -121,7 +117,7 @@ class SimulatedCluster:
         return scheduler.run([partial(body, communicator) for communicator in communicators])
 
 
-class SimulatedCommunicator(Communicator):
+class SimulatedCommunicator(CompressedAveraging, Communicator):
     """One rank's communicator. Other ranks run only while this one waits, sleeps or polls `done()`."""
 
     can_wait_in_backward = False  # A switch to another rank would leave autograd's frames on the stack.
@@ -166,20 +162,8 @@ class SimulatedCommunicator(Communicator):
         release = partial(self._outstanding.remove, name)
         return AverageHandle(self._exchange, self.rank, name, meeting, buffer.detach(), out, release)
 
-    def average_compressed_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
-    ) -> CompressedHandle:
-        """Starts a compressed average, which is matched in the same way as in `average_async`."""
-        return self._start_compressed(CompressedAverage(buffer, name, wire_format, out, self.rank, self.size))
-
-    def average_deferred_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
-    ) -> CompressedHandle:
-        return self._start_compressed(
-            CompressedAverage(buffer, name, wire_format, buffer, self.rank, self.size, mean)
-        )
-
     def _start_compressed(self, average: CompressedAverage) -> CompressedHandle:
+        """Starts a compressed average, which is matched in the same way as in `average_async`."""
         name = average.name
         self._count_average(average.buffer, name, average.wire_format)
         return CompressedHandle(
@@ -220,9 +204,7 @@ class SimulatedCommunicator(Communicator):
             topology,
             num_payload_bytes=num_payload_bytes,
             num_slot_rounds=num_slot_rounds,
-            scheduler=self._exchange.scheduler,
-            put=self._exchange.put,
-            put_counter=self._exchange.put_counter,
+            exchange=self._exchange,
             barrier=self.barrier,
         )
         kind = f"open_mailbox({num_payload_bytes=}, {num_slot_rounds=})"
@@ -231,13 +213,7 @@ class SimulatedCommunicator(Communicator):
         return mailbox
 
     def open_vectors(self, own: torch.Tensor) -> SimulatedVectors:
-        vectors = SimulatedVectors(
-            self.rank,
-            own,
-            put=self._exchange.put,
-            put_counter=self._exchange.put_counter,
-            barrier=self.barrier,
-        )
+        vectors = SimulatedVectors(self.rank, own, self._exchange, self.barrier)
         vectors.count_bytes = self.count_bytes
         vectors.connect(self._collective(f"open_vectors({own.dtype})", vectors, 0))
         return vectors
