@@ -188,10 +188,7 @@ class Script:
         self._ranks: list[_Rank] = []
         if not options.is_ddp:
             for local_rank in range(options.num_ranks):
-                variables = _for_one_gpu(
-                    options, socket, start, local_rank, reports=reports and local_rank == 0
-                )
-                self._start(variables)
+                self._start(self._for_one_gpu(local_rank, reports=reports and local_rank == 0))
 
     def assign(self, local_rank: int, info: RendezvousInfo) -> None:
         """Sends a process its rank. Under DDP, `update` starts it as soon as the directory is ready.
@@ -216,6 +213,65 @@ class Script:
         self.directory = SharedDirectory(members, index, send, gate_path, self._on_news)
         self.switchboard.open_post(self.directory.receive)
         self.directory.start()
+
+    def _for_one_gpu(self, local_rank: int, *, reports: bool) -> dict[str, str]:
+        """Returns the environment of a process that sees at most one GPU, and believes that it trains alone."""
+        # If there are more processes than GPUs, several share one.
+        gpus = self._options.gpus.ids
+        gpu = gpus[local_rank % len(gpus)] if gpus else ""
+        variables = self._common_variables(local_rank, gpu, reports=reports)
+        # A script may number its labels in the order of a set, which must then be the same on all ranks.
+        variables.setdefault("PYTHONHASHSEED", str(self._options.seed))
+        if gpu:
+            variables["CUDA_VISIBLE_DEVICES"] = gpu
+        if not reports:
+            variables["WANDB_MODE"] = "disabled"
+        return variables
+
+    def _for_ddp(self, position: RankPosition) -> dict[str, str]:
+        """Returns the environment of a process that sees all its host's GPUs, and decides itself whether it reports."""
+        options = self._options
+        request = RankRequest(options.algorithm or AUTO, options.settings, position.rank, position.size)
+        common = self._common_variables(position.local_rank, gpu="", reports=True)
+        return common | position.variables() | request.variables()
+
+    def _common_variables(self, local_rank: int, gpu: str, *, reports: bool) -> dict[str, str]:
+        """Returns the environment that both kinds of script need.
+
+        The result is the agent's environment, without the job's secret and any launcher's variables. It also holds the
+        process's `RankEnvironment`, and the start-up folder through which Python loads pushreduce into the script.
+        """
+        options = self._options
+        assignment = RankEnvironment(
+            socket=self._socket,
+            local_rank=local_rank,
+            reports=reports,
+            seed=options.seed,
+            algorithm=options.algorithm,
+            settings=options.settings,
+            folder=str(options.folder),
+            command=options.typed,
+            command_id=options.command_id,
+            command_facts=options.command_facts,
+            gpu=gpu,
+            job_id=options.job_id,
+            trusts_network=options.trusts_network,
+            agent_pid=os.getpid(),
+            job_began_at=self._job_start.began_at,
+            script_began_at=time.monotonic(),
+            is_restart=self._job_start.is_restart,
+            directories=self.directory.places if self.directory else (),
+            file_gate=self.directory.gate if self.directory else "",
+        )
+        variables = {
+            name: value
+            for name, value in os.environ.items()
+            if name not in (SECRET_VARIABLE, *_LAUNCHER_VARIABLES)
+        }
+        variables[AGENT_VARIABLE] = msgspec.json.encode(assignment).decode()
+        if options.num_ranks > 1:
+            variables.setdefault("OMP_NUM_THREADS", str(max(_num_usable_cores() // options.num_ranks, 1)))
+        return with_startup_folder(variables)
 
     def _start(self, variables: dict[str, str]) -> None:
         """Starts the process of the next local rank, with `variables` as its environment.
@@ -245,9 +301,7 @@ class Script:
             self.reported_failure = self.reported_failure or failed
         elif (directory is None or directory.is_ready) and self._interruption is None:
             while self._unstarted:
-                self._start(
-                    _for_ddp(self._options, self._socket, self._job_start, self._unstarted.pop(0), directory)
-                )
+                self._start(self._for_ddp(self._unstarted.pop(0)))
         for rank in self._ranks:
             if rank.process.poll() is not None:
                 rank.exited_at = min(rank.exited_at, time.monotonic())
@@ -412,9 +466,8 @@ class Script:
         The children of a process that has exited with code 0 are spared, because they may still be uploading the
         script's results, such as its model.
         """
-        if (
-            self.directory is not None
-        ):  # Otherwise it would take the half file of a killed process for a closed one.
+        # Otherwise the directory would take the half file of a killed process for a closed one.
+        if self.directory is not None:
             self.directory.close()
         for rank in self._ranks:
             has_succeeded = rank.process.poll() == 0
@@ -425,81 +478,6 @@ class Script:
                 rank.process.wait()
         self.switchboard.close()
         self._outputs.close()
-
-
-def _for_one_gpu(
-    options: Options, socket: str, start: Start, local_rank: int, *, reports: bool
-) -> dict[str, str]:
-    """Returns the environment of a process that sees at most one GPU, and believes that it trains alone."""
-    # If there are more processes than GPUs, several share one.
-    gpus = options.gpus.ids
-    gpu = gpus[local_rank % len(gpus)] if gpus else ""
-    variables = _common_variables(options, socket, start, local_rank, gpu, reports=reports)
-    # A script may number its labels in the order of a set, which must then be the same on all ranks.
-    variables.setdefault("PYTHONHASHSEED", str(options.seed))
-    if gpu:
-        variables["CUDA_VISIBLE_DEVICES"] = gpu
-    if not reports:
-        variables["WANDB_MODE"] = "disabled"
-    return variables
-
-
-def _for_ddp(
-    options: Options, socket: str, start: Start, position: RankPosition, directory: SharedDirectory | None
-) -> dict[str, str]:
-    """Returns the environment of a process that sees all of its host's GPUs, and decides itself whether it reports."""
-    request = RankRequest(options.algorithm or AUTO, options.settings, position.rank, position.size)
-    common = _common_variables(
-        options, socket, start, position.local_rank, gpu="", reports=True, directory=directory
-    )
-    return common | position.variables() | request.variables()
-
-
-def _common_variables(
-    options: Options,
-    socket: str,
-    start: Start,
-    local_rank: int,
-    gpu: str,
-    *,
-    reports: bool,
-    directory: SharedDirectory | None = None,
-) -> dict[str, str]:
-    """Returns the environment that both kinds of script need.
-
-    The result is the agent's environment, without the job's secret and any launcher's variables. It also holds the
-    process's `RankEnvironment`, and the start-up folder through which Python loads pushreduce into the script.
-    """
-    assignment = RankEnvironment(
-        socket=socket,
-        local_rank=local_rank,
-        reports=reports,
-        seed=options.seed,
-        algorithm=options.algorithm,
-        settings=options.settings,
-        folder=str(options.folder),
-        command=options.typed,
-        command_id=options.command_id,
-        command_facts=options.command_facts,
-        gpu=gpu,
-        job_id=options.job_id,
-        trusts_network=options.trusts_network,
-        agent_pid=os.getpid(),
-        job_began_at=start.began_at,
-        script_began_at=time.monotonic(),
-        is_restart=start.is_restart,
-        directories=directory.places if directory else (),
-        file_gate=directory.gate if directory else "",
-    )
-    variables = {
-        name: value
-        for name, value in os.environ.items()
-        if name not in (SECRET_VARIABLE, *_LAUNCHER_VARIABLES)
-    }
-    variables[AGENT_VARIABLE] = msgspec.json.encode(assignment).decode()
-    if options.num_ranks > 1:
-        variables.setdefault("OMP_NUM_THREADS", str(max(_num_usable_cores() // options.num_ranks, 1)))
-    return with_startup_folder(variables)
 
 
 def _num_usable_cores() -> int:
