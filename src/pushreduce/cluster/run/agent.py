@@ -329,8 +329,7 @@ class Agent:
 
     def _advice_for_waiting(self) -> str:
         """Returns the sentences that tell the user what to do about the missing hosts."""
-        has_earlier_state = bool(self._own.state_folder)
-        if not has_earlier_state:
+        if not self._own.state_folder:
             return f"Run the same command on the others, and open {self._port_to_open()}"
         return (
             "This host has the state of an earlier start. If another has finished the job since, take the model from "
@@ -531,9 +530,6 @@ class Agent:
         """
         if self._own.resumption == "none":  # A lost host would end the job, so an outage gets more time.
             self._network.patience_seconds = outage.given_seconds() or outage.DEFAULT_SECONDS
-        labels_by_name = dict(
-            zip((member.name for member in group), rendezvous.labels_of(group), strict=True)
-        )
         addresses = [
             RankAddress(member.name, member.attempt_id, index)
             for member in group
@@ -541,7 +537,8 @@ class Agent:
         ]
         script.switchboard.workers = addresses  # The switchboard routes the ranks' messages by this list.
         run_id = " ".join(member.attempt_id for member in group)
-        hosts_by_rank = [labels_by_name[address.host] for address in addresses]
+        labelled = zip(group, rendezvous.labels_of(group), strict=True)
+        hosts_by_rank = [label for member, label in labelled for _ in range(member.num_ranks)]
         neighbour_ip = self._network.neighbour_ip()
         for rank, address in enumerate(addresses):
             if address.host == self._network.name:
@@ -741,8 +738,7 @@ class Agent:
             return
         for member in gone:
             if member.name in self._seen and not self._network.has_departed(member.name):
-                status = self._seen[member.name]
-                self._loss_times[status.identity].append(time.monotonic())
+                self._loss_times[self._seen[member.name].identity].append(time.monotonic())
 
     def _error_in_group(self, own_failure: Failed | None) -> _ExitError | None:
         """Returns the error for this host's failure, or else for another member's, or None if none has failed."""
@@ -766,10 +762,8 @@ class Agent:
         """Returns a line about a crash of this host's script, or "". Other hosts may print it too."""
         if not script.has_crashed:
             return ""
-        group = self._own.group
-        label = rendezvous.labels_of(group)[group.index(self._own.member)]
         cause = f" with signal {script.fatal_signal}" if script.fatal_signal else ""
-        return f"the script has crashed on {label}{cause}"
+        return f"the script has crashed on {self._label_of(self._own)}{cause}"
 
     def _lost_member(self, others: Statuses) -> str:
         """Returns a line that names a member which will not answer any more, or ""."""
