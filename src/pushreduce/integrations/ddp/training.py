@@ -48,6 +48,7 @@ from pushreduce.integrations.ddp.own_calls import OwnCalls
 from pushreduce.integrations.ddp.promises import say_ddp_averages, say_once
 from pushreduce.integrations.ddp.request import RankRequest
 from pushreduce.integrations.ddp.resumption import ResumePoint
+from pushreduce.integrations.overrides import overriding
 
 _STEP_OF_CHECK = 3
 """The optimizer step at which it is checked how the script trains, which is evident by then."""
@@ -188,23 +189,13 @@ class Training:
             raise UsageError(
                 f"an algorithm trains this model already, but cannot run its {type(optimizer).__name__}: {_DDP_REMEDY}"
             )
-        with self._called_by(_Caller.PLAIN_OPTIMIZER):
+        with overriding(self, _caller=_Caller.PLAIN_OPTIMIZER):
             result = plain(optimizer, *arguments, **keywords)
         if self._caller is _Caller.SCRIPT and optimizer in self._meters:
             self._measure_plain_step(optimizer, ddp_wrappers)
             if self.default_hooks.are_on(ddp_wrappers):
                 self._watch_own_reductions(optimizer)
         return result
-
-    @contextmanager
-    def _called_by(self, caller: _Caller) -> Iterator[None]:
-        """Returns a context in which calls of `step` come from `caller`."""
-        outer = self._caller
-        self._caller = caller
-        try:
-            yield
-        finally:
-            self._caller = outer
 
     def _measure_plain_step(
         self, optimizer: Optimizer, ddp_wrappers: Sequence[DistributedDataParallel]
@@ -261,7 +252,7 @@ class Training:
             loss = None if call.closure is None else call.closure()
         self._watch_own_calls(attached)
         self._num_algorithm_steps += 1
-        with _set_aside(optimizer) as removed, self._called_by(_Caller.ALGORITHM):
+        with _set_aside(optimizer) as removed, overriding(self, _caller=_Caller.ALGORITHM):
             # A `GradScaler` sets `found_inf` after an overflow. All ranks see that in the same step, so all skip it.
             if not removed.get("found_inf"):
                 self._is_finished = False
