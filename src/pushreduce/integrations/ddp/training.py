@@ -93,11 +93,9 @@ class _Call(NamedTuple):
     def of(cls, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> _Call:
         """Describes a call of `step`. A first argument that is neither callable nor None is no closure."""
         first = arguments[0] if arguments else keywords.get("closure")
-        is_closure = first is None or callable(first)
-        has_others = len(arguments) > 1 or bool(keywords.keys() - {"closure"})
-        if not is_closure:
+        if first is not None and not callable(first):
             return cls(closure=None, has_further_arguments=True)
-        return cls(closure=first, has_further_arguments=has_others)
+        return cls(first, has_further_arguments=len(arguments) > 1 or bool(keywords.keys() - {"closure"}))
 
 
 class Training:
@@ -159,10 +157,7 @@ class Training:
     def before_first_forward(self, wrapper: DistributedDataParallel) -> None:
         """Gives a wrapper its communication hook, if one is wanted."""
         if self.default_hooks.are_wanted and process.is_initialised():
-            # The script may have copied or loaded the wrapper instead of building it.
-            is_built = wrapper in self.wrappers
-            trained = self.wrappers.trained_in([wrapper]) if is_built else wrappers.trainable_in(wrapper)
-            self.default_hooks.add_to(wrapper, trained)
+            self.default_hooks.add_to(wrapper, self.wrappers.trained_in([wrapper]))
 
     @uncompiled
     def step(self, plain: Callable[..., Any], optimizer: Optimizer, *arguments: Any, **keywords: Any) -> Any:
@@ -423,12 +418,8 @@ class Training:
         self._is_finished = True
         coordinator = coordinator_of(process.own_communicator())
         with coordinator.without_time_limit():  # Rank 0 may evaluate and upload for hours.
-            has_joined = PassiveDDP.has_joined
-            _refuse_unequal_steps(
-                coordinator.all_gather_object(
-                    "the end of the script", (self._num_algorithm_steps, has_joined)
-                )
-            )
+            own = self._num_algorithm_steps, PassiveDDP.has_joined
+            _refuse_unequal_steps(coordinator.all_gather_object("the end of the script", own))
         running = [attached for attached in self._attached.values() if not attached.is_closed]
         # One drain may include all algorithms, so all weights first get their training device and dtype.
         with ExitStack() as stack:

@@ -45,9 +45,6 @@ class Wrappers:
     def __len__(self) -> int:
         return len(self._trained)
 
-    def __contains__(self, wrapper: DistributedDataParallel) -> bool:
-        return wrapper in self._trained
-
     def build(
         self,
         drain: Callable[[], None],
@@ -106,7 +103,9 @@ class Wrappers:
 
     def trained_in(self, wrappers: Sequence[DistributedDataParallel]) -> list[nn.Parameter]:
         """Returns the parameters that were trainable when these wrappers were built."""
-        return [parameter for wrapper in wrappers for parameter in self._trained[wrapper]]
+        # The script may have copied or loaded a wrapper instead of building it.
+        trained = (self._trained[each] if each in self._trained else trainable_in(each) for each in wrappers)
+        return [parameter for parameters in trained for parameter in parameters]
 
 
 def trainable_in(wrapper: DistributedDataParallel) -> list[nn.Parameter]:
