@@ -21,15 +21,15 @@ from pushreduce.algorithms import AUTO, meant_by
 from pushreduce.algorithms.allreduce.bucket_layout import MIN_BUCKETS
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
+from pushreduce.algorithms.auto.explanation import same_as
 from pushreduce.engine import process
 from pushreduce.engine.collectives.group_calls import GroupCalls
 from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.integrations.ddp import promises, wrappers
-from pushreduce.integrations.ddp.bucket_averager import BucketAverager
+from pushreduce.integrations.ddp.bucket_averager import REFERENCE, BucketAverager
 from pushreduce.integrations.ddp.compression_hook import compression_hook
 from pushreduce.integrations.ddp.job_link import JobLink
-from pushreduce.integrations.ddp.promises import DDPS_MODEL
 from pushreduce.integrations.ddp.request import RankRequest
 
 Hook = Callable[[Any, dist.GradBucket], torch.futures.Future[torch.Tensor]]
@@ -68,17 +68,18 @@ class DefaultHooks:
         if obstacle := _obstacle_in(wrapper):
             promises.say_ddp_averages(obstacle)
             return
+        model = same_as(REFERENCE)
         if not self._can_gain(wrapper):
-            _promise(f"you get {DDPS_MODEL}, because DDP itself averages the gradients")
+            promises.say_once(f"you get {model}, because DDP itself averages the gradients")
             return
         _divide_small_model(wrapper, trained)
         hook = self._hooks[wrapper] = _DefaultHook(wrapper, self._settings)
         torch_private.add_communication_hook(wrapper, hook, _DefaultHook.average)
         compression = self._settings.chosen_compression
         if compression.is_none:
-            _promise(f"the gradients are not rounded, so you get {DDPS_MODEL}")
+            promises.say_once(f"the gradients are not rounded, so you get {model}")
         elif not compression.is_auto:  # The chooser speaks for itself.
-            _promise(f"the gradients travel as {compression.name}, so you get nearly {DDPS_MODEL}")
+            promises.say_once(f"the gradients travel as {compression.name}, so you get nearly {model}")
 
     def give_way(self, reducer: Any, state: Any, scripts_hook: Hook) -> bool:
         """Lets a hook that the script registers late run instead of ours. Returns False if the reducer has none."""
@@ -170,7 +171,3 @@ def _divide_small_model(wrapper: DistributedDataParallel, trained: Sequence[nn.P
         # A trainer's first forward pass may be an evaluation in inference mode.
         with torch.inference_mode(False):
             torch_private.resize_buckets(wrapper, num_bytes)
-
-
-def _promise(sentence: str) -> None:
-    promises.say_once(promises.with_exceptions(sentence))

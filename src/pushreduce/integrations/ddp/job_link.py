@@ -9,6 +9,7 @@ from typing import Literal
 import torch
 import torch.distributed as dist
 
+from pushreduce.algorithms.auto.explanation import same_as
 from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.runtime import launch
@@ -60,7 +61,8 @@ class JobLink(HookLink):
 
     def announce(self, chooser: BitChooser) -> None:
         if sentence := chooser.announcement(REFERENCE):
-            promises.say(promises.with_exceptions(sentence))
+            # The chooser does not know that the user may have let the hosts differ.
+            promises.say(sentence.replace(f"the same model as {REFERENCE}", same_as(REFERENCE)))
             if chooser.bits < max(WIDTHS):
                 self._ranks.explain_slow_link()
         if (advice := chooser.advice()) and launch.is_under_ddp():

@@ -9,13 +9,6 @@ from pushreduce.communication.runtime.job import job_facts
 from pushreduce.engine import process
 from pushreduce.engine.notices import say_above_bars
 
-DDPS_MODEL = "the same model as DDP's"
-
-
-def with_exceptions(sentence: str) -> str:
-    """Returns a sentence that promises `DDPS_MODEL`, with the exception that applies if the hosts may differ."""
-    return sentence.replace(DDPS_MODEL, same_as("DDP's"))
-
 
 def say_ddp_averages(cause: str) -> None:
     """Says that the job is left as it would be under torchrun, and why."""

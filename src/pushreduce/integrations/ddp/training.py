@@ -41,6 +41,7 @@ from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.utilisation import UtilisationMeter
 from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.ddp import connection, resumption, shared_files, torch_group, wrappers
+from pushreduce.integrations.ddp.bucket_averager import REFERENCE
 from pushreduce.integrations.ddp.checkpoints import Checkpoints
 from pushreduce.integrations.ddp.default_hook import DefaultHooks
 from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
@@ -69,7 +70,6 @@ _OWN_REDUCTIONS = (
     "warning: the script itself all-reduces as many values in a step as the model has weights, and no algorithm can "
     "hide that: remove that call if it averages the gradients, which DDP does too"
 )
-_DDPS = "DDP's"
 _DDP_REMEDY = "remove --algorithm and --setting, so that DDP goes on averaging"
 
 
@@ -470,7 +470,7 @@ def _what_you_get(name: str, attached: AttachedOptimizer) -> str:
         )
     # An algorithm that `forecasts` applies the same mean gradients on all ranks, and each rank computes with
     # its forecast of the result.
-    model = f"nearly {same_as(_DDPS)}" if algorithm.forecasts else f"a different model from {_DDPS}"
+    model = f"nearly {same_as(REFERENCE)}" if algorithm.forecasts else f"a different model from {REFERENCE}"
     return f"with {name}, you get {model}. {unlike_ddp(has_equal_weights=algorithm.holds_shared_weights)}"
 
 
