@@ -89,6 +89,7 @@ class Division:
         self._trainer = trainer
         self._loop = trainer.fit_loop.epoch_loop
         self._module = trainer.lightning_module
+        self._has_own_hook = partial(package.has_own_hook, trainer)
         self.optimizer = optimizer
         self.divider = optimizer.batches.divide_micro_batches(trainer.accumulate_grad_batches)
         self._num_job_steps = trainer.estimated_stepping_batches
@@ -172,14 +173,13 @@ class Division:
             scaler.scale(torch.ones((), device=self._module.device))
             self.divider.note_loss_scaling()  # It reports that an overflow may skip other samples.
         inputs = [micro_batch.inputs for micro_batch in micro_batches]
-        has_custom_hook = partial(self._package.has_own_hook, self._trainer)
         # The calls that were skipped for the earlier micro-batches come after all passes.
         before_update = [*_READERS_OF_GRADIENTS, "optimizer_step", *_BETWEEN_PASSES * (len(inputs) > 1)]
         with self._step.accumulating(
             inputs,
             self._num_steps,
-            may_edit_after_pass=any(map(has_custom_hook, _AFTER_EACH_PASS)),
-            may_edit_before_update=any(map(has_custom_hook, before_update)),
+            may_edit_after_pass=any(map(self._has_own_hook, _AFTER_EACH_PASS)),
+            may_edit_before_update=any(map(self._has_own_hook, before_update)),
         ) as row_slices:
             # Every rank has run the step's earlier passes, and their gradient must count once in the ranks' sum. With
             # local steps, a rank counts by its share of the rows, so an idle one would lose an equal part.
@@ -213,9 +213,9 @@ class Division:
         # then have no record. Its hooks still need outputs, so the latest record stands in.
         stand_in = records[max(records)]
         ids = [MicroBatchId(self._num_steps, index) for index in range(num_micro_batches)]
-        records_of_step = [records.pop(record_id, stand_in) for record_id in ids]
+        records_of_step: list[Record | None] = [records.pop(record_id, stand_in) for record_id in ids]
         self._deliver_late(list(records.values()))  # Those that remain are from earlier steps.
-        return list(records_of_step)
+        return records_of_step
 
     def deliver(self, record: Record | None) -> dict[str, Any]:
         """Repeats what a micro-batch's pass has logged and collected, and returns the `outputs` for the hooks."""
@@ -247,8 +247,8 @@ class Division:
     @property
     def _reads_outputs(self) -> bool:
         """Whether any hook may read what `training_step` returns."""
-        has_custom_hook = partial(self._package.has_own_hook, self._trainer)
-        return has_custom_hook("on_train_batch_end", _READERS_OF_OUTPUTS) or has_custom_hook("optimizer_step")
+        at_batch_end = self._has_own_hook("on_train_batch_end", _READERS_OF_OUTPUTS)
+        return at_batch_end or self._has_own_hook("optimizer_step")
 
     # -- a pass ----------------------------------------------------------------------------------------------------
 
@@ -294,17 +294,18 @@ class Division:
 
     def _note_hooks(self) -> None:
         """Reports the script's hooks that run in another order, or see another gradient, than on one machine."""
-        has_custom_hook = partial(self._package.has_own_hook, self._trainer)
-        if after_each_pass := list(filter(has_custom_hook, _AFTER_EACH_PASS)):
+        if after_each_pass := list(filter(self._has_own_hook, _AFTER_EACH_PASS)):
             self.divider.note_difference(
                 f"each host's own part of the gradient goes to {listed(after_each_pass, 'and')} (under all-reduce "
                 "SGD, on_before_optimizer_step gets the whole)"
             )
-        before_update = list(filter(has_custom_hook, _READERS_OF_GRADIENTS))
+        before_update = list(filter(self._has_own_hook, _READERS_OF_GRADIENTS))
         # Clipping by norm needs no report, because it is applied to the gradient that the update uses.
         if self._trainer.gradient_clip_val and self._trainer.gradient_clip_algorithm == "value":
             before_update.append("clipping by value")
         self._step.note_hooks(
-            between_passes=list(filter(has_custom_hook, _BETWEEN_PASSES)) if self._accumulation > 1 else (),
+            between_passes=list(filter(self._has_own_hook, _BETWEEN_PASSES))
+            if self._accumulation > 1
+            else (),
             before_update=before_update,
         )

@@ -102,7 +102,7 @@ class SharedFit:
             case "on_train_epoch_end" if are_monitors:
                 self._share_monitored_values()
             case "on_train_epoch_end":
-                self._steps.end_epoch()
+                self._steps.run_held_everywhere()
                 strategy.end_epoch()
             case "on_train_end":
                 strategy.leave_consensus()

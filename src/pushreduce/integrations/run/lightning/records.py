@@ -197,10 +197,7 @@ class Recorder:
         if getattr(self._module, name, None) is None:
             setattr(self._module, name, [] if len(path) == 1 else defaultdict(list))
         attribute = getattr(self._module, name)
-        if len(path) == 1:
-            return attribute
-        _, key = path
-        return attribute.setdefault(key, [])
+        return attribute if len(path) == 1 else attribute.setdefault(path[1], [])
 
     def _take_log(
         self, outline: _Outline, arrays: dict[str, Any], hook: str, name: str, value: Any, **options: Any

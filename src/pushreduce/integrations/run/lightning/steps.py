@@ -92,10 +92,6 @@ class DividedSteps:
                     "a validation in the middle of a step comes before the passes of that step"
                 )
 
-    def end_epoch(self) -> None:
-        """Completes the epoch's passes, and delivers what they have logged. It is collective."""
-        self._run_held_everywhere()
-
     def _current_division(self) -> Division:
         """Returns the division for the present optimizer, which a hook may have replaced."""
         (optimizer,) = self._trainer.optimizers
@@ -108,7 +104,7 @@ class DividedSteps:
         self._skips_batch_end = False
         # Lightning skips a batch that is None. If that was the last of a step, the earlier ones are still held.
         if self._held and self._loop._accumulated_batches_reached():
-            self._run_held_everywhere()
+            self.run_held_everywhere()
         with overriding(self, _is_drawing=True):
             original(fetcher)
 
@@ -162,7 +158,7 @@ class DividedSteps:
             division.review([*self._held, micro_batch])
             if not division.divider.is_repeated_everywhere:
                 return self._step(division, micro_batch)
-            self._run_held_everywhere()
+            self.run_held_everywhere()
         # The loaders shuffle with the CPU's generator, from which only the hosts without a GPU draw for dropout.
         keeps_generator = is_first_of_several and division.divider.ranks.mixes_devices
         with (
@@ -205,7 +201,7 @@ class DividedSteps:
 
     # -- steps that every rank computes ----------------------------------------------------------------------------
 
-    def _run_held_everywhere(self) -> None:
+    def run_held_everywhere(self) -> None:
         """Delivers any logs that are pending, and computes all held micro-batches on every rank. It is collective."""
         if self._division is None:
             return
