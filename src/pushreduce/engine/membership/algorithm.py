@@ -95,7 +95,7 @@ class ChangingRounds(Algorithm):
         self._saved_data: str | None = None
         """The description of the data in the state that was loaded."""
         self._rule = StreamingLocalSGD(self, settings, num_workers=None, offloads=True)
-        initial = SharedModel.of(self._rule.outer, Ledger(Version("")))
+        initial = SharedModel(self._rule.outer.weights, self._rule.outer.momentum, Ledger(Version("")))
         self._rule.outer = initial
         self._channel = Channel(initial, Header(network.label))
         self.rounds = Rounds(

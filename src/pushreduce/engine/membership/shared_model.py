@@ -20,10 +20,6 @@ class SharedModel(OuterState):
 
     ledger: Ledger
 
-    @classmethod
-    def of(cls, state: OuterState, ledger: Ledger) -> SharedModel:
-        return cls(state.weights, state.momentum, ledger)
-
     @property
     def bytes_per_weight(self) -> int:
         return self.weights.itemsize + self.momentum.itemsize

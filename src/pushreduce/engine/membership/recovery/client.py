@@ -91,7 +91,8 @@ class RecoveryClient:
             state = self._rule.new_outer_state()
             state.weights.copy_(own.weights)
             state.momentum.copy_(own.momentum)
-            self._download = Download(SharedModel.of(state, own.ledger), self._channel.buffers, self._replay)
+            copy = SharedModel(state.weights, state.momentum, own.ledger)
+            self._download = Download(copy, self._channel.buffers, self._replay)
         self.used_at = self._clock.now()
         return self._download
 

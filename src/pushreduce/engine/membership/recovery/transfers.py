@@ -247,7 +247,6 @@ class Download:
         self.num_bytes = 0
         self._awaited: deque[Transfer] = deque()
         self._received = bytearray()
-        self._has_asked = False
         self._has_received = False
 
     def close(self) -> None:
@@ -261,10 +260,9 @@ class Download:
         """Takes in the next slice, and returns whether one had arrived. Raises BadMessageError."""
         if (mesh := self._mesh) is None or not mesh.is_connected:
             return False
-        if not self._has_asked:
+        if not self._awaited:  # This host has yet to ask.
             mesh.exchange([encode(self.position), b""])
             self._awaited.extend(mesh.exchange([b"", b""]) for _ in range(_NUM_AWAITED))
-            self._has_asked = True
         if (received := self._awaited[0].received) is None:
             return False
         self._awaited.popleft()
