@@ -115,10 +115,8 @@ def _refuse_other_bits(bits: int | Literal["auto"], group: dist.ProcessGroup, de
     choices = ["auto", *WIDTHS]
     counts = torch.tensor([float(choice == bits) for choice in choices], dtype=torch.float32, device=device)
     group.allreduce([counts]).wait()
-    if (
-        len(given := [str(choice) for choice, count in zip(choices, counts.tolist(), strict=True) if count])
-        > 1
-    ):
+    given = [str(choice) for choice, count in zip(choices, counts.tolist(), strict=True) if count]
+    if len(given) > 1:
         raise UsageError(
             f"the ranks' CompressionStates have the bits {' and '.join(given)}: give all the same"
         )

@@ -229,9 +229,8 @@ class Subgroup(GroupCalls):
         self._tickets = []
 
         def checked_results() -> Tensors:
-            for (
-                exchange
-            ) in exchanges:  # A rank without outputs must take its messages and compare the calls too.
+            # A rank without outputs must take its messages and compare the calls too.
+            for exchange in exchanges:
                 exchange()
             return results()
 

@@ -110,9 +110,8 @@ class WeightsBeforeSteps(LoadedWeights):
 
 def _have_common_weights() -> bool:
     """Returns whether a `DistributedOptimizer` trains, and no rank has a reason to load weights of its own."""
-    from pushreduce.algorithms.base.rank_local import (
-        rank_local_tensors,
-    )  # This module is imported before torch.
+    # This module is imported before torch.
+    from pushreduce.algorithms.base.rank_local import rank_local_tensors
     from pushreduce.engine.resuming.plain_optimizer import keepers
 
     running = [keeper for keeper in keepers if not keeper.worker.is_closed]
