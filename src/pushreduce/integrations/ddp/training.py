@@ -41,6 +41,7 @@ from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.utilisation import UtilisationMeter
 from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.ddp import connection, resumption, shared_files, torch_group, wrappers
+from pushreduce.integrations.ddp.bucket_averager import REFERENCE
 from pushreduce.integrations.ddp.checkpoints import Checkpoints
 from pushreduce.integrations.ddp.default_hook import DefaultHooks
 from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
@@ -48,6 +49,7 @@ from pushreduce.integrations.ddp.own_calls import OwnCalls
 from pushreduce.integrations.ddp.promises import say_ddp_averages, say_once
 from pushreduce.integrations.ddp.request import RankRequest
 from pushreduce.integrations.ddp.resumption import ResumePoint
+from pushreduce.integrations.overrides import overriding
 
 _STEP_OF_CHECK = 3
 """The optimizer step at which it is checked how the script trains, which is evident by then."""
@@ -68,7 +70,6 @@ _OWN_REDUCTIONS = (
     "warning: the script itself all-reduces as many values in a step as the model has weights, and no algorithm can "
     "hide that: remove that call if it averages the gradients, which DDP does too"
 )
-_DDPS = "DDP's"
 _DDP_REMEDY = "remove --algorithm and --setting, so that DDP goes on averaging"
 
 
@@ -92,11 +93,9 @@ class _Call(NamedTuple):
     def of(cls, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> _Call:
         """Describes a call of `step`. A first argument that is neither callable nor None is no closure."""
         first = arguments[0] if arguments else keywords.get("closure")
-        is_closure = first is None or callable(first)
-        has_others = len(arguments) > 1 or bool(keywords.keys() - {"closure"})
-        if not is_closure:
+        if first is not None and not callable(first):
             return cls(closure=None, has_further_arguments=True)
-        return cls(closure=first, has_further_arguments=has_others)
+        return cls(first, has_further_arguments=len(arguments) > 1 or bool(keywords.keys() - {"closure"}))
 
 
 class Training:
@@ -158,10 +157,7 @@ class Training:
     def before_first_forward(self, wrapper: DistributedDataParallel) -> None:
         """Gives a wrapper its communication hook, if one is wanted."""
         if self.default_hooks.are_wanted and process.is_initialised():
-            # The script may have copied or loaded the wrapper instead of building it.
-            is_built = wrapper in self.wrappers
-            trained = self.wrappers.trained_in([wrapper]) if is_built else wrappers.trainable_in(wrapper)
-            self.default_hooks.add_to(wrapper, trained)
+            self.default_hooks.add_to(wrapper, self.wrappers.trained_in([wrapper]))
 
     @uncompiled
     def step(self, plain: Callable[..., Any], optimizer: Optimizer, *arguments: Any, **keywords: Any) -> Any:
@@ -188,23 +184,13 @@ class Training:
             raise UsageError(
                 f"an algorithm trains this model already, but cannot run its {type(optimizer).__name__}: {_DDP_REMEDY}"
             )
-        with self._called_by(_Caller.PLAIN_OPTIMIZER):
+        with overriding(self, _caller=_Caller.PLAIN_OPTIMIZER):
             result = plain(optimizer, *arguments, **keywords)
         if self._caller is _Caller.SCRIPT and optimizer in self._meters:
             self._measure_plain_step(optimizer, ddp_wrappers)
             if self.default_hooks.are_on(ddp_wrappers):
                 self._watch_own_reductions(optimizer)
         return result
-
-    @contextmanager
-    def _called_by(self, caller: _Caller) -> Iterator[None]:
-        """Returns a context in which calls of `step` come from `caller`."""
-        outer = self._caller
-        self._caller = caller
-        try:
-            yield
-        finally:
-            self._caller = outer
 
     def _measure_plain_step(
         self, optimizer: Optimizer, ddp_wrappers: Sequence[DistributedDataParallel]
@@ -261,7 +247,7 @@ class Training:
             loss = None if call.closure is None else call.closure()
         self._watch_own_calls(attached)
         self._num_algorithm_steps += 1
-        with _set_aside(optimizer) as removed, self._called_by(_Caller.ALGORITHM):
+        with _set_aside(optimizer) as removed, overriding(self, _caller=_Caller.ALGORITHM):
             # A `GradScaler` sets `found_inf` after an overflow. All ranks see that in the same step, so all skip it.
             if not removed.get("found_inf"):
                 self._is_finished = False
@@ -432,12 +418,8 @@ class Training:
         self._is_finished = True
         coordinator = coordinator_of(process.own_communicator())
         with coordinator.without_time_limit():  # Rank 0 may evaluate and upload for hours.
-            has_joined = PassiveDDP.has_joined
-            _refuse_unequal_steps(
-                coordinator.all_gather_object(
-                    "the end of the script", (self._num_algorithm_steps, has_joined)
-                )
-            )
+            own = self._num_algorithm_steps, PassiveDDP.has_joined
+            _refuse_unequal_steps(coordinator.all_gather_object("the end of the script", own))
         running = [attached for attached in self._attached.values() if not attached.is_closed]
         # One drain may include all algorithms, so all weights first get their training device and dtype.
         with ExitStack() as stack:
@@ -488,7 +470,7 @@ def _what_you_get(name: str, attached: AttachedOptimizer) -> str:
         )
     # An algorithm that `forecasts` applies the same mean gradients on all ranks, and each rank computes with
     # its forecast of the result.
-    model = f"nearly {same_as(_DDPS)}" if algorithm.forecasts else f"a different model from {_DDPS}"
+    model = f"nearly {same_as(REFERENCE)}" if algorithm.forecasts else f"a different model from {REFERENCE}"
     return f"with {name}, you get {model}. {unlike_ddp(has_equal_weights=algorithm.holds_shared_weights)}"
 
 
