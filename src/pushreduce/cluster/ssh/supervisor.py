@@ -37,18 +37,6 @@ _SECONDS_TO_MEET = 120.0
 _KILLED = Failed("pushreduce has been killed or has crashed: check the host's memory", 1, is_printed=False)
 
 
-class _JobState(Enum):
-    """Whether the job goes on, or else why it ends. If several reasons hold, the first one counts."""
-
-    RUNNING = auto()
-    INTERRUPTED = auto()
-    """The terminal has got a signal."""
-    FINISHED = auto()
-    STALLED = auto()
-    """The hosts have waited for each other in vain."""
-    FAILED = auto()
-
-
 class _AgentState(Enum):
     STARTED = auto()
     PREPARING = auto()
@@ -162,18 +150,12 @@ class Supervisor:
             if host.is_connected and self._runs[host].state is _AgentState.STARTED
         ]
 
-    def _job_state(self) -> _JobState:
-        if self.signals:
-            return _JobState.INTERRUPTED
-        reports = [host.report for host in self._hosts]
-        if any(map(outcome.has_finished, reports)):
-            return _JobState.FINISHED
-        if self.is_stalled:
-            return _JobState.STALLED
-        return _JobState.FAILED if outcome.has_failed(reports) else _JobState.RUNNING
+    def _has_finished(self) -> bool:
+        return any(outcome.has_finished(host.report) for host in self._hosts)
 
     def _is_ending(self) -> bool:
-        return self._job_state() is not _JobState.RUNNING
+        has_failed = outcome.has_failed([host.report for host in self._hosts])
+        return bool(self.signals) or self._has_finished() or self.is_stalled or has_failed
 
     def _may_end(self, idle_seconds: float) -> bool:
         """Returns whether there is nothing more to wait for, given the time since an agent was last seen to run."""
@@ -181,13 +163,11 @@ class Supervisor:
             return True
         if self._running():
             return False
-        match self._job_state():
-            case _JobState.RUNNING:
-                return not self.unfinished()
-            case _JobState.FINISHED:
-                return outcome.host_with_results(self._hosts).is_connected or idle_seconds > LEASE_SECONDS
-            case _JobState.INTERRUPTED | _JobState.STALLED | _JobState.FAILED:
-                return True
+        if not self._is_ending():
+            return not self.unfinished()
+        if self._has_finished() and not self.signals:
+            return outcome.host_with_results(self._hosts).is_connected or idle_seconds > LEASE_SECONDS
+        return True
 
     # -- one host --------------------------------------------------------------------------------------------------
 
