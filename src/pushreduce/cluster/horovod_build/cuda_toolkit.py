@@ -80,11 +80,6 @@ def pypi_toolkit(torch_cuda: str, cache: Path) -> CudaToolkit:
     return CudaToolkit(cache / f"cuda-{torch_cuda}", torch_cuda)
 
 
-def pypi_requirement(toolkit: CudaToolkit) -> str:
-    """Returns NVIDIA's meta-package, which pins matching versions of nvcc, nvvm, crt, cccl and the runtime."""
-    return f"cuda-toolkit[nvcc,cccl,cudart]=={toolkit.version}.*"
-
-
 def assemble(packages: Path, toolkit: CudaToolkit) -> None:
     """Moves what `pip install --target packages` has installed to `toolkit.home`, in the layout that nvcc expects."""
     major = _major(toolkit.version)

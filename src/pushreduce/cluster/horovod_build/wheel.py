@@ -57,7 +57,8 @@ def fetch_cuda_toolkit(toolkit: CudaToolkit) -> None:
     """Downloads `cuda_toolkit.pypi_toolkit` into the cache, unless it is there. The environment stays as it is."""
     if toolkit.nvcc.exists():
         return
-    requirement = cuda_toolkit.pypi_requirement(toolkit)
+    # NVIDIA's meta-package pins matching versions of nvcc, nvvm, crt, cccl and the runtime.
+    requirement = f"cuda-toolkit[nvcc,cccl,cudart]=={toolkit.version}.*"
     print(f"  downloading {requirement} into {toolkit.home}", flush=True)
     with tempfile.TemporaryDirectory(prefix="download-", dir=toolkit.home.parent) as packages:
         pip("install", "--target", packages, requirement)

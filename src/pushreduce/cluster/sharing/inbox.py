@@ -171,7 +171,7 @@ class Inbox:
                 self._placing.delete(change, self.peer)
         for change in changes:
             if change.kind == "folder":
-                self._placing.put_folder(change, self.peer)
+                self._placing.make_folders(change.name, change, self.peer)
             elif change.kind == "link":
                 self._placing.put_link(change, self.peer)
 

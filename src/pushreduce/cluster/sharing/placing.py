@@ -131,9 +131,6 @@ class Placing:
 
     # -- new entries -----------------------------------------------------------------------------------------------
 
-    def put_folder(self, change: Change, peer: Peer) -> None:
-        self._make_folders(change.name, change, peer)
-
     def put_link(self, change: Change, peer: Peer) -> None:
         source = self._disk.new_path()
         source.symlink_to(
@@ -150,7 +147,7 @@ class Placing:
 
     def _put(self, source: Path, change: Change, peer: Peer) -> None:
         name = change.name
-        self._make_folders(os.path.dirname(name), change, peer)
+        self.make_folders(os.path.dirname(name), change, peer)
         if (facts := facts_of(name)) is not None and kind_of(facts) == "folder":
             self.clear(change, peer, spared=())
             self._disk.delete(name)
@@ -161,7 +158,7 @@ class Placing:
         self._disk.put(source, name)
         self._note(name, change, peer)
 
-    def _make_folders(self, folder: str, change: Change, peer: Peer) -> None:
+    def make_folders(self, folder: str, change: Change, peer: Peer) -> None:
         """Makes a folder and those above it. It replaces a file or a link, so that nothing is written through one."""
         for name in reversed([folder, *folders_of(folder)] if folder else []):
             facts = facts_of(name)

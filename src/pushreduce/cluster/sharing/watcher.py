@@ -98,14 +98,12 @@ class Watcher:
     def fileno(self) -> int:
         return int(self._inotify.fileno())
 
-    @property
-    def has_changes(self) -> bool:
-        return bool(self.changed or self.cleared or self._unsure)
-
     def set_flag(self, *, has_other_changes: bool) -> None:
         """Lets the ranks pass without asking, unless the caller or this watcher has changes."""
         with self._lock:
-            self._board.has_changes = has_other_changes or bool(self._events) or self.has_changes
+            self._board.has_changes = has_other_changes or any(
+                (self._events, self.changed, self.cleared, self._unsure)
+            )
 
     def close(self) -> None:
         self._is_closed = True

@@ -13,12 +13,13 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from rich.filesize import decimal
 
 from pushreduce.cluster.directory import places
 from pushreduce.cluster.directory.entries import PARTIAL_PREFIX, folders_of, is_inside, link_to
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, is_missed
 from pushreduce.cluster.ssh.connection import HostError
-from pushreduce.cluster.ssh.display import Display, size_text
+from pushreduce.cluster.ssh.display import Display
 from pushreduce.cluster.ssh.helper import files
 from pushreduce.cluster.ssh.helper.files import Stamp, stamp_of
 from pushreduce.cluster.ssh.helper.server import WORK
@@ -55,7 +56,7 @@ class Upload:
 
     def keep_refused_credentials(self, ledger: Ledger) -> None:
         for name in self.credentials:
-            if not ledger.may_copy(name):
+            if not ledger.may_copy_credentials.get(name):
                 del self.sizes[name]
 
     def check_size(self, max_bytes: float) -> None:
@@ -64,7 +65,7 @@ class Upload:
         if num_bytes <= max_bytes:
             return
         raise UsageError(
-            f"{size_text(num_bytes)} would be copied to {self._host.label}, above all "
+            f"{decimal(num_bytes)} would be copied to {self._host.label}, above all "
             f"{largest_entries(self.sizes)}: list what the script does not need in {IGNORE_FILE}, or raise "
             f"--max-copy-gb from {max_bytes / 1e9:g}"
         )
@@ -76,8 +77,8 @@ class Upload:
         free_bytes = host.connection.ask("free_bytes")
         if free_bytes < (needed := sum(self.sizes.values()) + _SPARE_BYTES):
             raise HostError(
-                f"the disk of {host.label} is full, with {size_text(free_bytes)} free in {host.target.directory} "
-                f"where {size_text(needed)} are needed: free some space, or name another with --remote-dir"
+                f"the disk of {host.label} is full, with {decimal(free_bytes)} free in {host.target.directory} "
+                f"where {decimal(needed)} are needed: free some space, or name another with --remote-dir"
             )
 
     def _mirror_deletions(self, display: Display) -> None:
@@ -318,10 +319,6 @@ class Download:
             with suppress(OSError):
                 os.rmdir(folder)
 
-    def written_paths(self) -> set[str]:
-        """Returns the files and their folders."""
-        return {*self.stamps, *folders_of(*self.stamps)}
-
 
 def _differing(
     host: Host, names: Sequence[str], here: Mapping[str, Stamp], there: Mapping[str, Stamp]
@@ -364,5 +361,5 @@ def largest_entries(sizes: Mapping[str, int]) -> str:
     for name, size in sizes.items():
         top, slash, _ = name.partition("/")
         totals[top + slash] += size
-    words = [f"{name} ({size_text(size)})" for name, size in totals.most_common()]
+    words = [f"{name} ({decimal(size)})" for name, size in totals.most_common()]
     return listed_up_to(_NUM_NAMED, words)

@@ -6,10 +6,12 @@ import os
 import sys
 from collections.abc import Sequence
 
+from rich.filesize import decimal
+
 from pushreduce.cluster.directory.entries import folders_of
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, escaped
 from pushreduce.cluster.ssh.copying import Upload, largest_entries
-from pushreduce.cluster.ssh.display import Display, size_text
+from pushreduce.cluster.ssh.display import Display
 from pushreduce.cluster.ssh.ledger import Ledger
 from pushreduce.cluster.ssh.selection import Listing
 from pushreduce.settings.error_text import listed, listed_up_to
@@ -20,7 +22,7 @@ _NUM_NAMED = 30
 def announce(uploads: Sequence[Upload], listing: Listing, ledger: Ledger, display: Display) -> None:
     """Says what a host gets that has no copy yet, and names the entries that are left out for the first time."""
     if first_copy := next((upload.sizes for upload in uploads if upload.is_first and upload.sizes), None):
-        total = size_text(sum(first_copy.values()))
+        total = decimal(sum(first_copy.values()))
         display.say(f"the hosts get {total} from the working directory: {largest_entries(first_copy)}")
     private_keys = sorted({name for upload in uploads for name in upload.private_keys})
     for name in private_keys:

@@ -26,11 +26,6 @@ _SECONDS_BETWEEN_LOGGED_DETAILS = 30.0
 _MAX_LABEL_WIDTH = 28
 
 
-def size_text(num_bytes: int) -> str:
-    """Returns a size such as "3.1 GB"."""
-    return decimal(num_bytes)
-
-
 @dataclass
 class _Line:
     """What is shown about one host."""
@@ -130,9 +125,9 @@ class Display:
         def count_bytes(num_bytes: int) -> None:
             nonlocal done
             done += num_bytes
-            detail = f"{size_text(done)} of {size_text(total_bytes)}"
+            detail = f"{decimal(done)} of {decimal(total_bytes)}"
             if (seconds := time.monotonic() - began_at) > 1:
-                detail += f" at {size_text(round(done / seconds))}/s"
+                detail += f" at {decimal(round(done / seconds))}/s"
             self.show_state(label, state, detail)
 
         return count_bytes

@@ -129,10 +129,6 @@ class Ledger(msgspec.Struct):
         login = f"{target.user}@{target.name}" if target.user else target.name
         return f"{target.directory.rstrip('/')}/{self.name}/{_as_file_name(login)}"
 
-    def may_copy(self, name: str) -> bool:
-        """Returns whether the user has agreed to copy a file of credentials."""
-        return self.may_copy_credentials.get(name, False)
-
     def has_come_from_host(self, name: str) -> bool:
         """Returns whether a file here has been fetched, and has not changed since."""
         stamp = stamp_of(Path(name)) if name in self.fetched else None

@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+from rich.filesize import decimal
 
 from pushreduce.cluster.directory import places
 from pushreduce.cluster.directory.entries import remove
 from pushreduce.cluster.directory.ignore_file import is_left_out_by_default
 from pushreduce.cluster.ssh.copying import equal_copies
-from pushreduce.cluster.ssh.display import Display, size_text
+from pushreduce.cluster.ssh.display import Display
 from pushreduce.cluster.ssh.helper import files
 from pushreduce.cluster.ssh.helper.files import Stamp, stamp_of
 from pushreduce.cluster.ssh.helper.server import WORK
@@ -100,7 +101,7 @@ class OutsideResults:
         for path, copy in (present | arrived).items():
             self._copies[found[path].common_name].append(copy)
         if arrived:
-            size = size_text(sum(stamps[path].size for path in arrived))
+            size = decimal(sum(stamps[path].size for path in arrived))
             self._display.say(
                 f"fetched {size} that the script has written outside the working directory on {host.label}. That is "
                 f"in {listed_up_to(_NUM_NAMED, _folders_or_files(list(map(str, arrived.values()))))}"

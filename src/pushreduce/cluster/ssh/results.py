@@ -9,6 +9,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from pushreduce.cluster.directory.entries import folders_of
 from pushreduce.cluster.ssh import outcome, states
 from pushreduce.cluster.ssh.connection import HostError, UnreachableError
 from pushreduce.cluster.ssh.copying import Download, largest_entries
@@ -315,7 +316,8 @@ class Results:
         if not hosts:
             return
         listing = self._selection.listing(max_files=math.inf)
-        written = {path for download in downloads.values() for path in download.written_paths()}
+        written = {name for download in downloads.values() for name in download.stamps}
+        written |= set(folders_of(*written))
         for host in hosts:
             host.record.mirrored_paths.update(
                 listing.files, listing.folders, listing.links, filter(os.path.lexists, written)
