@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,6 +12,7 @@ from pathlib import Path
 from types import FrameType
 
 from pushreduce.cluster import ALLOW_ROOT
+from pushreduce.cluster.directory.entries import remove
 from pushreduce.cluster.emulated import links, namespaces, plan, secure_shell
 from pushreduce.cluster.emulated.plan import Cluster, UserError
 
@@ -132,7 +132,8 @@ def kill_host(name: str, number: int, *, wipe_disk: bool) -> None:
         namespaces.kill(lambda: namespaces.pids_in([cluster.namespace(host)]) - {holder}, grace_seconds=0.0)
         namespaces.call(plan.enter_command(holder, ["find", "/dev/shm", "-mindepth", "1", "-delete"], "/"))
         if wipe_disk:
-            _empty(cluster.disk(host))
+            for path in cluster.disk(host).iterdir():  # The directory stays, because the host has mounted it.
+                remove(path)
 
 
 def revive_host(name: str, number: int) -> None:
@@ -143,12 +144,3 @@ def revive_host(name: str, number: int) -> None:
         if cluster.ssh == "sshd":
             secure_shell.start_daemons(cluster, [host])
         namespaces.call(plan.join_command(cluster, host))
-
-
-def _empty(directory: Path) -> None:
-    """Removes the contents of a directory. The directory itself must stay, because the host has mounted it."""
-    for path in directory.iterdir():
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            path.unlink()

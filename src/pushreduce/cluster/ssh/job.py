@@ -281,18 +281,12 @@ class _Job:
 @contextmanager
 def _handling_signals(handle: Callable[[int], None]) -> Iterator[None]:
     """Passes the signals that stop a job to `handle`. Ignored ones stay ignored, as `nohup` requires."""
-    numbers = [
-        signal_number for signal_number in _SIGNALS if signal.getsignal(signal_number) != signal.SIG_IGN
-    ]
-    before = {
-        signal_number: signal.signal(signal_number, lambda number, _: handle(number))
-        for signal_number in numbers
-    }
-    try:
+    with ExitStack() as stack:
+        for number in _SIGNALS:
+            if (before := signal.getsignal(number)) != signal.SIG_IGN:
+                stack.callback(signal.signal, number, before)
+                signal.signal(number, lambda received, _: handle(received))
         yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 def _exit_by_signal(number: int) -> NoReturn:

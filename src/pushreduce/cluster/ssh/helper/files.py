@@ -68,9 +68,7 @@ def digest_of(path: Path) -> str:
     """Returns a hash of a file's content, and of whether it can be executed."""
     digest = hashlib.sha256(bytes([path.stat().st_mode & stat.S_IXUSR]))
     with path.open("rb") as file:
-        while chunk := file.read(_CHUNK_BYTES):
-            digest.update(chunk)
-    return digest.hexdigest()
+        return hashlib.file_digest(file, lambda: digest).hexdigest()
 
 
 def remove_partial_files(folder: Path) -> None:
