@@ -9,14 +9,15 @@ emulated network, but a host that is cut off cannot be reached. All options but 
 
 from __future__ import annotations
 
+import getopt
 import os
 import pwd
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-_OPTIONS_WITH_VALUE = "BbcDEeFIiJLlmOopQRSWw"
-_OPTIONS_ALONE = "46AaCfGgKkMNnqsTtVvXxYy"
+_OPTIONS = "46AaCfGgKkMNnqsTtVvXxYyB:b:c:D:E:e:F:I:i:J:L:l:m:O:o:p:Q:R:S:W:w:"
+"""The options of ssh in getopt's form, in which a colon follows each one that takes a value."""
 
 
 @dataclass(frozen=True)
@@ -35,33 +36,21 @@ def parse(words: list[str]) -> Request:
     """Parses an ssh command line.
 
     Raises:
-        ValueError: if the host is missing, or an option is unknown to ssh.
+        ValueError: if the host or an option's value is missing, or an option is unknown to ssh.
     """
-    host = ""
-    letters = ""
-    rest = list(words)
-    while rest:
-        word = rest.pop(0)
-        if word == "--":
-            host = host or (rest.pop(0) if rest else "")
-            break
-        if not word.startswith("-") or word == "-":
-            if host:  # ssh also accepts options between the host and the command.
-                rest.insert(0, word)
-                break
-            host = word
-            continue
-        for position, letter in enumerate(word[1:], start=2):
-            if letter in _OPTIONS_WITH_VALUE:
-                if position == len(word) and rest:
-                    rest.pop(0)
-                break
-            if letter not in _OPTIONS_ALONE:
-                raise ValueError(f"unknown option -- {letter}")
-            letters += letter
-    if not host:
-        raise ValueError("no host given")
-    return Request(host.rpartition("@")[2], " ".join(rest), "n" not in letters, "G" in letters)
+    try:
+        options, rest = getopt.getopt(words, _OPTIONS)
+        if not rest:
+            raise ValueError("no host given")
+        host, *command = rest
+        if words[: -len(rest)][-1:] != ["--"]:  # ssh also accepts options between the host and the command.
+            later, command = getopt.getopt(command, _OPTIONS)
+            options += later
+    except getopt.GetoptError as error:
+        is_known = f"{error.opt}:" in _OPTIONS
+        raise ValueError(str(error) if is_known else f"unknown option -- {error.opt}") from error
+    given = dict(options)
+    return Request(host.rpartition("@")[2], " ".join(command), "-n" not in given, "-G" in given)
 
 
 def main() -> None:
