@@ -78,7 +78,9 @@ def test_stretching_scales_the_rate_and_the_queue_time(cluster: Cluster):
         stretched = int(words_after(command, "rate").removesuffix("bit"))
         assert stretched * cluster.time_stretch == pytest.approx(bits, rel=1e-3)
         queue_seconds = float(words_after(command, "latency").removesuffix("ms")) / 1e3
-        plain = plan.shaping_command("NAMESPACE", "DEVICE", cluster.rate)
+        plain, _ = plan.rate_commands(
+            Cluster("a", 1, cluster.rate, 0, "sshd"), "node0", cluster.rate, shaped=False
+        )
         assert words_after(command, "burst") == words_after(plain, "burst")
         plain_queue_seconds = float(words_after(plain, "latency").removesuffix("ms")) / 1e3
         assert queue_seconds == pytest.approx(plain_queue_seconds * cluster.time_stretch, rel=1e-3)

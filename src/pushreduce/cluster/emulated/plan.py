@@ -228,35 +228,28 @@ def burst_bytes(rate: str) -> int:
     return max(_MIN_BURST_BYTES, round(bits_per_second(rate) / 8 * _BURST_SECONDS))
 
 
-def shaping_command(
-    namespace: str, device: str, rate: str, time_stretch: float = 1.0, *, is_fair: bool = False
-) -> list[str]:
-    """Returns the command that shapes the outgoing traffic of `device`. Running it again keeps the queued packets.
+def rate_commands(cluster: Cluster, host: str, rate: str, shaped: bool) -> list[list[str]]:
+    """Returns the commands that set the rate of a host's link at both ends. A change keeps the queued packets.
 
     Args:
         rate: the rate, as it would be if time were not stretched.
-        is_fair: whether the burst that may pass after a pause is reduced to an eighth.
-    """
-    bits = bits_per_second(rate)
-    burst = burst_bytes(rate) // (8 if is_fair else 1)
-    shaping = ["handle", "1:", "tbf", "rate", f"{round(bits / time_stretch)}bit", "burst", f"{burst}b"]
-    queue = ["latency", f"{_QUEUE_SECONDS * time_stretch * 1e3:g}ms"]
-    return ["tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *shaping, *queue]
-
-
-def rate_commands(cluster: Cluster, host: str, rate: str, shaped: bool) -> list[list[str]]:
-    """Returns the commands that set the rate of a host's link at both ends.
-
-    Args:
         shaped: whether the link already has a rate limit.
     """
     ends = ((cluster.namespace(host), INTERFACE), (cluster.switch, host))
-    if rate != "unlimited":
+    if rate == "unlimited":
         return [
-            shaping_command(*end, rate, cluster.time_stretch, is_fair=cluster.has_fair_links) for end in ends
+            ["tc", "-n", namespace, "qdisc", "del", "dev", device, "root"]
+            for namespace, device in ends
+            if shaped
         ]
+    bits = round(bits_per_second(rate) / cluster.time_stretch)
+    # The burst may pass at once after a pause, so a fair link has a smaller one.
+    burst = burst_bytes(rate) // (8 if cluster.has_fair_links else 1)
+    shaping = ["handle", "1:", "tbf", "rate", f"{bits}bit", "burst", f"{burst}b"]
+    queue = ["latency", f"{_QUEUE_SECONDS * cluster.time_stretch * 1e3:g}ms"]
     return [
-        ["tc", "-n", namespace, "qdisc", "del", "dev", device, "root"] for namespace, device in ends if shaped
+        ["tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *shaping, *queue]
+        for namespace, device in ends
     ]
 
 
