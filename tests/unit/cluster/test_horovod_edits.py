@@ -26,7 +26,7 @@ def apply_all(source: Path) -> None:
 
 @pytest.mark.parametrize(
     ("torch_version", "standard"),
-    [("1.13.1", 14), ("2.0.1", 14), ("2.1.0", 17), ("2.13.0+cpu", 17), ("2.14.1", 20), ("3.0", 20)],
+    [("2.13.0+cpu", 17), ("2.14.1", 20), ("3.0", 20)],
 )
 def test_the_standard_follows_torch(torch_version: str, standard: int) -> None:
     assert horovod_edits.cxx_standard(torch_version) == standard

@@ -27,13 +27,8 @@ class Edit:
 
 def cxx_standard(torch_version: str) -> int:
     """Returns the C++ standard that the headers of a PyTorch version, such as "2.14.1+cpu", require."""
-    match = re.match(r"(\d+)\.(\d+)", torch_version)
-    if match is None:
-        raise ValueError(f"torch version {torch_version!r} is not a version number")
-    version = (int(match[1]), int(match[2]))
-    if version >= (2, 14):
-        return 20
-    return 17 if version >= (2, 1) else 14
+    major, minor = map(int, re.findall(r"\d+", torch_version)[:2])
+    return 20 if (major, minor) >= (2, 14) else 17
 
 
 def edits(torch_version: str, gpu: bool) -> list[Edit]:

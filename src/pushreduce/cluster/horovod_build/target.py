@@ -75,11 +75,11 @@ class Target:
         return cache / f"horovod-{HOROVOD_VERSION}-{hashlib.sha256(self.key.encode()).hexdigest()[:12]}"
 
 
-def require_environment(python: str = sys.executable) -> None:
-    """Raises PrerequisiteError unless pip can install into the running environment. Messages call it `python`."""
+def require_environment() -> None:
+    """Raises PrerequisiteError unless pip can install into the running environment."""
     if sys.prefix == sys.base_prefix and not Path(sys.prefix, "conda-meta").is_dir():
         raise PrerequisiteError(
-            f"no environment is active (python is {python}); activate the one that has your torch "
+            f"no environment is active (python is {sys.executable}); activate the one that has your torch "
             "(source ENV/bin/activate, conda activate ENV), "
             "or create one that uses the system's torch (python3 -m venv --system-site-packages ENV)"
         )

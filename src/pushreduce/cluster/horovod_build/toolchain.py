@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -140,15 +141,12 @@ def require_compilers(standard: int) -> None:
 def require_cache() -> Path:
     """Creates and returns the directory for built wheels and logs."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "pushreduce").absolute()
-    problem = PrerequisiteError(
-        f"cannot write to the cache {cache}; make it writable, or set XDG_CACHE_HOME to a writable directory"
-    )
-    try:
+    with suppress(OSError):  # The next line finds that the directory is missing.
         cache.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise problem from error
-    if not os.access(cache, os.W_OK):
-        raise problem
+    if not (os.path.isdir(cache) and os.access(cache, os.W_OK)):
+        raise PrerequisiteError(
+            f"cannot write to the cache {cache}; make it writable, or set XDG_CACHE_HOME to a writable directory"
+        )
     return cache
 
 
