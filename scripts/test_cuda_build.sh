@@ -49,7 +49,7 @@ with clean_exit("error"):
     if not torch.cuda:
         raise ValueError(f"torch {torch.version} is built without CUDA; install a CUDA build")
     toolkit = cuda_toolkit.pypi_toolkit(torch.cuda, directory)
-    wanted = target.Target(torch.version, str(mpi), toolchain.library_of(mpi), gpu=True, cuda=toolkit)
+    wanted = target.Target(torch.version, str(mpi), toolchain.library_of(mpi), cuda=toolkit)
     # The wheel finds MPI and NCCL relative to itself, so it is unpacked into a copy of the environment's layout.
     installed = Path(sysconfig.get_path("platlib"))
     packages = directory / "environment" / installed.relative_to(sys.prefix)

@@ -122,7 +122,7 @@ def test_a_cached_wheel_is_used_only_for_the_same_torch(environment: Environment
 
 def test_a_matching_horovod_is_not_installed_again(environment: Environment) -> None:
     library = environment.directory / "mpi" / "libmpi.so.12"
-    environment.horovod(target.Target("2.14.1+cpu", "mpich 4.2.0", str(library), gpu=False).key)
+    environment.horovod(target.Target("2.14.1+cpu", "mpich 4.2.0", str(library)).key)
     assert "Horovod 0.28.1 is installed" in environment.plan()
     environment.torch("2.13.0+cpu")
     refusal = environment.refused()
@@ -144,13 +144,13 @@ def test_an_mpi_from_pypi_is_named(environment: Environment) -> None:
 
 
 def test_the_wheel_depends_on_every_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = target.Target("2.14.1", "mpich 5.0.2", "/a/libmpi.so", gpu=False)
+    original = target.Target("2.14.1", "mpich 5.0.2", "/a/libmpi.so")
     changes = (
         {},
         {"torch_version": "2.14.0"},
         {"mpi": "mpich 4.0"},
         {"mpi_library": "/b/libmpi.so"},
-        {"gpu": True},
+        {"cuda": target.CudaToolkit(Path("/cuda"), "13.0")},
     )
     keys = {replace(original, **change).key for change in changes}
     monkeypatch.setattr(target.sysconfig, "get_platform", lambda: "another-platform")

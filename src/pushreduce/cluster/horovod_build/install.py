@@ -69,7 +69,7 @@ def install(
             f"activate {sys.prefix} again, or omit --mpi"
         )
 
-    target = Target(torch.version, str(mpi), toolchain.library_of(mpi), cuda is not None, cuda)
+    target = Target(torch.version, str(mpi), toolchain.library_of(mpi), cuda)
     operations = f"with NCCL (CUDA {cuda.version} at {cuda.nvcc})" if cuda else "without NCCL"
     print(
         f"Target: Python {platform.python_version()} in {sys.prefix}, torch {torch.version} (C++{standard}), "

@@ -45,9 +45,8 @@ class Target:
     mpi: str
     """The name and version, such as "mpich 5.0.2"."""
     mpi_library: str
-    gpu: bool
     cuda: CudaToolkit | None = None
-    """The toolkit that compiles a build with NCCL."""
+    """The toolkit that compiles a build with NCCL, or None for a build without it."""
 
     @property
     def rpath(self) -> str:
@@ -62,8 +61,8 @@ class Target:
             f"torch {self.torch_version}",
             f"mpi {self.mpi} rpath {self.rpath}",
             f"python {sys.implementation.cache_tag} {sysconfig.get_platform()}",
-            f"operations {'nccl' if self.gpu else 'cpu'}",
-            f"edits {edits.fingerprint(edits.edits(self.torch_version, self.gpu))}",
+            f"operations {'nccl' if self.cuda else 'cpu'}",
+            f"edits {edits.fingerprint(edits.edits(self.torch_version, self.cuda is not None))}",
         ]
         if self.cuda is not None:
             architectures = os.environ.get("HOROVOD_BUILD_CUDA_CC_LIST", "all")  # Horovod's build reads it.

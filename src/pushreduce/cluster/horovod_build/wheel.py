@@ -76,7 +76,7 @@ def build(target: Target, cache: Path, jobs: int | None = None) -> None:
         work = Path(name)
         variables = {**os.environ, **_fetch_tools(work / "tools")}
         source = _fetch_source(work, variables)
-        edits.apply(source, edits.edits(target.torch_version, target.gpu))
+        edits.apply(source, edits.edits(target.torch_version, target.cuda is not None))
         (source / "horovod" / "built_for.py").write_text(
             f'"""The target that pushreduce built this Horovod for."""\n\nKEY = """{target.key}"""\n'
         )
@@ -93,8 +93,7 @@ def build(target: Target, cache: Path, jobs: int | None = None) -> None:
             "HOROVOD_WITHOUT_TENSORFLOW": "1",
             "HOROVOD_WITHOUT_MXNET": "1",
         }
-        if target.gpu:
-            assert target.cuda is not None
+        if target.cuda is not None:
             variables |= target.cuda.build_variables(variables["PATH"]) | _nccl_variables(work, target.rpath)
         print(f"  compiling with {jobs} parallel jobs; the log is {log}", flush=True)
         output = work / "wheel"
