@@ -45,9 +45,8 @@ class Target:
     mpi: str
     """The name and version, such as "mpich 5.0.2"."""
     mpi_library: str
-    gpu: bool
     cuda: CudaToolkit | None = None
-    """The toolkit that compiles a build with NCCL."""
+    """The toolkit that compiles a build with NCCL, or None for a build without it."""
 
     @property
     def rpath(self) -> str:
@@ -62,8 +61,8 @@ class Target:
             f"torch {self.torch_version}",
             f"mpi {self.mpi} rpath {self.rpath}",
             f"python {sys.implementation.cache_tag} {sysconfig.get_platform()}",
-            f"operations {'nccl' if self.gpu else 'cpu'}",
-            f"edits {edits.fingerprint(edits.edits(self.torch_version, self.gpu))}",
+            f"operations {'nccl' if self.cuda else 'cpu'}",
+            f"edits {edits.fingerprint(edits.edits(self.torch_version, self.cuda is not None))}",
         ]
         if self.cuda is not None:
             architectures = os.environ.get("HOROVOD_BUILD_CUDA_CC_LIST", "all")  # Horovod's build reads it.
@@ -75,11 +74,11 @@ class Target:
         return cache / f"horovod-{HOROVOD_VERSION}-{hashlib.sha256(self.key.encode()).hexdigest()[:12]}"
 
 
-def require_environment(python: str = sys.executable) -> None:
-    """Raises PrerequisiteError unless pip can install into the running environment. Messages call it `python`."""
+def require_environment() -> None:
+    """Raises PrerequisiteError unless pip can install into the running environment."""
     if sys.prefix == sys.base_prefix and not Path(sys.prefix, "conda-meta").is_dir():
         raise PrerequisiteError(
-            f"no environment is active (python is {python}); activate the one that has your torch "
+            f"no environment is active (python is {sys.executable}); activate the one that has your torch "
             "(source ENV/bin/activate, conda activate ENV), "
             "or create one that uses the system's torch (python3 -m venv --system-site-packages ENV)"
         )
