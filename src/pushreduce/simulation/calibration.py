@@ -7,7 +7,6 @@ fitted parameter, with the link rate expressed as seconds per bit.
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
@@ -15,6 +14,7 @@ from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
+from scipy.optimize import nnls
 
 from pushreduce.communication.simulated.cluster.model import HALF_WIDTH_95, ClusterModel, Uncertainty
 
@@ -229,9 +229,7 @@ def _least_squares(
 ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Returns the x >= 0 that minimises |matrix x - targets|, and the half-widths of its 95 % confidence intervals.
 
-    The solution is the unconstrained minimum over some subset of the columns, with the other entries 0. There are fewer
-    than a dozen columns, so all subsets are tried. If a sample's residual exceeds its standard deviation of 1, the
-    residual is used as that sample's uncertainty.
+    If a sample's residual exceeds its standard deviation of 1, the residual is used as that sample's uncertainty.
 
     Args:
         matrix: The design matrix [samples, parameters]. Like `targets` [samples], it is in units of each sample's
@@ -245,18 +243,7 @@ def _least_squares(
         raise ValueError(
             f"too few sizes were measured to determine {', '.join(names)}: raise --budget-seconds"
         )
-    best = np.zeros(num_values)
-    best_error = float(targets @ targets)
-    for size in range(num_values, 0, -1):
-        for chosen in map(list, itertools.combinations(range(num_values), size)):
-            solution = np.linalg.lstsq(scaled[:, chosen], targets, rcond=None)[0]
-            error = float(np.sum((scaled[:, chosen] @ solution - targets) ** 2))
-            if np.all(solution >= 0.0) and error < best_error:
-                best = np.zeros(num_values)
-                best_error = error
-                best[chosen] = solution
-        if np.all(best > 0.0):  # No subset can fit better than all columns together.
-            break
+    best, _ = nnls(scaled, targets)
     # Each sample's variance is its squared residual, but no less than its own variance of 1.
     variances = np.maximum(1.0, (scaled @ best - targets) ** 2)
     half_widths = np.empty(num_values)
