@@ -131,7 +131,7 @@ class Measurer:
 
         def one(num_bytes: int, repetition: int) -> float | None:
             self._communicator.barrier()
-            return self._plain.message_seconds(*self._neighbours(repetition), num_bytes)
+            return self._plain.message_seconds(*_neighbours(self._leaders, repetition), num_bytes)
 
         samples = [
             self._sample("message", num_bytes, 2, partial(one, num_bytes))
@@ -181,10 +181,7 @@ class Measurer:
         samples = []
         for num_bytes in self._repetition.ladder("put", PUT_BYTES):
             turns = Turns(self._communicator, self._leaders, num_bytes)
-            alone, at_once = zip(
-                *self._repetition.repeat(lambda turn: turns.one(turn, *self._neighbours(turn))),  # noqa: B023
-                strict=True,
-            )
+            alone, at_once = zip(*self._repetition.repeat(turns.one), strict=True)
             samples += [
                 Sample("put", turns.num_message_bytes, 2, alone),
                 Sample("puts at once", turns.num_message_bytes, self.num_hosts, at_once),
@@ -222,11 +219,6 @@ class Measurer:
         num_steps = int(min(most, max(fewest, _STEPS_SHARE * self._budget_seconds / max(slowest, 1e-9))))
         communicator.barrier()
         return communicator.allgather([timed() for _ in range(num_steps)])
-
-    def _neighbours(self, turn: int) -> tuple[int, int]:
-        """Returns the first ranks of two neighbouring hosts. The pair moves on by one host in each turn."""
-        first, second = (self._leaders[(turn + step) % self.num_hosts] for step in (0, 1))
-        return first, second
 
     def _sample(
         self, kind: Kind, num_bytes: int, num_ranks: int, one: Callable[[int], float | None]
@@ -305,6 +297,11 @@ def _fewest(seconds: float) -> int:
     return _NUM_SLOW_REPETITIONS if seconds > _SLOW_SECONDS else _NUM_REPETITIONS[0]
 
 
+def _neighbours(leaders: Sequence[int], turn: int) -> tuple[int, int]:
+    """Returns the first ranks of two neighbouring hosts. The pair moves on by one host in each turn."""
+    return leaders[turn % len(leaders)], leaders[(turn + 1) % len(leaders)]
+
+
 def format_bytes(num_bytes: int) -> str:
     """Formats a size in the largest of the units B, KiB and MiB in which it is at least 1."""
     for unit, power in (("MiB", 20), ("KiB", 10)):
@@ -329,17 +326,17 @@ class Turns:
         self.num_message_bytes = self._mailbox.num_message_bytes
         self.free = self._mailbox.free
 
-    def one(self, turn: int, first: int, second: int) -> tuple[float, float] | None:
+    def one(self, turn: int) -> tuple[float, float] | None:
         """Runs one turn and returns the seconds per message, first alone and then while every host sends one.
 
-        The result is None on every rank except `first`.
+        The result is None on every rank except the one that starts the round trip.
 
         Args:
             turn: The number of the turn, counting from 0 in successive calls.
-            first, second: The ranks of the round trip. They must be the pair that `TurnTopology` uses in this turn.
         """
         communicator = self._communicator
         clock = self._communicator.clock
+        first, second = _neighbours(self._leaders, turn)
         begin = turn * _TURN_ROUNDS
 
         at_once = 0.0
@@ -402,9 +399,7 @@ class TurnTopology(Topology):
 
     def _pairs(self, round_number: int) -> list[tuple[int, int]]:
         turn, place = divmod(round_number, _TURN_ROUNDS)
-        leaders = self._leaders
-        num_leaders = len(self._leaders)
         if place < _RING_ROUNDS:
-            return [(leaders[i], leaders[(i + 1) % num_leaders]) for i in range(num_leaders)]
-        first, second = leaders[turn % num_leaders], leaders[(turn + 1) % num_leaders]
+            return [_neighbours(self._leaders, host) for host in range(len(self._leaders))]
+        first, second = _neighbours(self._leaders, turn)
         return [(first, second) if place == _RING_ROUNDS else (second, first)]
