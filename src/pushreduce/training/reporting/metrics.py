@@ -140,29 +140,13 @@ class MetricsRecord:
         self.flush()
         return record
 
-    def checkpoint(
-        self, *, step: int, samples: int, epoch: float, wall_seconds: float, pause_seconds: float
-    ) -> Record:
-        """Records that a checkpoint was started, and how long training paused for it.
+    def checkpoint(self, **fields: Any) -> Record:
+        """Records that a checkpoint was started, and returns the record as `step` does.
 
-        Args:
-            step, samples, epoch, wall_seconds: The position in the run, as in `StepFacts`.
-            pause_seconds: The time to synchronise the ranks and copy the state. It includes writing the files unless
-                they are written in the background.
-
-        Returns:
-            The record as it will be read back.
+        Its `pause_seconds` is the time to synchronise the ranks and copy the state. That includes writing the files
+        unless they are written in the background.
         """
-        return self._append(
-            {
-                "kind": "checkpoint",
-                "step": step,
-                "samples": samples,
-                "epoch": epoch,
-                "wall_seconds": wall_seconds,
-                "pause_seconds": pause_seconds,
-            }
-        )
+        return self._append({"kind": "checkpoint", **fields})
 
     def flush(self) -> None:
         """Passes all lines to the operating system. Call it before saving a checkpoint."""
