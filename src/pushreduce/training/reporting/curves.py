@@ -66,22 +66,20 @@ class _Curves:
     run_metadata: RunMetadata
 
 
-def draw_curves(run_dirs: Path | Sequence[Path], png: Path, labels: Sequence[str] | None = None) -> None:
+def draw_curves(run_dirs: Sequence[Path], png: Path) -> None:
     """Plots the loss and the headline metric against epochs and wall-clock time.
 
     Args:
-        run_dirs: One run directory, or several to compare. The runs need not have finished.
+        run_dirs: The runs, which are labelled with their names and need not have finished.
         png: The file to write.
-        labels: One label per run. The default is the directories' names.
 
     Raises:
         ValueError: A metrics file is damaged, or the runs have different headline metrics.
         FileNotFoundError: A run directory has no metrics file.
     """
-    runs = [run_dirs] if isinstance(run_dirs, Path) else run_dirs
     with matplotlib.rc_context(STYLE):
         figure, axes = plt.subplots(2, 2, figsize=(9, 6), sharex="col", sharey="row")
-        _draw_runs(axes, runs, labels or [run.name for run in runs])
+        _draw_runs(axes, run_dirs, [run.name for run in run_dirs])
         figure.savefig(png)
         plt.close(figure)
 
