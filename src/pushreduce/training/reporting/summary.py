@@ -22,7 +22,7 @@ from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.format_version import with_format
 from pushreduce.training.divergence import marker_of
 from pushreduce.training.reporting.metrics import Record, RunMetadata
-from pushreduce.training.reporting.migrations import FORMAT_1_DECLARED, migrate_records, migrate_summary
+from pushreduce.training.reporting.migrations import FORMAT_1_DECLARED, migrate_summary
 from pushreduce.training.reporting.pooling import PHASES, merged, pooled_records
 
 MAX_WARM_UP_STEPS = 20
@@ -45,7 +45,7 @@ def summarise(
     at most `MAX_WARM_UP_STEPS`.
 
     Args:
-        records: The records of rank 0.
+        records: The records of rank 0, as `read_records` yields them.
         other_ranks: The records of any other ranks that this process can read.
         facts: Further entries, such as algorithm, num_ranks, num_workers, dataset, model, seed and commit. They
             override computed entries of the same name.
@@ -68,7 +68,7 @@ def summarise(
         - `<name>_ms_median` and `<name>_ms_mean` for "iteration" and for each of `PHASES`.
         - `declared`, the run's `RunMetadata`.
     """
-    records = list(migrate_records(records, "the metrics file"))
+    records = list(records)
     ranks = [_RankTimings(records), *(_RankTimings(other) for other in other_ranks)]
     first = ranks[0]
     windows = pooled_records(records)
@@ -197,7 +197,7 @@ class _RankTimings:
     """The totals and iteration times extracted from one rank's records."""
 
     def __init__(self, records: Iterable[Record]) -> None:
-        records = migrate_records(records, "the metrics file")
+        records = iter(records)
         header = next(records, FORMAT_1_DECLARED)  # An empty file has no header.
         self.run_metadata = RunMetadata.from_json(header)
         self.last: Record = {}
