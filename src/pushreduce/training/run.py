@@ -93,7 +93,6 @@ class Run:
         self.workload = workload
         self.run_directory = run_directory
         self.device = device
-        self.dtype = next(model.parameters()).dtype
         self.view: RunView | None = None  # Only rank 0 has a view.
         self.on_disk_failure = disk_failure_handler(settings.training.disk_failure)
         self.recorded_ranks = range(communicator.size) if recorded_ranks is None else recorded_ranks
@@ -134,7 +133,6 @@ class Run:
         torch.manual_seed(settings.seed * 100_003 + communicator.rank + 1)  # Dropout differs by rank.
         if settings.join is not None:
             torch.seed()  # Every host has a rank 0.
-        channels_last = settings.training.channels_last
         self.shared_order: SharedOrder | None = None
         """The order of the batches that the ranks share out, or None if each rank trains on its own shard."""
         self.divided_order: DividedOrder | None = None
@@ -158,7 +156,8 @@ class Run:
             batches = workload.train_batches()
         if self._worker.live is not None and self.shared_order is not None:
             joining.share_out(self._worker.live, settings, workload, self.shared_order)
-        self.batches = DeviceBatches(batches, device, self.dtype, channels_last=channels_last)
+        dtype = next(model.parameters()).dtype
+        self.batches = DeviceBatches(batches, device, dtype, channels_last=settings.training.channels_last)
         self.samples_per_step = settings.optimizer.samples_of_step(workload.batch_size_per_rank, 1)
         """The maximum number of samples that one rank processes in a step. It is the same on all ranks."""
         self.global_batch_size = settings.optimizer.samples_of_step(
@@ -222,10 +221,6 @@ class Run:
     def algorithm(self) -> Algorithm:
         """The algorithm that the worker runs."""
         return self._worker.algorithm
-
-    @algorithm.setter
-    def algorithm(self, algorithm: Algorithm) -> None:
-        self._worker.algorithm = algorithm
 
     @property
     def num_workers(self) -> int:
