@@ -89,31 +89,27 @@ def summarise(leader: ChangingRounds, throughput: JobThroughput) -> dict[str, An
 
 
 class LiveHosts:
-    """Shows the hosts between evaluations, and takes the place of `shares_of_hosts` in them."""
+    """Shows the hosts between evaluations, and takes the place of `shares_of_hosts` in them. Only rank 0 has one."""
 
-    def __init__(self, host: LiveHost, must_stop: Callable[[], bool]) -> None:
-        self._leader = host.leader
-        if self._leader is not None:
-            self._leader.announce = logger.info
-            self._leader.must_stop = must_stop
+    def __init__(self, leader: ChangingRounds, must_stop: Callable[[], bool]) -> None:
+        self._leader = leader
+        leader.announce = logger.info
+        leader.must_stop = must_stop
         self._samples_before: dict[int, int] = {}
         self._shown_states: list[str] = []
         self._charted_at = -math.inf
 
     def gather(self) -> list[HostShare]:
-        """Returns the hosts' figures since the last call. Only the first rank knows them."""
+        """Returns the hosts' figures since the last call."""
         shares = self._shares()
-        if self._leader is not None:
-            self._samples_before = dict(
-                enumerate(host.num_samples for host in self._leader.rounds.report.hosts)
-            )
+        self._samples_before = dict(enumerate(host.num_samples for host in self._leader.rounds.report.hosts))
         return shares
 
     def labels(self) -> list[str]:
-        return [host.label for host in self._leader.rounds.report.hosts] if self._leader else []
+        return [host.label for host in self._leader.rounds.report.hosts]
 
     def _shares(self) -> list[HostShare]:
-        hosts = self._leader.rounds.report.hosts if self._leader else []
+        hosts = self._leader.rounds.report.hosts
         samples = [max(host.num_samples - self._samples_before.get(i, 0), 0) for i, host in enumerate(hosts)]
         return [
             HostShare(
@@ -128,7 +124,6 @@ class LiveHosts:
 
     def show(self, view: RunView, samples: int, now: float) -> None:
         """Charts the hosts every few seconds, and lists them when a state has changed. Call it after a step."""
-        assert self._leader is not None
         states = [str(host.state) for host in self._leader.rounds.report.hosts]
         has_changed = states != self._shown_states
         if has_changed or now >= self._charted_at + _CHART_SECONDS:

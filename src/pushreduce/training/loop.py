@@ -101,7 +101,8 @@ class TrainingLoop(Run):
         )
         self._losses = PendingLosses(self._show_step)
         self._times = step_times_of(self.algorithm)
-        self._live_hosts = LiveHosts(live, self._must_stop) if (live := self._worker.live) else None
+        leader = self._worker.live_leader
+        self._live_hosts = LiveHosts(leader, self._must_stop) if leader else None
         self.figures = JobFigures(
             self, observer, self.record, self._live_hosts, lambda: self.stop_signal() is not None
         )
@@ -518,7 +519,7 @@ class TrainingLoop(Run):
     # Milestones
 
     def _act_on_milestone(self, *, is_timed: bool) -> None:
-        if self._live_hosts is not None and self._has_missed_milestone():
+        if self._worker.live is not None and self._has_missed_milestone():
             self._own = None
             self.milestones.pass_next()
             return
