@@ -405,8 +405,6 @@ class TrainingLoop(Run):
         if self._fastest_host is not None and self.divided_order is not None:
             self._fastest_host.add_step(self.algorithm, self.divided_order.shares)
         self._losses.add(loss, facts)
-        if self._losses.are_due:
-            self._losses.fetch()
         return num_samples
 
     def _has_rejoined(self) -> bool:

@@ -64,17 +64,12 @@ class PendingLosses:
         self._reads = LateReads()
 
     def add(self, loss: torch.Tensor, facts: StepFacts) -> None:
-        """Queues a step and its loss, which is a detached scalar tensor. It does not wait for the device."""
+        """Queues a step and its loss, which is a detached scalar tensor. It calls `fetch` when that is due."""
         self._losses.append(loss)
         self._facts.append(facts)
-
-    @property
-    def are_due(self) -> bool:
-        """Whether the queued losses should now be fetched from the device."""
-        if not self._facts:
-            return False
-        waited = self._facts[-1]["wall_seconds"] - self._facts[0]["wall_seconds"]
-        return len(self._facts) >= _MAX_STEPS or waited >= _INTERVAL_SECONDS
+        waited = facts["wall_seconds"] - self._facts[0]["wall_seconds"]
+        if len(self._facts) >= _MAX_STEPS or waited >= _INTERVAL_SECONDS:
+            self.fetch()
 
     def fetch(self) -> None:
         """Passes on the losses that have reached the CPU, and starts copying the newer ones.
