@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import NamedTuple, NoReturn, TypeVar, cast
+from typing import NamedTuple, NoReturn, cast
 
 import torch
 from torch import nn
@@ -47,7 +47,6 @@ from pushreduce.workloads.interface import Workload
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # The smallest positive float16. The loss scale falls below it only after at least 40 consecutive skipped steps.
 _MIN_LOSS_SCALE = 2.0**-24
@@ -476,7 +475,7 @@ class TrainingLoop(Run):
             num_samples += batch.num_samples
         return sum(losses[1:], losses[0]) * (self.samples_per_step / num_samples), num_samples
 
-    def _load(self, read: Callable[[], T]) -> T:
+    def _load[T](self, read: Callable[[], T]) -> T:
         try:
             with self._times.loading(), phase("load"):
                 return read()
