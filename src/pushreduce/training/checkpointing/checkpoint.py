@@ -60,14 +60,12 @@ class LoadedCheckpoint:
     path: Path
     facts: dict[str, Any]
     """The `facts` that were passed to `save`, plus `step`, `num_ranks` and `num_workers`."""
-    same_layout: bool
-    """Whether the checkpoint has the current number of ranks and the same assignment of ranks to workers."""
     own_state: dict[str, Any] | None
-    """The state that this rank saved, or None if the layout differs."""
+    """The state that this rank saved, or None if the layout (the ranks and the worker of each) differs."""
     consensus_state: dict[str, Any] | None
     """The consensus model's state dict on every rank if the layout differs, and None otherwise."""
     lost_ranks: tuple[int, ...] = ()
-    """The ranks whose states no disk has, if others' can stand in for them. `same_layout` is then False."""
+    """The ranks whose states no disk has, if others' can stand in for them. `own_state` is then None."""
     surviving_state: dict[str, Any] | None = None
     """If there are `lost_ranks`, this rank's state or that of a rank that stands in for it."""
 
@@ -254,10 +252,10 @@ class Checkpoints:
             if manifest is not None:
                 manifest = migrate_manifest(manifest, path / MANIFEST)
                 refuse_other_model(path, manifest["model"], model_fingerprint)
-                damage = self._find_damage(path, manifest)
+                same_layout = manifest["worker_of_rank"] == self.worker_of_rank
+                damage = self._find_damage(path, manifest, same_layout)
                 if damage is None:
                     self._newest = path
-                    same_layout = manifest["worker_of_rank"] == self.worker_of_rank
                     return build_on_all(self._communicator, partial(self._load, path, manifest, same_layout))
             if self._communicator.rank == 0:
                 logger.warning("%s: skipping this checkpoint and trying the previous one", damage)
@@ -273,10 +271,9 @@ class Checkpoints:
         begin = partial(Draft.begin, self._directory, step, num_ranks=size, keep=self._keep)
         return agree_with_root(self._communicator, begin)
 
-    def _find_damage(self, path: Path, manifest: dict[str, Any]) -> str | None:
+    def _find_damage(self, path: Path, manifest: dict[str, Any], same_layout: bool) -> str | None:
         """Returns the first problem that any rank finds in a file it needs, or None. All ranks get the same result."""
         rank = self._communicator.rank
-        same_layout = manifest["worker_of_rank"] == self.worker_of_rank
         wanted = [f"rank{rank}.pt"] if same_layout else []
         if rank == 0 or not same_layout:
             wanted.append(CONSENSUS)
@@ -289,7 +286,6 @@ class Checkpoints:
         return LoadedCheckpoint(
             path=path,
             facts={**manifest["facts"], "num_ranks": len(workers), "num_workers": len(set(workers))},
-            same_layout=same_layout,
             own_state=load_state(path / f"rank{self._communicator.rank}.pt") if same_layout else None,
             consensus_state=None if same_layout else load_state(path / CONSENSUS),
         )

@@ -201,7 +201,7 @@ def test_a_checkpoint_of_an_earlier_release_moves_to_several_disks(tmp_path, rel
         loaded = results_of(
             size, on_rank(tmp_path, disks, lambda job: job.checkpoints.load_newest(model), resume=True)
         )
-        assert {(each.path.name, each.same_layout) for each in loaded} == {(newest.name, True)}
+        assert {(each.path.name, each.own_state is not None) for each in loaded} == {(newest.name, True)}
 
 
 def test_a_returning_host_does_not_bring_back_an_abandoned_history(tmp_path, caplog):
