@@ -293,16 +293,11 @@ class Checkpoints:
     def any_rank_state(self, path: Path) -> dict[str, Any] | None:
         """Returns the first intact state of a rank that this disk has in a checkpoint. It does not communicate."""
         manifest, _ = read_sealed_json(path / MANIFEST)
+        if manifest is None:
+            return None
         # If hosts are the workers, only the lowest rank of each has run its optimizer.
-        states = sorted(path.glob("rank*.pt"), key=lambda state: (len(state.name), state)) if manifest else []
-        return next(
-            (
-                load_state(state_path)
-                for state_path in states
-                if not find_state_damage(state_path, manifest or {})
-            ),
-            None,
-        )
+        states = sorted(path.glob("rank*.pt"), key=lambda state: (len(state.name), state))
+        return next((load_state(state) for state in states if not find_state_damage(state, manifest)), None)
 
     def _remove_leftovers(self) -> list[str]:
         """Removes the leftovers of interrupted saves and returns the names of complete checkpoints, oldest first."""
