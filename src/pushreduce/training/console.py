@@ -349,11 +349,6 @@ def _write_to_log_file(summary: Summary) -> None:
             handler.handle(record)
 
 
-def launcher_command(communicator: Communicator) -> str:
-    """Returns the command, without options, that starts this program on the same number of ranks."""
-    return launchers.start_command(communicator.size, communicator.local_size)
-
-
 def resume_command(start_command: str, run: Run) -> str:
     """Returns a command that resumes the run from any directory, which may be needed for its relative paths."""
     command = f"{start_command} {resume_options(run)}"

@@ -28,7 +28,7 @@ from pushreduce.communication.runtime.environment import describe_environment, d
 from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.runtime.launch import is_torchrun
 from pushreduce.settings.spelling import is_python_file
-from pushreduce.training import console, first_look, memory
+from pushreduce.training import console, first_look, launchers, memory
 from pushreduce.training.adaptation import adapt_to_ranks, without_too_small_batch
 from pushreduce.training.compute.autocast import autocast, precision_on
 from pushreduce.training.device import choose_device
@@ -89,7 +89,7 @@ def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
         environment={"host": describe_host()}
         if communicator.rank
         else describe_environment(communicator.size),
-        start_command=console.launcher_command(communicator),
+        start_command=launchers.start_command(communicator.size, communicator.local_size),
     )
 
 

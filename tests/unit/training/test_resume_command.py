@@ -5,13 +5,11 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from types import SimpleNamespace
 
 import pytest
 
 from pushreduce.settings.command_line import HOSTFILE_VARIABLE, program_command
 from pushreduce.training import launchers
-from pushreduce.training.console import launcher_command
 
 
 @pytest.mark.parametrize(
@@ -24,9 +22,9 @@ from pushreduce.training.console import launcher_command
 )
 def test_the_training_command_names_the_launcher_and_the_program(monkeypatch, argv0, program, launch):
     monkeypatch.setattr(sys, "argv", [argv0, "--epochs", "3"])
-    assert launcher_command(SimpleNamespace(size=1, local_size=1)) == program
-    assert launcher_command(SimpleNamespace(size=4, local_size=4)) == f"mpirun -np 4 {program}"
-    on_two_hosts = launcher_command(SimpleNamespace(size=4, local_size=2))
+    assert launchers.start_command(size=1, local_size=1) == program
+    assert launchers.start_command(size=4, local_size=4) == f"mpirun -np 4 {program}"
+    on_two_hosts = launchers.start_command(size=4, local_size=2)
     assert on_two_hosts == f"{launch} -np 4 --hostfile FILE {program}"
 
 
