@@ -144,7 +144,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     if workload.class_counts is not None:
         counts = ClassCounts(workload.class_counts, run.algorithm.worker_of_rank)
         write_atomically(run_directory.class_counts_csv, counts.as_csv().encode())
-        run.view.figure("workers/class counts", counts.figure(), run.resumed_from_samples)
+        run.view.tensorboard.figure("workers/class counts", counts.figure(), run.resumed_from_samples)
         for line in (
             *counts.lines(),
             f"  all workers and classes are in {run_directory.class_counts_csv.name}",

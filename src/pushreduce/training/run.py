@@ -326,7 +326,7 @@ class Run:
             pause_seconds=clock.now() - start,
         )
         if self.view:
-            self.view.checkpoint(pause)
+            self.view.tensorboard.checkpoint(pause)
         return is_retry
 
     def _is_checkpoint_overdue(self) -> bool:

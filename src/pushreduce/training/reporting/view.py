@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
 from tqdm import tqdm
 
@@ -26,9 +26,6 @@ from pushreduce.training.reporting.tensorboard_view import TensorBoardView
 from pushreduce.training.run_directory import RunDirectory
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Samples
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +60,7 @@ class RunView:
         if resumed_from_samples and run_directory.metrics(0).exists():
             self._largest_update = max(map(update_norm, read_records(run_directory.metrics(0))), default=0.0)
         self._bar = ProgressBar(num_samples, run_metadata, initial_samples=resumed_from_samples)
-        self._tensorboard = TensorBoardView(
+        self.tensorboard = TensorBoardView(
             run_directory.tensorboard,
             run_metadata,
             purge_step=resumed_from_samples if settings.resume else None,
@@ -85,7 +82,7 @@ class RunView:
     def pooled(self, record: dict[str, Any]) -> None:
         """Adds steps of all ranks. The progress bar and TensorBoard each decide when to display them."""
         self._bar.pooled(record)
-        self._tensorboard.pooled(record)
+        self.tensorboard.pooled(record)
 
     def evaluation(self, record: dict[str, Any], samples: Samples | None) -> None:
         """Displays an evaluation and a few samples with the consensus model's predictions."""
@@ -118,13 +115,13 @@ class RunView:
                 CONSENSUS_DISTANCE_LIMIT,
                 self._settings.optimizer.rate_option,
             )
-        self._tensorboard.evaluation(record)
+        self.tensorboard.evaluation(record)
         if samples is not None:
-            self._tensorboard.samples(samples, record["samples"])
+            self.tensorboard.samples(samples, record["samples"])
 
     def hosts(self, hosts: Sequence[HostShare], samples: int, *, on_terminal: bool) -> None:
         """Displays the hosts between two evaluations."""
-        self._tensorboard.hosts(hosts, samples)
+        self.tensorboard.hosts(hosts, samples)
         if on_terminal:
             self._list_hosts(hosts)
 
@@ -132,14 +129,6 @@ class RunView:
         self._listed_hosts = hosts
         for line in describe_hosts(hosts, self._run_metadata.sample_noun, self.host_labels):
             logger.info("%s", line)
-
-    def figure(self, tag: str, figure: Figure, samples: int) -> None:
-        """Displays a figure in TensorBoard."""
-        self._tensorboard.figure(tag, figure, samples)
-
-    def checkpoint(self, record: dict[str, Any]) -> None:
-        """Displays how long training paused for a checkpoint."""
-        self._tensorboard.checkpoint(record)
 
     def close(self, final_metrics: dict[str, Any]) -> None:
         self._bar.close()
@@ -156,7 +145,7 @@ class RunView:
             for name, value in final_metrics.items()
             if isinstance(value, int | float) and name != FORMAT_KEY
         }
-        self._tensorboard.close(hparams, numbers)
+        self.tensorboard.close(hparams, numbers)
 
 
 class _Smoothed:
