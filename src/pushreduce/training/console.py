@@ -144,7 +144,7 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
     if workload.class_counts is not None:
         counts = ClassCounts(workload.class_counts, run.algorithm.worker_of_rank)
         write_atomically(run_directory.class_counts_csv, counts.as_csv().encode())
-        run.view.figure("workers/class counts", counts.figure(), run.resumed_from_samples)
+        run.view.tensorboard.figure("workers/class counts", counts.figure(), run.resumed_from_samples)
         for line in (
             *counts.lines(),
             f"  all workers and classes are in {run_directory.class_counts_csv.name}",
@@ -347,11 +347,6 @@ def _write_to_log_file(summary: Summary) -> None:
     for handler in logging.getLogger("pushreduce").handlers:
         if isinstance(handler, _LogFileHandler):
             handler.handle(record)
-
-
-def launcher_command(communicator: Communicator) -> str:
-    """Returns the command, without options, that starts this program on the same number of ranks."""
-    return launchers.start_command(communicator.size, communicator.local_size)
 
 
 def resume_command(start_command: str, run: Run) -> str:

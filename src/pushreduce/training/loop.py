@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import NamedTuple, NoReturn, TypeVar, cast
+from typing import NamedTuple, NoReturn, cast
 
 import torch
 from torch import nn
@@ -47,7 +47,6 @@ from pushreduce.workloads.interface import Workload
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # The smallest positive float16. The loss scale falls below it only after at least 40 consecutive skipped steps.
 _MIN_LOSS_SCALE = 2.0**-24
@@ -101,7 +100,8 @@ class TrainingLoop(Run):
         )
         self._losses = PendingLosses(self._show_step)
         self._times = step_times_of(self.algorithm)
-        self._live_hosts = LiveHosts(live, self._must_stop) if (live := self._worker.live) else None
+        leader = self._worker.live_leader
+        self._live_hosts = LiveHosts(leader, self._must_stop) if leader else None
         self.figures = JobFigures(
             self, observer, self.record, self._live_hosts, lambda: self.stop_signal() is not None
         )
@@ -404,8 +404,6 @@ class TrainingLoop(Run):
         if self._fastest_host is not None and self.divided_order is not None:
             self._fastest_host.add_step(self.algorithm, self.divided_order.shares)
         self._losses.add(loss, facts)
-        if self._losses.are_due:
-            self._losses.fetch()
         return num_samples
 
     def _has_rejoined(self) -> bool:
@@ -477,7 +475,7 @@ class TrainingLoop(Run):
             num_samples += batch.num_samples
         return sum(losses[1:], losses[0]) * (self.samples_per_step / num_samples), num_samples
 
-    def _load(self, read: Callable[[], T]) -> T:
+    def _load[T](self, read: Callable[[], T]) -> T:
         try:
             with self._times.loading(), phase("load"):
                 return read()
@@ -518,7 +516,7 @@ class TrainingLoop(Run):
     # Milestones
 
     def _act_on_milestone(self, *, is_timed: bool) -> None:
-        if self._live_hosts is not None and self._has_missed_milestone():
+        if self._worker.live is not None and self._has_missed_milestone():
             self._own = None
             self.milestones.pass_next()
             return
