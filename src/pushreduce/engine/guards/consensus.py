@@ -142,7 +142,8 @@ class _Visit:
         if not is_like_ddp:
             _warn_of_unrelated({name: own[name] for name in own if name in saved}, found)
         self._own_model.enter_context(algorithm.consensus_after_finish())
-        self._worker.held.put_back()
+        if self._worker.held is not None:
+            self._worker.held.put_back()
         return [found[name] for name in own]
 
     def _changed_by_others(self, frozen: dict[str, torch.Tensor]) -> list[str]:
@@ -177,14 +178,17 @@ class _Visit:
         changes = zip(self._restored, self._checksums, checksums_of(self._restored), strict=True)
         kept += [(tensor, tensor.clone()) for tensor, before, now in changes if is_written or before != now]
         self._own_model.close()
-        worker.held.put_back()
+        if worker.held is not None:
+            worker.held.put_back()
         set_modes(modes)
         for tensor, value in kept:
             tensor.data.copy_(value)
         if not self._algorithm.holds_shared_weights:
             worker.frozen_checksums.clear()
             worker.frozen_checksums.update(checksums_of_frozen(self._algorithm.model.parameters()))
-        constrained = worker.held.unexplained() if self._algorithm.communicator.size > 1 else []
+        constrained = (
+            worker.held.unexplained() if worker.held and self._algorithm.communicator.size > 1 else []
+        )
         if constrained and not is_written:
             warnings.warn(
                 f"the script changes {self._algorithm.name_of(constrained[0])} after each step, but the consensus "

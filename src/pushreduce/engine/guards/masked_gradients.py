@@ -25,8 +25,7 @@ class MaskedGradients(Guard):
         self._name_of = algorithm.name_of
         self._late_reads = LateReads()
         self._num_steps = 0
-        matrices = [parameter for parameter in algorithm.parameters.parameters if parameter.dim() > 1]
-        self._matrices = matrices if _has_low_rank(algorithm) else []
+        self._matrices = [parameter for parameter in algorithm.parameters.parameters if parameter.dim() > 1]
         self._masks: dict[torch.Tensor, torch.Tensor] = {}
 
     def before_step(self) -> None:
@@ -60,7 +59,8 @@ class MaskedGradients(Guard):
                 return
 
 
-def _has_low_rank(algorithm: Algorithm) -> bool:
+def has_low_rank(algorithm: Algorithm) -> bool:
+    """Returns whether an algorithm compresses or damps with low-rank factors, and so needs `MaskedGradients`."""
     settings = getattr(algorithm, "settings", None)
     sent_rank = getattr(getattr(settings, "chosen_compression", None), "rank", None)
     return bool(sent_rank or getattr(settings, "matrix_rank", 0) or getattr(settings, "damped_rank", 0))

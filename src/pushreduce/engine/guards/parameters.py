@@ -17,7 +17,6 @@ from pushreduce.algorithms.base.rank_local import rank_local_tensors, shared_ten
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.remedies import remedy
-from pushreduce.engine.guards.guard import Guard
 from pushreduce.engine.guards.norm_limits import check_norm_limits
 
 # The classes are matched by name, so that none of these libraries has to be imported.
@@ -101,33 +100,21 @@ def warn_of_uncovered(algorithm: Algorithm, covered: set[nn.Parameter]) -> None:
         )
 
 
-class ValueChecks(Guard):
+def check_values(
+    algorithm: Algorithm, frozen_checksums: dict[torch.Tensor, int], *, has_outer_step: bool
+) -> None:
     """Inspects the values before an algorithm's first step, by when the script has loaded its weights.
 
     Args:
-        frozen_checksums: It is filled then, if it is empty and the ranks' frozen parameters may come to differ.
+        frozen_checksums: It is filled, if it is empty and the ranks' frozen parameters may come to differ.
     """
-
-    def __init__(
-        self, algorithm: Algorithm, frozen_checksums: dict[torch.Tensor, int], *, has_outer_step: bool
-    ) -> None:
-        self._algorithm = algorithm
-        self._frozen_checksums = frozen_checksums
-        self._has_outer_step = has_outer_step
-        self._has_checked = False
-
-    def before_step(self) -> None:
-        if self._has_checked:
-            return
-        algorithm = self._algorithm
-        self._has_checked = True
-        check_norm_limits(algorithm, has_outer_step=self._has_outer_step)
-        refuse_extreme_values(algorithm)
-        has_mean = isinstance(algorithm, EarlyAverage) and algorithm.averages_early
-        if not has_mean and algorithm.communicator.size > 1:
-            warn_of_decisions_by_gradient(algorithm.model)
-        if not (self._frozen_checksums or algorithm.holds_shared_weights):
-            self._frozen_checksums.update(checksums_of_frozen(algorithm.model.parameters()))
+    check_norm_limits(algorithm, has_outer_step=has_outer_step)
+    refuse_extreme_values(algorithm)
+    has_mean = isinstance(algorithm, EarlyAverage) and algorithm.averages_early
+    if not has_mean and algorithm.communicator.size > 1:
+        warn_of_decisions_by_gradient(algorithm.model)
+    if not (frozen_checksums or algorithm.holds_shared_weights):
+        frozen_checksums.update(checksums_of_frozen(algorithm.model.parameters()))
 
 
 def checksums_of_frozen(tensors: Iterable[torch.Tensor]) -> dict[torch.Tensor, int]:

@@ -9,15 +9,16 @@ from contextlib import ExitStack, contextmanager, nullcontext
 import torch
 
 from pushreduce import torch_private
+from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.optimizer_state import keeping_state
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.engine.guards.carry_over import restart_from_other_parameters
 from pushreduce.engine.guards.consensus import adapters_unmerged, share_further_averages, visit
 from pushreduce.engine.guards.guard import Drain, Guard, WeightsGuard
-from pushreduce.engine.guards.masked_gradients import MaskedGradients
-from pushreduce.engine.guards.parameters import ValueChecks
-from pushreduce.engine.guards.replaced_weights import replaced_weights_of
+from pushreduce.engine.guards.masked_gradients import MaskedGradients, has_low_rank
+from pushreduce.engine.guards.parameters import check_values
+from pushreduce.engine.guards.replaced_weights import ReplacedWeights, replaced_weights_of
 from pushreduce.engine.guards.restart import Report, is_needed, restart
 from pushreduce.engine.guards.script_worker import ScriptWorker
 from pushreduce.engine.guards.unfreezing import follow_optimizer
@@ -43,14 +44,20 @@ class ReplicaGuard(WeightsGuard):
 
     def begin(self) -> list[Guard]:
         worker = self._worker
-        algorithm = self._worker.algorithm
+        algorithm = worker.algorithm
         self._has_outer_step = getattr(getattr(algorithm, "settings", None), "outer", "none") != "none"
-        self._replaced = None
-        if worker.early_average is None:
+        self._has_checked_values = False
+        self._replaced = worker.held = None
+        guards: list[Guard] = [self]
+        if worker.early_average is None:  # All-reduce SGD has nothing in flight that could undo a write.
             self._replaced = replaced_weights_of(algorithm.parameters, watches_rows=self._has_outer_step)
-        worker.held = HeldEntries(worker.parameters)
-        checks = ValueChecks(algorithm, worker.frozen_checksums, has_outer_step=self._has_outer_step)
-        return [checks, self, MaskedGradients(algorithm), worker.known]
+            worker.held = HeldEntries(worker.parameters)
+            guards.append(
+                _Writes(algorithm, self._replaced, worker.held, has_outer_step=self._has_outer_step)
+            )
+        if has_low_rank(algorithm):
+            guards.append(MaskedGradients(algorithm))
+        return [*guards, worker.known]
 
     def close(self) -> None:
         self._apply_deferred_change()
@@ -61,16 +68,10 @@ class ReplicaGuard(WeightsGuard):
         return self._must_restart(in_step=True) or self._worker.coordinator.restart_is_requested()
 
     def before_step(self) -> None:
-        if self._replaced is not None:
-            if self._has_outer_step:
-                self._replaced.warn_of_untrained(self._worker.algorithm.name_of)
-            self._replaced.note_write()
-            self._worker.held.before_step(sample_has_changed=self._replaced.has_seen_write)
-
-    def after_step(self) -> None:
-        if self._replaced is not None:
-            self._replaced.note_step()
-            self._worker.held.after_step()
+        if not self._has_checked_values:
+            self._has_checked_values = True
+            worker = self._worker
+            check_values(worker.algorithm, worker.frozen_checksums, has_outer_step=self._has_outer_step)
 
     def _apply_deferred_change(self) -> None:
         if self._deferred is not None and not self._worker.is_superseded:
@@ -103,14 +104,16 @@ class ReplicaGuard(WeightsGuard):
         self._written = []
         self._untouched = []
         must_restart = self._must_restart()
-        worker.held.note_zeros(sample_has_new_zeros=replaced is not None and replaced.have_new_zeros())
+        if worker.held is not None:
+            worker.held.note_zeros(sample_has_new_zeros=replaced is not None and replaced.have_new_zeros())
         # Without a step since the last drain, there is no local update that could carry a small write.
         has_local_update = algorithm.is_in_flight and not algorithm.forecasts
         if replaced is not None and not (has_local_update or worker.is_superseded):
             must_restart = must_restart or replaced.are_changed()
         if must_restart:
             self._prepare_restart()
-        worker.held.before_drain()
+        if worker.held is not None:
+            worker.held.before_drain()
         self._deferred = DeferredChange(algorithm.parameters) if may_defer else None
         # The drain may apply gradients that are in flight, which belong to the state from before the load.
         keeps_state = bool(self._written) and worker.loaded is not None and algorithm.is_in_flight
@@ -170,8 +173,9 @@ class ReplicaGuard(WeightsGuard):
                 )
         if any(reports) and worker.drift is not None:
             worker.drift.check_now()
-        if self._replaced is not None:
+        if worker.held is not None:
             worker.held.after_drain(algorithm.communicator)
+        if self._replaced is not None:
             self._replaced.accept()
         if not drain.defers:
             self._deferred = None
@@ -212,6 +216,28 @@ class ReplicaGuard(WeightsGuard):
                     stack.close()
                 for tensor, values in written.items():
                     tensor.data.copy_(values)
+
+
+class _Writes(Guard):
+    """Tells a script's writes to the weights from the changes that the algorithm's steps make."""
+
+    def __init__(
+        self, algorithm: Algorithm, replaced: ReplacedWeights, held: HeldEntries, *, has_outer_step: bool
+    ) -> None:
+        self._name_of = algorithm.name_of
+        self._replaced = replaced
+        self._held = held
+        self._has_outer_step = has_outer_step
+
+    def before_step(self) -> None:
+        if self._has_outer_step:
+            self._replaced.warn_of_untrained(self._name_of)
+        self._replaced.note_write()
+        self._held.before_step(sample_has_changed=self._replaced.has_seen_write)
+
+    def after_step(self) -> None:
+        self._replaced.note_step()
+        self._held.after_step()
 
 
 class DeferredChange:

@@ -35,8 +35,8 @@ class ScriptWorker(Worker):
     early_average: EarlyAverage | None
     known: KnownParameters
     updates: Updates
-    held: HeldEntries
-    """The entries that a script resets after every step. Only a worker with replicas has them."""
+    held: HeldEntries | None = None
+    """The entries that a script resets after every step. Neither all-reduce SGD nor a sharded model has them."""
 
     def __init__(
         self,
