@@ -15,9 +15,8 @@ _models: set[int] = set()
 
 
 def note_step(model: nn.Module, algorithm: Algorithm) -> None:
-    if algorithm.holds_shared_weights:
-        note_consensus(model)
-    elif algorithm.communicator.is_real and algorithm.communicator.rank == 0:
+    """Notes a step after which the ranks' weights differ."""
+    if algorithm.communicator.is_real and algorithm.communicator.rank == 0:
         _watch_exit()
         _models.add(id(model))
 

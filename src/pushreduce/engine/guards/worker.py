@@ -115,6 +115,10 @@ class GuardedWorker(ScriptWorker):
         if algorithm.replicas_are_identical and communicator.size > 1:
             name = f"drift.{algorithm.number}"
             self.drift = DriftCheck(communicator, algorithm.parameters, name, algorithm.name_of)
+        has_peers = algorithm.progress.size > 1 or self.live is not None
+        self._has_own_weights = has_peers and not algorithm.holds_shared_weights
+        if algorithm.holds_shared_weights:
+            final_consensus.note_consensus(self.model)
         self._guard_gradients()
         self._of_weights = self._weights.begin()
 
@@ -226,7 +230,7 @@ class GuardedWorker(ScriptWorker):
             if self._clipping is None and self.drift is not None and not self.can_average:
                 # The ranks have given up averaging in `backward()`, so only the step can clip their mean.
                 self._clipping = self._new_clipping()
-            if num_samples is not None and (self.algorithm.progress.size > 1 or self.live is not None):
+            if num_samples is not None and self._has_own_weights:
                 final_consensus.note_step(self.model, self.algorithm)
 
     def average_gradients(self, samples_of_step: int = 0) -> None:
