@@ -424,10 +424,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         # Without this, a scheduler warns about the order of calls if the first update is delayed.
         for part in parts_of(self.wrapped):
             torch_private.mark_as_stepped(part)
-        found_inf = getattr(self, "found_inf", None)
+        found_inf = vars(self).get("found_inf")  # A `GradScaler` sets this and `grad_scale` for the step.
         if found_inf is not None:
             self.batches.divider.note_loss_scaling()
-        is_usable = self.algorithm.updater.unscale(getattr(self, "grad_scale", None), found_inf)
+        is_usable = self.algorithm.updater.unscale(vars(self).get("grad_scale"), found_inf)
         self.batches.step(num_samples, is_usable=is_usable)
 
     def register_step_pre_hook(self, hook: Any) -> RemovableHandle:

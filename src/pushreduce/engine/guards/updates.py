@@ -13,6 +13,7 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.differing import checksums_of
 from pushreduce.algorithms.base.early_average import EarlyAverage
+from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.remedies import remedy
@@ -46,7 +47,7 @@ class Updates(Guard):
         drift: DriftCheck | None,
         *,
         is_averaged_in_backward: bool,
-        passes: BackwardCounter | None = None,
+        passes: BackwardCounter,
     ) -> None:
         self._optimizer = algorithm.optimizer
         self._drift = drift
@@ -57,7 +58,7 @@ class Updates(Guard):
         self.is_updating = False
         """Whether the algorithm is running the optimizer, which it also does in a drain."""
         self._has_updated = False
-        self._local = LocalParameters(algorithm)
+        self._local = LocalParameters(algorithm) if rank_local_tensors(algorithm.model) else None
         self.master_weights = [
             MasterWeights(part, is_vital=not algorithm.replicas_are_identical)
             for part in self._parts
@@ -74,9 +75,10 @@ class Updates(Guard):
             parameter for parameter in algorithm.parameters.parameters if parameter.requires_grad
         ]
         self._checksums: list[int] = []
-        self._passes = passes or BackwardCounter()
+        self._passes = passes
         self._passes_at_start = self._passes.count
-        if self._needs_the_algorithm:
+        self._is_watching = self._needs_the_algorithm
+        if self._is_watching:
             self._passes.listen(self._warn_if_by_hand)
         algorithm.active_updater.step_optimizer = self._update
 
@@ -96,11 +98,12 @@ class Updates(Guard):
     def before_step(self) -> None:
         self._has_updated = False
         self._stop_watching()
-        self._local.before_step()
+        if self._local is not None:
+            self._local.before_step()
 
     def after_step(self) -> None:
         """Makes sure that the step has updated the rank-local parameters."""
-        if not self._has_updated:
+        if self._local is not None and not self._has_updated:
             self._local.update_alone(self._run_optimizer)
 
     def close(self) -> None:
@@ -109,7 +112,8 @@ class Updates(Guard):
             hook.remove()
 
     def _update(self) -> None:
-        self.norm_limits.share()
+        if self.norm_limits.weights:
+            self.norm_limits.share()
         if self._drift is not None:
             self._drift.before_update()
         self._has_updated = True
@@ -148,7 +152,9 @@ class Updates(Guard):
             )
 
     def _stop_watching(self) -> None:
-        self._passes.stop_listening(self._warn_if_by_hand)
+        if self._is_watching:
+            self._is_watching = False
+            self._passes.stop_listening(self._warn_if_by_hand)
 
 
 def warn_of_direct_step(optimizer: torch.optim.Optimizer) -> None:
