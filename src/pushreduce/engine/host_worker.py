@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol, Unpack
 
 import torch
 from torch import nn
@@ -28,9 +28,6 @@ from pushreduce.algorithms.components.control_counters import ControlCounters
 from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator, HostGroup, HostSplit
 from pushreduce.engine.host_weights import HostWeights, ReplicatedWeights
-
-if TYPE_CHECKING:
-    from typing import Unpack
 
 
 class Assigner(Protocol):

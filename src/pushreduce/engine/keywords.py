@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields
 from functools import wraps
-from typing import Any, NoReturn, ParamSpec, get_args
+from typing import Any, NoReturn, get_args
 
 import torch
 
@@ -20,8 +20,6 @@ from pushreduce.settings import file, section
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.graphs import GRAPHS
 from pushreduce.settings.section import SettingsError, is_hidden, types_of
-
-P = ParamSpec("P")
 
 
 def settings_of(algorithm: str, given: dict[str, Any]) -> Any:

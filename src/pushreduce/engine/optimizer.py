@@ -496,11 +496,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.batches.divider.before_call()
         self._worker.finish()
 
-    def drain(self) -> None:
-        """Calls `finish()`, except inside `consensus()`, where no communication is in flight."""
-        if not self._worker.is_in_consensus:
-            self.finish()
-
     def reset(self) -> None:
         """Restarts the algorithm at the next step, from the parameters as they are then. All ranks must call it."""
         self._worker.request_restart()

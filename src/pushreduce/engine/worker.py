@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 import torch
 from torch import nn
@@ -27,8 +27,6 @@ from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.utilisation import UtilisationMeter
 
 if TYPE_CHECKING:
-    from typing import Unpack
-
     from pushreduce.engine.membership.algorithm import ChangingRounds
     from pushreduce.engine.membership.host import LiveHost
     from pushreduce.engine.sharding.weights import ShardedWeights
@@ -84,11 +82,6 @@ class Worker:
     def live_leader(self) -> ChangingRounds | None:
         """The algorithm between the hosts, if they come and go and this is a host's first rank."""
         return self.live.leader if self.live else None
-
-    @property
-    def syncs_after_backward(self) -> bool:
-        """Whether a backward pass may communicate now."""
-        return not self._is_accumulating
 
     def step(self, num_samples: int | None, *, loss_divisor: int | None = None, weight: float = 1.0) -> None:
         """Takes a step with the arguments of `Algorithm.step`. If `num_samples` is None, it has no gradient.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -15,8 +15,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.uncompiled import uncompiled
 
 BACKEND = "pushreduce"
-T = TypeVar("T")
-Later = Callable[[], T]
+type Later[T] = Callable[[], T]
 """A function that returns a call's result, once its messages have arrived."""
 Tensors = Sequence[torch.Tensor]
 _Base: Any = dist.ProcessGroup  # its type hints describe the C++ overloads, which Python cannot repeat

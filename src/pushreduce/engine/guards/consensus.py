@@ -196,7 +196,7 @@ class _Visit:
                 + remedy("repeat it inside consensus()"),
                 stacklevel=1,
             )
-        if self._checksum is None or worker.has_loaded_state or constrained:
+        if self._checksum is None or worker.loaded is not None or constrained:
             return
         if is_written:
             warnings.warn(

@@ -74,10 +74,6 @@ class ScriptWorker(Worker):
             super().__init__(self._claim_parameters(), build)
 
     @property
-    def has_loaded_state(self) -> bool:
-        return self.loaded is not None
-
-    @property
     def other_loaded_places(self) -> Places | None:
         """The `loaded_places`, if `loaded` was saved while other parameters of this model were synchronised."""
         if self.loaded is None or (saved := self.loaded_places) is None:
@@ -89,6 +85,7 @@ class ScriptWorker(Worker):
 
     @property
     def syncs_after_backward(self) -> bool:
+        """Whether a backward pass may communicate now."""
         return not self._is_accumulating and self.conventions.requires_gradient_sync()
 
     @property

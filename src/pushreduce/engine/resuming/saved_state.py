@@ -61,10 +61,9 @@ def load(worker: GuardedWorker, algorithm_name: str, part: dict[str, Any] | None
     """Loads a result of `save`, or None for the state of a plain optimizer. It takes effect at the next step.
 
     Raises:
-        ValueError: If `part` holds a rank's own state for a different algorithm, or is from a later release.
+        ValueError: If `part` holds a rank's own state for a different algorithm.
     """
     part = part or {"samples": 0, "own": None}
-    check_format(part, "the optimizer's state")
     algorithm = worker.algorithm
     own = part.get("own")
     if own is not None and part["algorithm"] != algorithm_name:
