@@ -40,7 +40,7 @@ class HostExchange(ABC):
     """The sum of all ranks' `counters`, after `sum`."""
 
     def __init__(
-        self, host: HostGroup, parameters: FlatParameters, num_elements: int, num_counters: int = 0
+        self, host: HostGroup, parameters: FlatParameters, num_elements: int, num_counters: int
     ) -> None:
         self._num_counters = num_counters
         # A reference to `parameters` would keep their old memory alive after the leader's algorithm has moved them.
@@ -58,8 +58,8 @@ class HostExchange(ABC):
         """
 
     @abstractmethod
-    def sum(self, *, for_all: bool = True) -> None:
-        """Sums the rows into `total`. It is collective. Without `for_all`, the others may get only the counters."""
+    def sum(self) -> None:
+        """Sums the rows into `total`. It is collective, and all but the leader may get only the counters."""
 
     @abstractmethod
     def adopt(self, parameters: FlatParameters) -> None:
@@ -92,7 +92,7 @@ class SharedMemoryExchange(HostExchange):
         self.counters = self.row[first:]
         self.total_counters = self.total[first:]
 
-    def sum(self, *, for_all: bool = True) -> None:
+    def sum(self) -> None:
         self._host.sum_rows(self._rows)
 
     def adopt(self, parameters: FlatParameters) -> None:
@@ -108,7 +108,7 @@ class DeviceExchange(HostExchange):
     """An exchange between the ranks' GPUs, ordered with their computation. The order of summation is not defined."""
 
     def __init__(
-        self, host: HostGroup, parameters: FlatParameters, num_elements: int, num_counters: int = 0
+        self, host: HostGroup, parameters: FlatParameters, num_elements: int, num_counters: int
     ) -> None:
         super().__init__(host, parameters, num_elements, num_counters)
         self.row = torch.empty(num_elements, dtype=self._dtype, device=parameters.device)
@@ -117,16 +117,13 @@ class DeviceExchange(HostExchange):
     def connect(self) -> None:
         host = self._host
         self._devices = host.on_devices(self.row)
-        length = max(self._num_counters, 1)  # Shared memory cannot be empty.
-        rows = host.shared(host.size * length, self._dtype).view(host.size, length)
-        self._counter_rows = rows[:, : self._num_counters]
+        self._counter_rows = host.shared(host.size * self._num_counters, self._dtype).view(host.size, -1)
         self.counters = self._counter_rows[host.rank]
         self.total_counters = self._counter_rows[0]
 
-    def sum(self, *, for_all: bool = True) -> None:
+    def sum(self) -> None:
         self._host.sum_rows(self._counter_rows)
-        add_up = self._devices.sum_in_place if for_all else self._devices.sum_on_first
-        add_up(self.row[: self._num_elements - self._num_counters])
+        self._devices.sum_on_first(self.row[: self._num_elements - self._num_counters])
 
     def adopt(self, parameters: FlatParameters) -> None:
         """Does nothing, because the parameters are broadcast from their current memory."""

@@ -145,7 +145,7 @@ class ReplicatedWeights(HostWeights):
             self._gradients.write(own.samples, exchange.row, exchange.counters[: -ControlCounters.LENGTH])
             own.write_to(exchange.counters[-ControlCounters.LENGTH :])
         with self._timed("blocked_seconds"):
-            exchange.sum(for_all=False)  # With the broadcast, that is the traffic of one all-reduce.
+            exchange.sum()  # With the broadcast, that is the traffic of one all-reduce.
             return ControlCounters.sum_from(exchange.total_counters[-ControlCounters.LENGTH :], 1)
 
     @contextmanager
