@@ -302,11 +302,16 @@ class Coordinator:
 
     def left_behind(self) -> str:
         """Says which rank waits in a call that it has made after fewer steps than this one has taken, or returns ""."""
-        own = self._position
-        for rank, status in self._channel.statuses().items():
-            if status.call and status.position.num_calls > own.num_calls and own.is_ahead_of(status.position):
+        for rank, status in self._waiting_ranks():
+            if self._position.is_ahead_of(status.position):
                 return f"rank {rank} waits in {status.call}"
         return ""
+
+    def _waiting_ranks(self) -> Iterator[tuple[int, Status]]:
+        """Yields the ranks that wait in a call which this rank has not entered, each with its status."""
+        for rank, status in self._channel.statuses().items():
+            if status.call and status.position.num_calls > self._position.num_calls:
+                yield rank, status
 
     def open_direct(self) -> DirectMessages:
         """Returns direct messages, however many ranks there are. It is collective."""
@@ -347,10 +352,8 @@ class Coordinator:
 
     def _call_before_round(self) -> str:
         """Says which rank waits for this one in a call that it has made before the latest round, or returns ""."""
-        own = self._position
-        for rank, status in self._channel.statuses().items():
-            position = status.position
-            if status.call and position.num_calls > own.num_calls and position.num_rounds < own.num_rounds:
+        for rank, status in self._waiting_ranks():
+            if status.position.num_rounds < self._position.num_rounds:
                 return f"rank {rank} waits in {status.call}"
         return ""
 
@@ -488,12 +491,10 @@ class Coordinator:
         """
         own = self._position
         return [
-            position
-            for position, is_draining in (
-                (status.position, status.is_draining) for status in self._channel.statuses().values()
-            )
-            if (position.num_calls < own.num_calls and position.is_ahead_of(own))
-            or (is_draining and position[:2] == own[:2])
+            status.position
+            for status in self._channel.statuses().values()
+            if (status.position.num_calls < own.num_calls and status.position.is_ahead_of(own))
+            or (status.is_draining and status.position[:2] == own[:2])
         ]
 
     def _is_ahead(self, gathering: Gathering, own: Header) -> bool:
@@ -606,9 +607,8 @@ class Coordinator:
             self.lock.release()
 
     def _missed_call(self) -> str:
-        for rank, status in self._channel.statuses().items():
-            if status.call and status.position.num_calls > self._position.num_calls:
-                return ended_without(rank, status.call, self._remedy)
+        for rank, status in self._waiting_ranks():
+            return ended_without(rank, status.call, self._remedy)
         return ""
 
 
