@@ -29,6 +29,7 @@ The subpackages form layers. Each may import only those that are listed before i
 | `training` | The training loop, with its schedules, evaluation, checkpointing and reporting |
 | `simulation` | Calibration, prediction of training time, and the replay of recorded runs |
 | `cluster` | The launcher, the supervisor, the cluster check and the emulated cluster |
+| `self_test` | The check of an installation, on real processes |
 | `cli` | The `pushreduce` command |
 
 `recipes` holds ready-made settings files.
