@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache
-from typing import Any, NoReturn, Protocol, SupportsIndex
+from typing import Any, NoReturn, SupportsIndex
 from weakref import WeakSet
 
 import torch
@@ -19,34 +19,16 @@ from torch.distributed.algorithms.join import JoinHook
 from torch.nn.parallel import DistributedDataParallel
 
 from pushreduce import patches, torch_private
-from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.rank_local import IGNORED
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.remedies import remedy
 from pushreduce.communication.runtime import launch
-from pushreduce.engine.collectives.coordinator import Coordinator
-from pushreduce.engine.guards.conventions import Conventions
+from pushreduce.engine.guards.script_worker import ScriptWorker
 from pushreduce.engine.uncompiled import uncompiled
 
-
-class Synchroniser(Protocol):
-    """An object that synchronises some parameters instead of DDP."""
-
-    algorithm: Algorithm
-    conventions: Conventions
-    coordinator: Coordinator
-    is_in_consensus: bool
-
-    def finish(self) -> None: ...
-
-    @property
-    def parameters(self) -> list[nn.Parameter]: ...
-
-    def no_sync(self) -> AbstractContextManager[None]: ...
-
-
-_synchronisers: WeakSet[Synchroniser] = WeakSet()
+_synchronisers: WeakSet[ScriptWorker] = WeakSet()
+"""The workers that synchronise some parameters instead of DDP."""
 _wrappers: WeakSet[DistributedDataParallel] = WeakSet()
 
 
@@ -229,7 +211,7 @@ def watch_wrappers() -> None:
     patches.at_undo(watch_wrappers.cache_clear)
 
 
-def register(synchroniser: Synchroniser, model: nn.Module) -> None:
+def register(synchroniser: ScriptWorker, model: nn.Module) -> None:
     """Makes later DDP wrappers of the synchroniser's parameters passive, and warns if they have an active one."""
     watch_wrappers()
     _synchronisers.add(synchroniser)
@@ -248,7 +230,7 @@ def register(synchroniser: Synchroniser, model: nn.Module) -> None:
         )
 
 
-def unregister(synchroniser: Synchroniser) -> None:
+def unregister(synchroniser: ScriptWorker) -> None:
     _synchronisers.discard(synchroniser)
 
 
@@ -263,6 +245,6 @@ def _before_evaluation(model: nn.Module) -> None:
             synchroniser.algorithm.before_evaluation()
 
 
-def _synchronisers_of(model: nn.Module) -> list[Synchroniser]:
+def _synchronisers_of(model: nn.Module) -> list[ScriptWorker]:
     own = set(model.parameters())
     return [synchroniser for synchroniser in _synchronisers if not own.isdisjoint(synchroniser.parameters)]
