@@ -1,9 +1,10 @@
-"""Which code a step enters, in a new process that has used none of the old names. With -s, it prints the counts."""
+"""Which code a step enters, in a new process. With -s, it prints the counts."""
 
 import json
 import re
 import sys
 import tomllib
+from collections import defaultdict
 
 import pytest
 from launch import ROOT, launched, python, run_command
@@ -68,18 +69,18 @@ UNDER_RUN = """
 import json, os, runpy, sys, threading
 from transformers import DefaultFlowCallback
 
-entered, is_in_step = set(), False
+entered, step = set(), 0
 
 
 def note(frame, event, _):
-    if is_in_step and event == "call":
-        entered.add((frame.f_code.co_filename.rpartition("/pushreduce/")[2], frame.f_code.co_qualname))
+    if step and event == "call" and frame.f_globals.get("__name__", "").startswith("pushreduce."):
+        entered.add((step, frame.f_code.co_filename.rpartition("/pushreduce/")[2], frame.f_code.co_qualname))
 
 
 def on_step_begin(self, args, state, control, **_):
-    global is_in_step
-    is_in_step = state.global_step in (4, 5)
-    sys.setprofile(note if is_in_step else None)
+    global step
+    step = state.global_step + 1 if 4 <= state.global_step < 15 else 0
+    sys.setprofile(note if step else None)
 
 
 DefaultFlowCallback.on_step_begin = on_step_begin
@@ -89,6 +90,16 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 with open(f"entered{os.getpid()}", "w") as file:
     json.dump(sorted(entered), file)
 """
+"""Notes what all threads enter in steps 5 to 15. Lambdas and generator expressions count as functions."""
+IN_4_BITS = ("--algorithm", "allreduce", "--setting", "compression=4bit:factored")
+OF_UNEQUAL_WEIGHTS = {
+    "engine/guards/final_consensus.py",
+    "engine/guards/masked_gradients.py",
+    "engine/guards/master_weights.py",
+    "engine/guards/replaced_weights.py",
+    "engine/model_state/held_entries.py",
+}
+"""The guards that all-reduce SGD does not need."""
 
 
 def entered_in(folder):
@@ -132,12 +143,38 @@ def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tm
         assert not imported & forbidden_for_papers()
 
 
+def size_of(entered):
+    """Returns the numbers of functions and of files."""
+    return len(entered), len({path for path, _ in entered})
+
+
 @pytest.mark.slow
-def test_a_step_of_run_follows_the_code_tour(hosts, tmp_path):  # noqa: F811
+@pytest.mark.parametrize(
+    ("options", "max_functions", "max_files"),
+    [((), 600, 104), (IN_4_BITS, 620, 100)],
+    ids=["default", "4bit"],
+)
+def test_a_step_of_run_is_short_and_follows_the_code_tour(
+    hosts,  # noqa: F811
+    tmp_path,
+    options,
+    max_functions,
+    max_files,
+):
     (tmp_path / "program.py").write_text(UNDER_RUN)
-    in_4_bits = ["--algorithm", "allreduce", "--setting", "compression=4bit:factored"]
-    finish(hosts.start_both(*in_4_bits, str(tmp_path / "program.py"), FINETUNE))
-    entered = {(path, name) for path, name in entered_in(hosts.disk(0)) if not path.startswith(("/", "<"))}
-    files = {path for path, _ in entered}
-    print(f"run: {len(entered)} functions in {len(files)} files")
+    finish(hosts.start_both(*options, str(tmp_path / "program.py"), FINETUNE))
+    by_step = defaultdict(set)
+    for step, path, name in entered_in(hosts.disk(0)):
+        if path.endswith(".py"):  # Generated methods, such as those of a dataclass, have no file.
+            by_step[step].add((path, name))
+    # Some steps also log, evaluate or check the division of batches. The median is one that does not.
+    usual = sorted(by_step.values(), key=len)[len(by_step) // 2]
+    num_functions, num_files = size_of(usual)
+    print(f"run: a usual step enters {num_functions} functions in {num_files} files")
+    print("steps 5 and 6, which check and log, enter {} in {}".format(*size_of(by_step[5] | by_step[6])))
+    # The bounds leave room for the background threads, whose work in a step depends on the timing.
+    assert num_functions <= max_functions
+    assert num_files <= max_files
+    files = {path for path, _ in usual}
+    assert not files & OF_UNEQUAL_WEIGHTS
     assert files_of_tour("`run`") <= files
