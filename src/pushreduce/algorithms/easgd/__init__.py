@@ -7,7 +7,12 @@ SPEC = AlgorithmSpec(
     name="easgd",
     title="EASGD",
     summary="workers and a centre model move towards each other every few steps; EAMSGD with momentum",
-    implementation="pushreduce.algorithms.easgd.algorithm:easgd",
+    implementation="pushreduce.algorithms.easgd.algorithm:AsynchronousEASGD",
+    implementation_of_settings=lambda settings: (
+        "pushreduce.algorithms.easgd.algorithm:SynchronousEASGD"
+        if settings.centre_update == "synchronous"
+        else None
+    ),
     settings=EASGDSettings,
     oracle="pushreduce.algorithms.easgd.oracle:replay",
     cost_model="pushreduce.algorithms.easgd.cost_model:VARIANTS",

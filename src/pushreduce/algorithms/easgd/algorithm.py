@@ -27,7 +27,7 @@ from typing import Any, Unpack
 import torch
 from torch import nn
 
-from pushreduce.algorithms.base.algorithm import Algorithm, Shared
+from pushreduce.algorithms.base.algorithm import Shared
 from pushreduce.algorithms.base.waiting import Waits
 from pushreduce.algorithms.components.sharded_vector import ShardedVector
 from pushreduce.algorithms.easgd.settings import EASGDSettings
@@ -36,19 +36,6 @@ from pushreduce.algorithms.families.weight_averaging import Fragment, WeightAver
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.locked_vectors import Change
-
-
-def easgd(
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer,
-    communicator: Communicator,
-    settings: EASGDSettings | None = None,
-    **others: Any,
-) -> Algorithm:
-    """Creates the synchronous or asynchronous form, as the settings select. See `AsynchronousEASGD`."""
-    settings = settings or EASGDSettings()
-    form = SynchronousEASGD if settings.centre_update == "synchronous" else AsynchronousEASGD
-    return form(model, optimizer, communicator, settings, **others)
 
 
 class AsynchronousEASGD(AsyncAlgorithm):
@@ -65,10 +52,10 @@ class AsynchronousEASGD(AsyncAlgorithm):
 
     has_centre = True
 
-    def _set_up_worker(self, settings: EASGDSettings, seed: int) -> None:
+    def _set_up_worker(self, settings: EASGDSettings | None, seed: int) -> None:
         super()._set_up_worker(settings, seed)
         self._exchanges = self._new_exchange_loop(self._begin, self._apply)
-        self.settings = settings
+        self.settings = settings = settings or EASGDSettings()
         self._alpha = settings.moving_rate / self.communicator.size
         self._sent = self.parameters.new_host_payload()  # x_i at the start of a pull
         self._received = self.parameters.new_host_payload()  # e, or the centre after `finish()`
