@@ -17,11 +17,11 @@ from contextlib import contextmanager
 
 import torch
 
-from pushreduce.algorithms.base.progress import DeviceTimer, Stats, Timed, phase
+from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.progress import Timed, phase
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.round_counters import RoundCounters
-from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.interface.flat import FlatParameters, in_cpu_pieces
+from pushreduce.communication.interface.flat import in_cpu_pieces
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.mailbox import Bytes, Mailbox, Message
 from pushreduce.communication.interface.topology import Topology
@@ -35,42 +35,37 @@ class PushSum:
     """One worker's x [num_elements + 1] and w. The constructor opens a mailbox, so it is collective.
 
     Args:
-        parameters: the model's parameters, which hold the de-biased estimate z.
-        communicator: this rank's communicator.
+        owner: the algorithm whose parameters hold the de-biased estimate z, and whose `stats` count times and messages.
         topology: the graph along which messages are sent.
         wire_dtype: see `Wire`.
         biased: whether to ignore the weight and use z = x (an ablation).
         num_slot_rounds: the number of rounds for which the mailbox has slots.
         counters: the control counters. A waiting rank keeps exchanging them, because others may wait for them.
-        stats: the statistics in which times and messages are counted.
         on_apply: called with every message that has been added.
-        device_timer, late_reads: those of the algorithm. Without them, a GPU's messages are copied synchronously.
+        late_reads: see `StagedMailbox`.
         length: the length of x without the canary, if x is to hold other values than the parameters.
     """
 
     def __init__(
         self,
-        parameters: FlatParameters,
-        communicator: Communicator,
+        owner: Algorithm,
         topology: Topology,
         *,
         wire_dtype: str,
         biased: bool,
         num_slot_rounds: int,
         counters: RoundCounters,
-        stats: Stats,
         on_apply: Callable[[Message], None],
-        device_timer: DeviceTimer | None = None,
-        late_reads: LateReads | None = None,
-        length: int | None = None,
+        late_reads: LateReads,
+        length: int | None,
     ) -> None:
-        self._parameters = parameters
-        self._communicator = communicator
+        self._parameters = parameters = owner.parameters
+        self._communicator = communicator = owner.communicator
         self._topology = topology
         self._biased = biased
-        self._device_timer = device_timer
+        self._device_timer = owner.device_timer
         self._counters = counters
-        self._stats = stats
+        self._stats = owner.stats
         self._on_apply = on_apply
         self.x = parameters.new_payload(1 if length is None else 1 + length - parameters.num_elements)
         self.weight = 1.0  # w
@@ -82,7 +77,7 @@ class PushSum:
             num_slot_rounds=num_slot_rounds,
         )
         self._mailbox: Mailbox | StagedMailbox = mailbox
-        if parameters.device.type == "cuda" and late_reads is not None:
+        if parameters.device.type == "cuda":
             self._mailbox = StagedMailbox(mailbox, self._wire, communicator, parameters.device, late_reads)
         self.sending_round = -1
         """The latest sending round that this worker has reached. Messages of later rounds wait in their slots."""

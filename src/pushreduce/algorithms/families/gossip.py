@@ -80,16 +80,13 @@ class Gossip(LooselyCoupled):
         num_buffers = (topology.max_in_degree + 1) * num_slot_rounds
         self.model_sizes = degree * message_size, num_other_vectors + x_size + num_buffers * message_size
         return PushSum(
-            self.parameters,
-            self.communicator,
+            self,
             topology,
             wire_dtype=wire_dtype,
             biased=biased,
             num_slot_rounds=num_slot_rounds,
             counters=self._counters,
-            stats=self.stats,
             on_apply=on_apply,
-            device_timer=self.device_timer,
             late_reads=self._late_reads,
             length=length,
         )
