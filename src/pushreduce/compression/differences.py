@@ -31,7 +31,7 @@ class CompressedWeights:
         parameters: the layout of the fragment. See `compressor_for`, also for `seed` and `counts_senders`.
         common: the memory for c [num_elements]. An algorithm may overwrite it with a better prediction of the next
             weights, as long as that is the same on all ranks.
-        late_reads: if it is given, it reports an overflow on a GPU a step later, without waiting for the device.
+        late_reads: reports an overflow on a GPU a step later, without waiting for the device.
         decaying: the indices of the matrices whose weight decay is sent apart (`weight_decay.py`).
     """
 
@@ -42,10 +42,10 @@ class CompressedWeights:
         parameters: Tensors,
         common: torch.Tensor,
         *,
-        seed: int = 0,
-        late_reads: LateReads | None = None,
-        counts_senders: bool = False,
-        decaying: Sequence[int] = (),
+        seed: int,
+        late_reads: LateReads,
+        counts_senders: bool,
+        decaying: Sequence[int],
     ) -> None:
         self._communicator = communicator
         self._late_reads = late_reads
@@ -99,7 +99,7 @@ class CompressedWeights:
 
         def complete() -> torch.Tensor:
             if self._may_not_fit:
-                self._check_fits(mean.sum().isfinite())
+                self._late_reads.add(mean.sum().isfinite(), refuse_overflow)
             if not self.leaves_out_decay:
                 self.add_decay(mean, self.common)
             mean.add_(self.common)
@@ -140,12 +140,6 @@ class CompressedWeights:
             return out
 
         return CombinedHandle([handle], complete)
-
-    def _check_fits(self, fits: torch.Tensor) -> None:
-        if self._late_reads is None:
-            refuse_overflow(bool(fits))
-        else:
-            self._late_reads.add(fits, refuse_overflow)
 
 
 def undo_rounding(mean: torch.Tensor, before: torch.Tensor, num_ranks: int) -> None:
