@@ -22,10 +22,6 @@ class BlockFormat(WireFormat):
     """The size of a block's codes, which is a multiple of 4."""
 
     @abstractmethod
-    def _encode_blocks(self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor) -> None:
-        """Encodes `values` [blocks, block_elements] into `codes` [blocks, code_bytes] and `scales` [blocks, 1]."""
-
-    @abstractmethod
     def _decode_blocks(
         self, codes: torch.Tensor, scales: torch.Tensor, out: torch.Tensor, alpha: float | None
     ) -> None:
@@ -33,10 +29,6 @@ class BlockFormat(WireFormat):
 
     def num_bytes(self, num_elements: int) -> int:
         return -(-num_elements // self.block_elements) * (self.code_bytes + _SCALE.itemsize)
-
-    def encode(self, values: torch.Tensor, payload: torch.Tensor) -> None:
-        for tile in tiles(values):
-            self._encode_blocks(self._as_blocks(values[tile]), *self._fields(payload, tile))
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, *, alpha: float | None = None) -> None:
         for tile in tiles(out):

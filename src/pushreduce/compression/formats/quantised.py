@@ -78,9 +78,6 @@ class Quantised(BlockFormat):
                 levels = self._quantise(errors, codes, scales, len(values[tile]))
                 self._decode_levels(levels, scales, self._blocks_with_zero(scales), errors, -1.0)
 
-    def _encode_blocks(self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor) -> None:
-        self._quantise(values, codes, scales, values.numel())
-
     def _quantise(
         self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor, num_values: int
     ) -> torch.Tensor:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import torch
 
-from pushreduce.communication.interface.wire_format import scratch
+from pushreduce.communication.interface.wire_format import scratch, tiles
 from pushreduce.compression.formats.blocks import BlockFormat
 
 _POSITION_BITS = 12
@@ -32,7 +32,12 @@ class TopK(BlockFormat):
         self._num_kept = 2 * max(1, round(fraction * self.block_elements / 2))
         self.code_bytes = 2 * self._num_kept
 
+    def encode(self, values: torch.Tensor, payload: torch.Tensor) -> None:
+        for tile in tiles(values):
+            self._encode_blocks(self._as_blocks(values[tile]), *self._fields(payload, tile))
+
     def _encode_blocks(self, values: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor) -> None:
+        """Encodes `values` [blocks, block_elements] into `codes` [blocks, code_bytes] and `scales` [blocks, 1]."""
         magnitudes = torch.abs(values, out=scratch("levels", values.view(-1)).view_as(values))
         largest, positions = magnitudes.topk(self._num_kept, sorted=False)  # NaN counts as the largest.
         scales.copy_(largest.amax(1, keepdim=True).div_(_LARGEST_LEVEL))
