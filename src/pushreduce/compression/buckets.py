@@ -25,7 +25,7 @@ from pushreduce.compression.bucket_messages import (
     Wait,
 )
 from pushreduce.compression.compressors import Compressor, compressor_for, load_states, states_of
-from pushreduce.compression.error_feedback import Tensors, shaped_like, views_of
+from pushreduce.compression.error_feedback import Tensors, in_pieces, shaped_like, views_of
 from pushreduce.compression.factored_compressor import BLOCK_ELEMENTS, FactoredCompressor, suits_factors
 from pushreduce.compression.formats import format_named
 from pushreduce.compression.setting import SIXTEEN_BITS, Compression, compression_of_width
@@ -311,7 +311,7 @@ class GradientBuckets:
         bits = int(compression.bits_per_value)
         return [
             self._with_compressor(piece, FactoredCompressor(ranks, bits, piece, self._num_senders))
-            for piece in _in_pieces(large, self._num_senders * BLOCK_ELEMENTS)
+            for piece in in_pieces(large, self._num_senders * BLOCK_ELEMENTS)
         ]
 
     @property
@@ -336,16 +336,3 @@ class GradientBuckets:
 
     def _name_of(self, parameters: Tensors) -> str:
         return f"{self._name}.{next(iter(parameters))}"
-
-
-def _in_pieces(parameters: Tensors, max_elements: int) -> list[Tensors]:
-    """Groups consecutive parameters up to a size. A larger one stands alone, so that it alone is cut finely."""
-    pieces: list[dict[int, torch.Tensor]] = []
-    filled = 0
-    for index, parameter in parameters.items():
-        filled += parameter.numel()
-        if not pieces or filled > max_elements:
-            pieces.append({})
-            filled = parameter.numel()
-        pieces[-1][index] = parameter
-    return list(pieces)

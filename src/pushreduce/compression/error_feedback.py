@@ -93,6 +93,19 @@ def refuse_lost_residuals(
         )
 
 
+def in_pieces(tensors: Tensors, max_elements: int) -> list[dict[int, torch.Tensor]]:
+    """Groups consecutive tensors up to a size. A larger one stands alone, so that it alone has to be cut."""
+    pieces: list[dict[int, torch.Tensor]] = []
+    filled = 0
+    for index, tensor in tensors.items():
+        filled += tensor.numel()
+        if not pieces or filled > max_elements:
+            pieces.append({})
+            filled = tensor.numel()
+        pieces[-1][index] = tensor
+    return pieces
+
+
 def views_of(flat: torch.Tensor, parameters: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """Returns consecutive views of `flat` with the shapes and the strides of `parameters`, which must be dense."""
     views = []

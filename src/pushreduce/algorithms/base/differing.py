@@ -11,6 +11,7 @@ import torch
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.compression.error_feedback import in_pieces
 
 _PIECE_WORDS = 1 << 20
 _MESSAGE_ELEMENTS = 1 << 24
@@ -103,19 +104,15 @@ def merge(communicator: Communicator, tensors: Collection[torch.Tensor], device:
         ]
     )
     whole: list[torch.Tensor] = []
-    messages: list[list[torch.Tensor]] = []
-    room = 0
+    averaged: list[torch.Tensor] = []
     for tensor, *votes in zip(tensors, *has_fractions, strict=True):
-        if not any(votes):
+        if any(votes):
+            averaged.append(tensor.data)
+        else:
             whole.append(tensor)
-            continue
-        if tensor.numel() > room:
-            messages.append([])
-            room = _MESSAGE_ELEMENTS
-        messages[-1].append(tensor.data)
-        room -= tensor.numel()
     broadcast_tensors(communicator, whole, "consensus.whole")
-    for index, message in enumerate(messages):
+    for index, piece in enumerate(in_pieces(dict(enumerate(averaged)), _MESSAGE_ELEMENTS)):
+        message = piece.values()
         own = torch.cat([tensor.to(device).reshape(-1) for tensor in message])
         mean = communicator.average(
             own.to(torch.promote_types(own.dtype, torch.float32)), f"consensus.merged.{index}"

@@ -27,7 +27,7 @@ from pushreduce.communication.interface.host_copy import HostCopy, LateReads
 from pushreduce.communication.interface.staging import Staging
 from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.compression.differences import refuse_overflow
-from pushreduce.compression.error_feedback import views_of
+from pushreduce.compression.error_feedback import in_pieces, views_of
 from pushreduce.compression.weight_decay import add_decay, remove_decay
 
 
@@ -130,15 +130,10 @@ class Fragment:
 
     def _grouped(self, settings: LocalSGDSettings, matrices: set[int]) -> Iterator[_Group]:
         limit = self._staging.max_elements
-        layouts = list[dict[int, torch.Tensor]]()
-        lengths = list[int]()
-        for index, view in self.layout.items():
-            if not layouts or lengths[-1] + view.numel() > limit:
-                layouts.append({})
-                lengths.append(0)
-            layouts[-1][index] = view
-            lengths[-1] += view.numel()
-        for layout, length, end in zip(layouts, lengths, accumulate(lengths), strict=True):
+        end = 0
+        for layout in in_pieces(self.layout, limit):
+            length = sum(view.numel() for view in layout.values())
+            end += length
             # Only contiguous rows can be copied in the background.
             is_large = length > limit and all(view.is_contiguous() for view in layout.values())
             yield _Group(slice(end - length, end), layout, OuterStep(settings, layout, matrices), is_large)
