@@ -151,13 +151,11 @@ class GradientPayload:
         """Returns an uninitialised payload."""
         return self._parameters.new_payload(self.contributions.num_elements)
 
-    def write(
-        self, num_samples: float, payload: torch.Tensor, contributions: torch.Tensor | None = None
-    ) -> None:
+    def write(self, num_samples: float, payload: torch.Tensor, contributions: torch.Tensor) -> None:
         """Writes this rank's payload. With 0 samples, its gradients do not count. The gradients may alias `payload`.
 
         Args:
-            contributions: CPU memory for the `Contributions`. By default, they are written to the end of `payload`.
+            contributions: CPU memory for the `Contributions`, which may be the end of `payload`.
 
         Raises:
             FloatingPointError: if the gradients are not finite and may not be skipped. On accelerators it is raised one
@@ -170,19 +168,18 @@ class GradientPayload:
             else:
                 part.zero_()
         own = torch.tensor(self.contributions.own(num_samples), dtype=flat.payload_dtype, device="cpu")
-        (payload[flat.num_elements :] if contributions is None else contributions).copy_(own)
+        contributions.copy_(own)
         if not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, [payload[: flat.num_elements]])
 
-    def read(self, num_samples: int, payload: torch.Tensor, reduced: torch.Tensor | None = None) -> None:
+    def read(self, num_samples: int, payload: torch.Tensor, reduced: torch.Tensor) -> None:
         """Puts the mean over samples in `.grad`, as views of `payload`. See `Contributions.place`.
 
         Args:
             num_samples: this rank's b.
             payload: the sum or the mean of all ranks' payloads. It is overwritten.
-            reduced: the sum or the mean of their `Contributions`, if those are not at the end of `payload`.
+            reduced: the sum or the mean of their `Contributions`.
         """
-        reduced = payload[self._parameters.num_elements :] if reduced is None else reduced
         samples = reduced[-1]
         # The divisor is 1 if the ranks count steps instead of samples, which saves a pass over memory.
         if samples.device.type != "cpu" or samples != 1:

@@ -38,9 +38,7 @@ class LowRankPayload:
         self.bases = shared.first_bases
         """This slot's low-rank bases. See `Projection`."""
 
-    def write(
-        self, num_samples: float, payload: torch.Tensor, contributions: torch.Tensor | None = None
-    ) -> None:
+    def write(self, num_samples: float, payload: torch.Tensor, contributions: torch.Tensor) -> None:
         """Writes this rank's payload, multiplied by b. See `GradientPayload.write`, also for the errors."""
         message = payload[: self._projection.num_elements]
         if num_samples > 0:
@@ -49,14 +47,13 @@ class LowRankPayload:
         else:
             message.zero_()
         own = torch.tensor(self.contributions.own(num_samples), dtype=payload.dtype, device="cpu")
-        (payload[len(message) :] if contributions is None else contributions).copy_(own)
+        contributions.copy_(own)
         if not self._algorithm.updater.tolerates_non_finite:
             self._algorithm.check_finite(self._finite, [message])
 
-    def read(self, num_samples: int, payload: torch.Tensor, reduced: torch.Tensor | None = None) -> None:
+    def read(self, num_samples: int, payload: torch.Tensor, reduced: torch.Tensor) -> None:
         """Decompresses the mean of all ranks' payloads into `.grad`. See `GradientPayload.read`."""
         message = payload[: self._projection.num_elements]
-        reduced = payload[len(message) :] if reduced is None else reduced
         means = dict(self._projection.read(message.div_(reduced[-1]), self.bases))
         gradients = [as_gradient_of(parameter, means[i]) for i, parameter in enumerate(self._parameters)]
         self.contributions.place(gradients, reduced, num_samples)
