@@ -33,16 +33,12 @@ from pushreduce.algorithms.components.control_counters import ControlCounters, C
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.pipesgd.delay_compensation import Damping, LookAhead
 from pushreduce.algorithms.pipesgd.forecast_payload import ForecastPayload
-from pushreduce.algorithms.pipesgd.payloads import (
-    ElementwisePayload,
-    LowRankPayload,
-    LowRankSlots,
-    merged_residuals,
-)
+from pushreduce.algorithms.pipesgd.payloads import ElementwisePayload, LowRankPayload, merged_residuals
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.compression.error_feedback import refuse_lost_residuals
-from pushreduce.compression.matrices import matrix_positions
+from pushreduce.compression.matrices import matrix_positions, restore_factors
+from pushreduce.compression.projection import Projection
 
 Slot = GradientPayload | LowRankPayload | ElementwisePayload | ForecastPayload
 
@@ -78,7 +74,8 @@ class PipeSGD(GradientAveraging):
         damped_rank = 0 if is_alone else settings.damped_rank or 0
         self._damping = Damping(self.parameters, damped_rank, settings.damped_share, seed)
         self._look_ahead = LookAhead(self.parameters, 0.0 if is_alone else settings.look_ahead)
-        self._low_rank: LowRankSlots | None = None
+        self._projection: Projection | None = None
+        self._low_rank: list[LowRankPayload] = []
         self._elementwise: list[ElementwisePayload] = []
         self._gradients = self._new_slots(self._length + 1, seed)
         num_further = ControlCounters.LENGTH + len(self._flags)
@@ -97,8 +94,10 @@ class PipeSGD(GradientAveraging):
         if compression.is_none or self.communicator.size == 1:
             return [GradientPayload(self)] * num_slots
         if compression.rank is not None:
-            self._low_rank = LowRankSlots(self, compression.rank, num_slots, seed)
-            return self._low_rank.slots
+            by_index = dict(enumerate(self.parameters.parameters))
+            self._projection = Projection(by_index, compression.rank, seed, self.parameters.payload_dtype)
+            self._low_rank = [LowRankPayload(self, self._projection) for _ in range(num_slots)]
+            return self._low_rank
         self._elementwise = [ElementwisePayload(self, compression) for _ in range(num_slots)]
         return self._elementwise
 
@@ -249,7 +248,7 @@ class PipeSGD(GradientAveraging):
     @property
     def _residuals(self) -> dict[int, torch.Tensor]:
         """The residuals of low-rank compression."""
-        return self._low_rank.residuals if self._low_rank else {}
+        return self._projection.feedback.residuals if self._projection else {}
 
     def _refuse_non_finite(self, step: int) -> None:
         try:
@@ -264,7 +263,7 @@ class PipeSGD(GradientAveraging):
             **super()._state(),
             "rights": self._damping.rights,
             "rests": self._residuals,
-            "bases": [slot.bases for slot in self._low_rank.slots] if self._low_rank else [],
+            "bases": [slot.bases for slot in self._low_rank],
             "slots": [slot.compressor.state_dict() for slot in self._elementwise],
         }
 
@@ -277,8 +276,8 @@ class PipeSGD(GradientAveraging):
             residuals = merged_residuals(slots) if slots else residuals
             slots = [{} if number else {"rests": residuals} for number in range(len(compressors))]
         feedbacks = (
-            [self._low_rank.projection.feedback]
-            if self._low_rank
+            [self._projection.feedback]
+            if self._projection
             else [compressor.feedback for compressor in compressors]
         )
         remedy = (
@@ -294,8 +293,13 @@ class PipeSGD(GradientAveraging):
                 stacklevel=1,
             )
         self._damping.restore(state["rights"])
-        if self._low_rank:
-            self._low_rank.restore(residuals, state["bases"])
+        if self._projection:
+            self._projection.feedback.restore(residuals)
+            for number, slot in enumerate(
+                self._low_rank
+            ):  # Its bases are reset if r has changed or it is new.
+                bases = state["bases"][number] if number < len(state["bases"]) else ()
+                slot.bases = restore_factors(bases, self._projection.first_bases)
         for compressor, saved in zip(compressors, slots, strict=True):
             compressor.load_state_dict(saved)
 

@@ -16,8 +16,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.averaged_gradients import Contributions, own_gradients
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.compression.compressors import CombinedHandle, compressor_for
-from pushreduce.compression.error_feedback import Tensors
-from pushreduce.compression.matrices import as_gradient_of, restore_factors
+from pushreduce.compression.matrices import as_gradient_of
 from pushreduce.compression.projection import Projection
 from pushreduce.compression.setting import Compression
 
@@ -25,17 +24,17 @@ from pushreduce.compression.setting import Compression
 class LowRankPayload:
     """One slot of the pipeline, with its own P and Q. Like `GradientPayload`, it packs all gradients into one payload.
 
-    The `Contributions` can follow the factors in the same all-reduce.
+    The `Contributions` can follow the factors in the same all-reduce. All slots share one `projection`.
     """
 
-    def __init__(self, algorithm: Algorithm, shared: LowRankSlots) -> None:
+    def __init__(self, algorithm: Algorithm, projection: Projection) -> None:
         self._algorithm = algorithm
         self._parameters = algorithm.parameters.parameters
-        self._projection = shared.projection
+        self._projection = projection
         self._finite = algorithm.new_finite_check()
         self.contributions = Contributions(self._parameters, algorithm.optimizer)
         self.num_elements = self._projection.num_elements + self.contributions.num_elements
-        self.bases = shared.first_bases
+        self.bases = projection.first_bases
         """This slot's low-rank bases. See `Projection`."""
 
     def write(self, num_samples: float, payload: torch.Tensor, contributions: torch.Tensor) -> None:
@@ -58,23 +57,6 @@ class LowRankPayload:
         gradients = [as_gradient_of(parameter, means[i]) for i, parameter in enumerate(self._parameters)]
         self.contributions.place(gradients, reduced, num_samples)
         self.bases = self._projection.next_bases(message)
-
-
-class LowRankSlots:
-    """The slots for low-rank compression, which share one residual. See `Projection` for `rank` and `seed`."""
-
-    def __init__(self, algorithm: Algorithm, rank: int, num_slots: int, seed: int) -> None:
-        self._flat = flat = algorithm.parameters
-        self.projection = Projection(dict(enumerate(flat.parameters)), rank, seed, flat.payload_dtype)
-        self.residuals = self.projection.feedback.residuals
-        self.first_bases = self.projection.first_bases
-        self.slots = [LowRankPayload(algorithm, self) for _ in range(num_slots)]
-
-    def restore(self, residuals: Tensors, bases: Sequence[Sequence[torch.Tensor]]) -> None:
-        """Restores the residuals and the bases of each slot, which are reset if r has changed or the slot is new."""
-        self.projection.feedback.restore(residuals)
-        for number, slot in enumerate(self.slots):
-            slot.bases = restore_factors(bases[number] if number < len(bases) else (), self.first_bases)
 
 
 class ElementwisePayload:
