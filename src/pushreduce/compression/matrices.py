@@ -22,30 +22,6 @@ column. The share must therefore exceed the square root of float32's rounding er
 """
 
 
-class Matrix:
-    """The gradient of one parameter as a matrix, with one row per index of its first dimension.
-
-    Args:
-        parameter: the parameter.
-        index: its index among the trained parameters.
-        rest: the memory [rows, columns] for the residual of the low-rank approximation.
-        first_right: the initial Q [columns, r].
-    """
-
-    def __init__(
-        self, parameter: nn.Parameter, index: int, residual: torch.Tensor, first_right: torch.Tensor
-    ) -> None:
-        self.parameter = parameter
-        self.index = index
-        self.residual = residual
-        self.right = self._first_right = first_right
-        """The Q of the last round, which is the same on all workers."""
-
-    def begin(self) -> torch.Tensor:
-        """Returns the Q with which the next round starts."""
-        return without_empty_columns(self.right, self._first_right)
-
-
 def without_empty_columns(factor: torch.Tensor, first: torch.Tensor) -> torch.Tensor:
     """Replaces zero columns by those of `first`. Otherwise one zero gradient would leave them all zero for ever."""
     return torch.where(factor.any(dim=-2, keepdim=True), factor, first)
@@ -137,34 +113,9 @@ def matrix_shapes(parameters: Sequence[nn.Parameter]) -> dict[int, tuple[int, in
     }
 
 
-def larger_than_factors(parameters: Sequence[nn.Parameter], rank: int) -> dict[int, tuple[int, int]]:
-    """Returns the `matrix_shapes` of the matrices that have more elements than their two factors of this rank."""
-    shapes = matrix_shapes(parameters)
-    return {index: shape for index, shape in shapes.items() if rank * sum(shape) < shape[0] * shape[1]}
-
-
 def first_right(index: int, num_columns: int, rank: int, seed: int) -> torch.Tensor:
     """Returns a parameter's initial Q, float64 [num_columns, rank]. It is standard normal and equal on all workers."""
     return torch.from_numpy(np.random.default_rng([seed, index]).standard_normal((num_columns, rank)))
-
-
-def find_matrices(
-    parameters: Sequence[nn.Parameter], rank: int, seed: int, dtype: torch.dtype
-) -> tuple[list[Matrix], torch.Tensor]:
-    """Returns the matrices that are larger than their factors, and a flat buffer [num_elements] of their residuals."""
-    shapes = larger_than_factors(parameters, rank)
-    sizes = [rows * columns for rows, columns in shapes.values()]
-    residuals = torch.zeros(sum(sizes), dtype=dtype, device=parameters[0].device)
-    matrices = [
-        Matrix(
-            parameters[index],
-            index,
-            residual.view(shape),
-            first_right(index, shape[1], rank, seed).to(residuals),
-        )
-        for (index, shape), residual in zip(shapes.items(), residuals.split(sizes), strict=True)
-    ]
-    return matrices, residuals
 
 
 def matrix_positions(indices: Iterable[int], parameters: Sequence[nn.Parameter]) -> list[list[int]]:

@@ -7,12 +7,13 @@ is closer than that of `projection.py`, but it needs two all-reduces in sequence
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import prod
 
 import torch
 from torch import nn
 
 from pushreduce.compression.error_feedback import ErrorFeedback, Tensors
-from pushreduce.compression.matrices import Matrix, find_matrices, orthonormalise
+from pushreduce.compression.matrices import first_right, matrix_shapes, orthonormalise, without_empty_columns
 
 
 class PowerIteration:
@@ -36,11 +37,22 @@ class PowerIteration:
         *,
         feeds_back: bool,
     ) -> None:
-        self.matrices, self.residuals = find_matrices(parameters, rank, seed, dtype)
-        """The matrices, and a flat buffer of their residuals."""
-        self.feedback = ErrorFeedback(
-            dict(enumerate(parameters)), {matrix.index: matrix.residual for matrix in self.matrices}
-        )
+        self._parameters = parameters
+        shapes = {
+            i: shape for i, shape in matrix_shapes(parameters).items() if rank * sum(shape) < prod(shape)
+        }
+        sizes = list(map(prod, shapes.values()))
+        self.residuals = torch.zeros(sum(sizes), dtype=dtype, device=parameters[0].device)
+        """A flat buffer of the residuals. `feedback` has a view [rows, columns] for each matrix, by its index."""
+        parts = zip(shapes.items(), self.residuals.split(sizes), strict=True)
+        memory = {index: part.view(shape) for (index, shape), part in parts}
+        self.feedback = ErrorFeedback(dict(enumerate(parameters)), memory)
+        self._first_rights = {
+            index: first_right(index, columns, rank, seed).to(self.residuals)
+            for index, (_, columns) in shapes.items()
+        }
+        self.last_rights = dict(self._first_rights)
+        """Each matrix's Q of the last round, which is the same on all workers."""
         self._feeds_back = feeds_back
         self._own: list[torch.Tensor] = []  # M_i
         self._bases: list[torch.Tensor] = []  # P
@@ -52,8 +64,11 @@ class PowerIteration:
             self.feedback.add(
                 {i: gradient for i, gradient in gradients.items() if i in self.feedback.residuals}
             )
-        self._own = [self._own_matrix(matrix, gradients) for matrix in self.matrices]
-        return [m @ matrix.begin() for m, matrix in zip(self._own, self.matrices, strict=True)]
+        self._own = [self._own_matrix(index, gradients) for index in self.feedback.residuals]
+        starts = map(
+            without_empty_columns, self.last_rights.values(), self._first_rights.values(), strict=True
+        )
+        return [m @ start for m, start in zip(self._own, starts, strict=True)]
 
     def rights(self, mean_lefts: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Returns each M_i^T P (5, 6)."""
@@ -68,18 +83,18 @@ class PowerIteration:
             weight: this rank's weight in the means, which a residual includes unless it is fed back.
         """
         results = []
-        for matrix, left, own_right, right in zip(
-            self.matrices, self._bases, self._own_rights, mean_rights, strict=True
+        for (index, residual), left, own_right, right in zip(
+            self.feedback.residuals.items(), self._bases, self._own_rights, mean_rights, strict=True
         ):
             m = self._own.pop(0)
-            matrix.right = right
+            self.last_rights[index] = right
             if self._feeds_back:
                 results.append(left @ right.T)
-                matrix.residual.addmm_(left, own_right.T, alpha=-1)  # Algorithm 2, (9)
+                residual.addmm_(left, own_right.T, alpha=-1)  # Algorithm 2, (9)
             else:
-                results.append(torch.addmm(matrix.residual, left, right.T))
-                torch.addmm(m, left, own_right.T, beta=weight, alpha=-weight, out=matrix.residual)
-            matrix.parameter.grad = None
+                results.append(torch.addmm(residual, left, right.T))
+                torch.addmm(m, left, own_right.T, beta=weight, alpha=-weight, out=residual)
+            self._parameters[index].grad = None
         return results
 
     def abandon(self) -> None:
@@ -89,14 +104,15 @@ class PowerIteration:
     def restore(self, residuals: Tensors, rights: Tensors) -> None:
         """Restores the residuals and each Q. A matrix that was uncompressed until now starts with a zero residual."""
         self.feedback.restore(residuals)
-        for matrix in self.matrices:
-            right = rights.get(matrix.index, matrix.right)
-            if right.shape == matrix.right.shape:  # Otherwise r has changed.
-                matrix.right = right.to(matrix.residual)
+        for index, last in self.last_rights.items():
+            right = rights.get(index, last)
+            if right.shape == last.shape:  # Otherwise r has changed.
+                self.last_rights[index] = right.to(self.residuals)
 
-    def _own_matrix(self, matrix: Matrix, gradients: Tensors) -> torch.Tensor:
-        if matrix.index not in gradients:
-            return matrix.residual.new_zeros(()).expand_as(matrix.residual)  # This takes no memory.
+    def _own_matrix(self, index: int, gradients: Tensors) -> torch.Tensor:
+        residual = self.feedback.residuals[index]
+        if index not in gradients:
+            return residual.new_zeros(()).expand_as(residual)  # This takes no memory.
         if self._feeds_back:
-            return matrix.residual
-        return gradients[matrix.index].to(matrix.residual.dtype).reshape(matrix.residual.shape)
+            return residual
+        return gradients[index].to(residual.dtype).reshape(residual.shape)

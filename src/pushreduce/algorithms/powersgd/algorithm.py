@@ -79,13 +79,12 @@ class PowerSGD(GradientAveraging):
             self.parameters.payload_dtype,
             feeds_back=not self._is_late,
         )
-        self._matrices = self._low_rank.matrices
+        self._matrices = self._low_rank.feedback.residuals
+        """The residual of each compressed matrix, by its index."""
         self._residuals = self._low_rank.residuals
-        indices = {matrix.index for matrix in self._matrices}
-        self._uncompressed = [
-            parameter for i, parameter in enumerate(self.parameters.parameters) if i not in indices
-        ]
-        self._in_order = [*self._uncompressed, *(matrix.parameter for matrix in self._matrices)]
+        parameters = self.parameters.parameters
+        self._uncompressed = [parameter for i, parameter in enumerate(parameters) if i not in self._matrices]
+        self._in_order = [*self._uncompressed, *(parameters[index] for index in self._matrices)]
         self._contributions = Contributions(self._in_order, self.optimizer)
         self._finite_to_send = self.new_finite_check()
         self._in_flight: _InFlight | None = None
@@ -177,10 +176,9 @@ class PowerSGD(GradientAveraging):
 
     def _mark_late_gradients(self, reduced: torch.Tensor) -> None:
         """Marks a matrix as having a gradient if no rank has a new one but a late residual remains."""
-        first = len(self._uncompressed)
-        end = len(self._in_order)
-        for i, has_gradient in enumerate(reduced[first:end].tolist(), first):
-            if not has_gradient and self._matrices[i - first].residual.any():
+        has_gradient = reduced.tolist()
+        for i, residual in enumerate(self._matrices.values(), len(self._uncompressed)):
+            if not has_gradient[i] and residual.any():
                 reduced[i] = 1.0
 
     def _update(self, gradients: Sequence[torch.Tensor], num_samples: int, reduced: torch.Tensor) -> None:
@@ -205,9 +203,7 @@ class PowerSGD(GradientAveraging):
     def _record_round(self, num_samples: int) -> None:
         facts: dict[str, Any] = {"num_samples": num_samples, "learning_rate": self._learning_rate}
         if self._round == 0:
-            facts["matrices"] = matrix_positions(
-                [matrix.index for matrix in self._matrices], self.parameters.parameters
-            )
+            facts["matrices"] = matrix_positions(self._matrices, self.parameters.parameters)
         self._record("round", round=self._round, **facts)
 
     # -- communication ---------------------------------------------------------------------------------------------
@@ -264,7 +260,7 @@ class PowerSGD(GradientAveraging):
         return {
             **super()._state(),
             "gradient_rest": self.settings.gradient_rest,
-            "rights": {matrix.index: matrix.right for matrix in self._matrices},
+            "rights": dict(self._low_rank.last_rights),
             "rests": self._low_rank.feedback.residuals,
         }
 
