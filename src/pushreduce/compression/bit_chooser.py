@@ -197,9 +197,8 @@ class BitChooser:
 
     def _search(self, times: RoundTimes, num_rounds: int) -> None:
         self._is_searching = True
-        if (
-            self.bits not in self._waits or num_rounds >= _ROUNDS_OF_TRIAL
-        ):  # The early rounds may end any lap.
+        # The early rounds may end any lap.
+        if self.bits not in self._waits or num_rounds >= _ROUNDS_OF_TRIAL:
             self._waits[self.bits] = times.waiting
         # The round has carried all its bytes, so a slower result of the probe was wrong.
         if (transfer := self._transfer(self.bits)) > (at_most := times.overlap + times.waiting):

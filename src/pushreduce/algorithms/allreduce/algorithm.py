@@ -294,9 +294,8 @@ class AllReduceSGD(Algorithm):
                 tensor for tensor in shared_tensors(self.model) if not isinstance(tensor, torch.nn.Parameter)
             ]
             broadcast_differing(self.communicator, [*self._trainable, *buffers], self._name("alone"))
-        if self._traced_format[
-            1
-        ]:  # A run that resumes from here names its format again, and must have this trace.
+        # A run that resumes from here names its format again, and must have this trace.
+        if self._traced_format[1]:
             self._traced_format = ("", [])
 
     def _gradient_ready(self, index: int) -> None:

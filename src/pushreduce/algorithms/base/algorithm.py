@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from statistics import geometric_mean
-from typing import Any, TypedDict, TypeVar, Unpack
+from typing import Any, TypedDict, Unpack
 
 import torch
 from torch import nn
@@ -27,7 +27,6 @@ from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.remedies import remedy
 from pushreduce.settings.format_version import Content, Migrations, check_format, migrate, with_format
 
-T = TypeVar("T")
 _STATISTICS_MOMENTUM = 0.1
 """The momentum of the running average `statistics_weight`. It is BatchNorm's default."""
 _IN_CONSENSUS = "the consensus model has replaced this worker's model: leave consensus() first"
@@ -451,7 +450,7 @@ class Algorithm(ABC):
             self.check_finite(self._finite, self.parameters.health)
             self._late_reads.read_due()  # A bad gradient is reported first, because it would fail these checks too.
 
-    def _run(self, waits: Waits[T]) -> T:
+    def _run[T](self, waits: Waits[T]) -> T:
         """Runs a waiting generator to its end. Meanwhile, this process's other algorithms serve the other ranks."""
         return self._algorithm_group.run(self.communicator, self, waits)
 

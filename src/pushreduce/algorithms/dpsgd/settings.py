@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import Literal
 
 from pushreduce.algorithms.base.shared_settings import GraphSettings
 from pushreduce.settings.error_text import listed
@@ -24,7 +24,6 @@ class DPSGDSettings(GraphSettings):
     correction: Literal["none", "d2"] = "none"
     """d2 is the D2 correction for non-IID data. Each worker remembers how averaging has moved its weights."""
 
-    INTERVALS: ClassVar[dict[str, str]] = {}
     ONLY_WITH = (
         OnlyWith(("neighbours",), "graph", (None,)),
         OnlyWith(("correction",), "mixing", ("after",)),

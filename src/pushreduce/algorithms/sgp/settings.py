@@ -57,7 +57,11 @@ class SGPSettings(WireSettings, GraphSettings):
     def __post_init__(self) -> None:
         """Sets `wire_dtype` from `compression`, because PushSum's messages are described by their dtype alone."""
         if self.compression is not None and self.is_compressed:
-            self._refuse_coarse_formats()
+            if self.chosen_compression.name not in SIXTEEN_BITS:
+                raise SettingsError(
+                    f"--compression {self.compression} suits gradients and differences, but SGP sends shares of the "
+                    "weights themselves: give bfloat16 or float16, or choose another algorithm"
+                )
             object.__setattr__(self, "wire_dtype", self.chosen_compression.name)
 
     @property
@@ -77,13 +81,6 @@ class SGPSettings(WireSettings, GraphSettings):
         if the links are the bottleneck.
         """
         return 2 if self.tau > 0 else 1
-
-    def _refuse_coarse_formats(self) -> None:
-        if self.chosen_compression.name not in SIXTEEN_BITS:
-            raise SettingsError(
-                f"--compression {self.compression} suits gradients and differences, but SGP sends shares of the "
-                "weights themselves: give bfloat16 or float16, or choose another algorithm"
-            )
 
     def check(self) -> None:
         super().check()

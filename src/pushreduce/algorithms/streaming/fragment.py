@@ -381,9 +381,8 @@ class Fragment:
             return
         has_changed = None
         if group.is_large:
-            has_changed = reduce(torch.logical_or, [piece.any() for (piece,) in self._staging.pieces(d)])[
-                None
-            ]
+            by_piece = [piece.any() for (piece,) in self._staging.pieces(d)]
+            has_changed = reduce(torch.logical_or, by_piece)[None]
         for weights, momentum, gradient in self._staging.pieces(y, u, d, writes=2):
             scaled = gradient if gain.factor == 1.0 else gradient.mul_(gain.factor)
             group.step.apply(weights, momentum, scaled, have_changed=has_changed)
