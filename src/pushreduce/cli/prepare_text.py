@@ -3,7 +3,7 @@
     pushreduce prepare-text TEXT... --vocabulary-size 8192
 
 A text file or a table's row is one document, unless --separator names the line between documents. Some documents are
-held out for validation, or the end of the text if it is one long document. Files may be compressed (.gz, .bz2, .xz).
+held out for validation, or the end of the text if it is one long document. Files may be compressed (gz, bz2, xz, zst).
 Every file that is skipped is reported. The output directory appears only when it is complete. The exit code is 2 after
 a mistake in the options or the text.
 """

@@ -3,7 +3,7 @@
     pushreduce prepare-translation data/wmt16_en_de --source-language en --target-language de
 
 The directory must hold train.en and train.de, where line i of one file is the translation of line i of the other. It
-may hold any number of such pairs of files for validation. Files may be compressed (.gz, .bz2, .xz). The output is
+may hold any number of such pairs of files for validation. Files may be compressed (gz, bz2, xz, zst). The output is
 written next to them, in tokens.en-de. The exit code is 2 after a mistake in the options or the text.
 """
 

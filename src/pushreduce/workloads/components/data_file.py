@@ -6,36 +6,28 @@ Nothing here seeks, so pipes work too. File names may have been through Windows,
 
 from __future__ import annotations
 
-import bz2
 import codecs
 import glob
-import gzip
 import io
-import lzma
 import re
 import tarfile
 import zipfile
-import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import islice
 from pathlib import Path, PurePosixPath
-from typing import IO, Any, TextIO
+from typing import IO, TextIO, cast
+
+from xopen import xopen
 
 from pushreduce.settings.text_file import encoding_of
 
-COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz")
+COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 UNDECODABLE = "\udcff"
 """The character that `open_text` puts in place of invalid bytes. It is a lone surrogate, so no valid text has it."""
 
 _HEAD_BYTES = 4096
-_DECOMPRESSORS: dict[bytes, Callable[[IO[bytes]], Any]] = {
-    rb"\x1f\x8b": gzip.open,
-    rb"BZh[1-9](1AY&SY|\x17rE8P\x90)": bz2.open,
-    rb"\xfd7zXZ\x00": lzma.open,
-}
 _NOT_TEXT = {
-    rb"\x28\xb5\x2f\xfd": "is compressed with Zstandard: decompress it with unzstd",
     rb"PK\x03\x04": "is a zip archive or an office document: unpack it, or save it as plain text or CSV",
     rb"(?s).{257}ustar(\x00|  \x00)": "is a tar archive: unpack it",
     rb"%PDF-|\{\\rtf": "is a PDF or RTF document: save it as plain text",
@@ -105,8 +97,8 @@ def plain_name(path: Path) -> Path:
 
 
 def is_archive(path: Path) -> bool:
-    """Returns whether a file is named like an archive, or has a compression that cannot be read."""
-    return plain_name(path).suffix.lower() in (".zst", ".zip", ".7z", ".rar", ".tgz", ".tar")
+    """Returns whether a file is named like an archive, which may be compressed."""
+    return plain_name(path).suffix.lower() in (".zip", ".7z", ".rar", ".tgz", ".tar")
 
 
 def is_description(path: Path) -> bool:
@@ -149,22 +141,23 @@ def _first_file_in(archive: Path) -> str | None:
 
 
 @contextmanager
-def open_bytes(source: Path | IO[bytes]) -> Iterator[IO[bytes]]:
-    """Yields the decompressed content of a file, or of a stream, which stays open.
+def open_bytes(source: Path | IO[bytes]) -> Iterator[io.BufferedReader]:
+    """Yields the decompressed content of a file or of a buffered stream, and closes it afterwards.
 
     Raises:
         ValueError: The file cannot be opened, read or decompressed, even if the block is the first to notice.
     """
     try:
         with ExitStack() as stack:
-            head, file = _peek(
-                stack.enter_context(open(source, "rb")) if isinstance(source, Path) else source
-            )
-            for signature, decompress in _DECOMPRESSORS.items():
-                if re.match(signature, head):
-                    file = stack.enter_context(decompress(file))
-            yield file
-    except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+            file = source
+            if isinstance(file, Path):
+                # xopen would trust a file's suffix, so it gets one that has only a descriptor as its name.
+                descriptor = stack.enter_context(open(file, "rb")).fileno()
+                file = stack.enter_context(open(descriptor, "rb", closefd=False))
+            yield cast(io.BufferedReader, stack.enter_context(xopen(file, "rb", threads=0)))
+    except ValueError:
+        raise
+    except Exception as error:  # Each of xopen's decompressors has its own errors.
         if reason := getattr(error, "strerror", None):
             problem = f"cannot be read ({reason}): check the path and its permissions"
         else:
@@ -185,8 +178,8 @@ def open_text(source: Path | IO[bytes], *, keep_carriage_returns: bool = False) 
     Raises:
         ValueError: The file is not text, or `open_bytes` fails.
     """
-    with open_bytes(source) as content:
-        head, file = _peek(content)
+    with open_bytes(source) as file:
+        head = file.peek(_HEAD_BYTES)[:_HEAD_BYTES]
         for signature, problem in _NOT_TEXT.items():
             if re.match(signature, head):
                 raise ValueError(f"{name_of(source)} {problem}")
@@ -199,7 +192,8 @@ def open_text(source: Path | IO[bytes], *, keep_carriage_returns: bool = False) 
             )
         is_classic_mac = "\r" in start[:-1] and "\n" not in start
         newline = "\n" if keep_carriage_returns and not is_classic_mac else None
-        yield io.TextIOWrapper(file, encoding, _MARK_ERRORS, newline)
+        with io.TextIOWrapper(file, encoding, _MARK_ERRORS, newline) as text:
+            yield text
 
 
 def read_text(path: Path, max_characters: int = -1, *, by_line: bool = True) -> Iterator[str]:
@@ -242,27 +236,6 @@ def not_text_error(source: Path | IO[bytes], line_number: int) -> ValueError:
 def name_of(source: Path | IO[bytes]) -> str:
     """Returns what messages call a file or a stream."""
     return str(source) if isinstance(source, Path) else "the input"
-
-
-def _peek(file: IO[bytes]) -> tuple[bytes, IO[bytes]]:
-    """Returns the first bytes of a stream, and a stream that still starts with them."""
-    head = file.read(_HEAD_BYTES)
-    return head, io.BufferedReader(_Prefixed(head, file))
-
-
-class _Prefixed(io.RawIOBase):
-    """A stream of `prefix`, followed by the rest of `file`."""
-
-    def __init__(self, prefix: bytes, file: IO[bytes]) -> None:
-        self._prefix = io.BytesIO(prefix)
-        # A short prefix means that the stream has ended. A terminal would wait for a second end of file.
-        self._file: Any = file if len(prefix) == _HEAD_BYTES else io.BytesIO()
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        return self._prefix.readinto(buffer) or self._file.readinto1(buffer)
 
 
 def is_system_file(name: str) -> bool:

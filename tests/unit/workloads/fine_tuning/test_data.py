@@ -113,7 +113,7 @@ def test_a_file_beside_named_splits_is_not_trained_on(read, learnt, tmp_path):
     ("name", "content", "cause"),
     [
         ("more.zip", "PK", "is an archive"),
-        ("more.jsonl.zst", "?", "is an archive"),
+        ("more.jsonl.7z", "?", "is an archive"),
         ("train2.jsonl", '{"src": "Q", "tgt": "A"}', "cannot be read like train.jsonl"),
         ("more.jsonl", '{"prompt": "Q", "response": "A"}', "none of the named splits"),
         ("book.txt", "words " * 1000, "more text than chats"),

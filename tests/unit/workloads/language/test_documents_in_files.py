@@ -10,6 +10,7 @@ import json
 import lzma
 import os
 import sys
+from compression import zstd
 from pathlib import Path
 
 import pyarrow
@@ -75,6 +76,7 @@ def test_every_way_of_saving_gives_the_same_documents(name: str, text: str, tmp_
         (".gz", text.encode()),
         (".bz2", bz2.compress(text.encode())),
         (".xz", lzma.compress(text.encode())),
+        (".zst", zstd.compress(text.encode())),
     ):
         assert read(tmp_path / f"{name}{suffix}", content, separator="---") == expected
 
@@ -150,7 +152,8 @@ def test_doubtful_content_is_reported(tmp_path: Path) -> None:
         ("a.txt", "one two".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         ("a.txt.gz", gzip.compress(b"one two")[:-5], "is damaged"),
         ("a.txt.xz", lzma.compress(b"one two")[:-5], "is damaged"),
-        ("a.jsonl.zst", b"\x28\xb5\x2f\xfd", "unzstd"),
+        ("a.jsonl.zst", b"\x28\xb5\x2f\xfd", "is damaged"),
+        ("a.txt.gz", gzip.compress(b"")[:10] + b"\xff" * 20, "is damaged"),
         ("a.docx", b"PK\x03\x04", "office document"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -218,7 +221,7 @@ def test_a_directory_without_usable_files_gives_the_reason(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("name", "cause"), [("train.jsonl", "'body'.*--column"), ("train.jsonl.zst", "unpack it")]
+    ("name", "cause"), [("train.jsonl", "'body'.*--column"), ("train.jsonl.7z", "unpack it")]
 )
 def test_a_readme_does_not_stand_in_for_data_that_cannot_be_read(
     name: str, cause: str, tmp_path: Path

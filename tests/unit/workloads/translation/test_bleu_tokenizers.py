@@ -55,7 +55,7 @@ def test_translate_scores_chinese_as_sacrebleu_does(tmp_path, monkeypatch, capsy
     (tmp_path / "right").write_bytes(RIGHT.encode())
     translator = SimpleNamespace(target_language="zh", translate=lambda _: [SAID])
     monkeypatch.setattr("pushreduce.training.translator.Translator", lambda *_: translator)
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"text\n")))
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(io.BytesIO(b"text\n"))))
     monkeypatch.setattr(sys, "argv", ["translate", "run", "--reference", str(tmp_path / "right")])
     translate.main()
     said = capsys.readouterr().err

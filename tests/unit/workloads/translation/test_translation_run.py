@@ -140,7 +140,7 @@ def run_translate(
     monkeypatch: pytest.MonkeyPatch, *arguments: str | Path, text: str = "", encoding="utf-8"
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["translate", *map(str, arguments)])
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode(encoding))))
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(io.BytesIO(text.encode(encoding)))))
     translate.main()
 
 
