@@ -80,8 +80,9 @@ def test_another_spelling_gives_the_same_settings(saved, clean: str, written: st
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
-def test_a_byte_order_mark_chooses_the_encoding(saved, encoding: str) -> None:
-    assert load(saved(f"\ufeff{CLEAN}".encode(encoding))) == load(saved(CLEAN))
+@pytest.mark.parametrize("mark", ["\ufeff", ""])
+def test_the_encoding_is_recognised(saved, encoding: str, mark: str) -> None:
+    assert load(saved(f"{mark}{CLEAN}".encode(encoding))) == load(saved(CLEAN))
 
 
 def test_none_is_text_only_in_quotes(saved) -> None:
@@ -118,8 +119,8 @@ MISTAKES = {
     "seed: 1\nSeed: 2": "seed is given twice",
     "data:\n\tdataset: digits": "line 2: the line is indented with a tab",
     "```yaml\nseed: 1\n```": "line 1: this line is the fence of a Markdown code block",
-    "seed: 1\n# Zürich".encode("cp1252"): ":2: this line is not UTF-8",
-    "seed: 1".encode("utf-16-le"): "UTF-16 without a byte-order mark",
+    "seed: 1\n# Zürich".encode("cp1252"): "line 2, is not UTF-8",
+    b"seed: 1\n" + "run_dir: a".encode("utf-16-le"): "UTF-16 without a byte-order mark",
     "#" * (yaml_text.MAX_BYTES + 1): "larger than the limit of 256 KiB",
     "seed: " + "[" * 100_000: "exceeds the limit of 10 levels",
     "a: &a [[[[[[1]]]]]]\nb: [[[[*a]]]]": "line 2: the nesting exceeds the limit",

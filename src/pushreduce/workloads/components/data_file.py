@@ -6,10 +6,8 @@ Nothing here seeks, so pipes work too. File names may have been through Windows,
 
 from __future__ import annotations
 
-import codecs
 import glob
 import io
-import re
 import tarfile
 import zipfile
 from collections.abc import Iterator
@@ -20,26 +18,9 @@ from typing import IO, TextIO, cast
 
 from xopen import xopen
 
-from pushreduce.settings.text_file import encoding_of
+from pushreduce.settings.text_file import decoded, valid_parts
 
 COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
-UNDECODABLE = "\udcff"
-"""The character that `open_text` puts in place of invalid bytes. It is a lone surrogate, so no valid text has it."""
-
-_HEAD_BYTES = 4096
-_NOT_TEXT = {
-    rb"PK\x03\x04": "is a zip archive or an office document: unpack it, or save it as plain text or CSV",
-    rb"(?s).{257}ustar(\x00|  \x00)": "is a tar archive: unpack it",
-    rb"%PDF-|\{\\rtf": "is a PDF or RTF document: save it as plain text",
-    rb"version https://git-lfs\.github\.com/spec/": "is only a Git LFS pointer: fetch its content with git lfs pull",
-}
-_MAX_NUL_FRACTION = 0.01
-"""The largest share of NUL characters at the start of a text file.
-
-Text may have a stray NUL character. UTF-16 without a byte-order mark has one at least in every space.
-"""
-_MARK_ERRORS = "pushreduce.mark"
-codecs.register_error(_MARK_ERRORS, lambda error: (UNDECODABLE, error.end))
 
 _SYSTEM_PREFIXES = ("._", ".#", ".~lock.", "~$", ".trash")
 _SYSTEM_NAMES = frozenset(
@@ -167,52 +148,18 @@ def open_bytes(source: Path | IO[bytes]) -> Iterator[io.BufferedReader]:
 
 @contextmanager
 def open_text(source: Path | IO[bytes], *, keep_carriage_returns: bool = False) -> Iterator[TextIO]:
-    """Yields the text of a file, without a byte-order mark and with "\\n" as its line ending.
-
-    The encoding is UTF-8, unless a byte-order mark announces UTF-16 or UTF-32. Invalid bytes become `UNDECODABLE`.
-
-    Args:
-        keep_carriage_returns: Whether a carriage return is left as it is and does not end a line. This has no effect
-            on a file that ends its lines with carriage returns alone.
-
-    Raises:
-        ValueError: The file is not text, or `open_bytes` fails.
-    """
-    with open_bytes(source) as file:
-        head = file.peek(_HEAD_BYTES)[:_HEAD_BYTES]
-        for signature, problem in _NOT_TEXT.items():
-            if re.match(signature, head):
-                raise ValueError(f"{name_of(source)} {problem}")
-        encoding = encoding_of(head)
-        start = head.decode(encoding, "replace")
-        if start.count("\0") > max(1, _MAX_NUL_FRACTION * len(start)):
-            raise ValueError(
-                f"{name_of(source)} has NUL characters, so it is binary or UTF-16 without a byte-order mark: "
-                "save it as UTF-8 text"
-            )
-        is_classic_mac = "\r" in start[:-1] and "\n" not in start
-        newline = "\n" if keep_carriage_returns and not is_classic_mac else None
-        with io.TextIOWrapper(file, encoding, _MARK_ERRORS, newline) as text:
-            yield text
+    """Yields the `decoded` content of `open_bytes`. Both raise ValueError."""
+    with (
+        open_bytes(source) as file,
+        decoded(file, name_of(source), keep_carriage_returns=keep_carriage_returns) as text,
+    ):
+        yield text
 
 
 def read_text(path: Path, max_characters: int = -1, *, by_line: bool = True) -> Iterator[str]:
-    """Yields the text of `open_text` in consecutive parts of at most `max_characters`.
-
-    Args:
-        by_line: Whether every line ending also ends a part.
-
-    Raises:
-        ValueError: The file has invalid bytes, or `open_text` fails.
-    """
-    with open_text(path) as file:
-        read = file.readline if by_line else file.read
-        number = 1
-        while part := read(max_characters):
-            if UNDECODABLE in part:
-                raise not_text_error(path, number + part.count("\n", 0, part.index(UNDECODABLE)))
-            number += part.count("\n")
-            yield part
+    """Yields the `valid_parts` of `open_text`. Both raise ValueError."""
+    with open_text(path) as text:
+        yield from valid_parts(text, str(path), max_characters, by_line=by_line)
 
 
 def read_table(path: Path, max_characters: int = -1, *, by_line: bool = True) -> Iterator[str]:
@@ -223,14 +170,6 @@ def read_table(path: Path, max_characters: int = -1, *, by_line: bool = True) ->
             raise ValueError(f"{path} is in a Markdown code block: remove the lines with ``` around the data")
         yield first
     yield from parts
-
-
-def not_text_error(source: Path | IO[bytes], line_number: int) -> ValueError:
-    """Returns the error for a line with invalid bytes."""
-    excel = ', which Excel calls "CSV UTF-8"' if name_of(source).lower().endswith(".csv") else ""
-    return ValueError(
-        f"{name_of(source)}, line {line_number}, is not UTF-8 text: convert the file to UTF-8{excel}"
-    )
 
 
 def name_of(source: Path | IO[bytes]) -> str:

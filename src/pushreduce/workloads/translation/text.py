@@ -11,13 +11,8 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import IO
 
-from pushreduce.workloads.components.data_file import (
-    COMPRESSION_SUFFIXES,
-    UNDECODABLE,
-    find_entry,
-    not_text_error,
-    open_text,
-)
+from pushreduce.settings.text_file import UNDECODABLE, not_text_error
+from pushreduce.workloads.components.data_file import COMPRESSION_SUFFIXES, find_entry, name_of, open_text
 
 
 def find_text(directory: Path, name: str, language: str) -> Path:
@@ -52,7 +47,7 @@ def read_valid_lines(path: Path | IO[bytes]) -> Iterator[str]:
     """Yields the lines like `read_lines`, but raises a ValueError for a line that is not valid text."""
     for number, line in enumerate(read_lines(path), start=1):
         if line is None:
-            raise not_text_error(path, number)
+            raise not_text_error(name_of(path), number)
         yield line
 
 
@@ -105,7 +100,7 @@ def read_references(source: Path, target: Path) -> tuple[list[str], list[str]]:
     for number, pair in enumerate(pairs[:num_pairs], start=1):
         for path, line, lines in zip((source, target), pair, halves, strict=True):
             if line is None:
-                raise not_text_error(path, number)
+                raise not_text_error(name_of(path), number)
             if not line.strip():
                 raise ValueError(f"{path}, line {number}, is empty: remove this line from both files")
             lines.append(line)
