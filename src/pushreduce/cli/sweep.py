@@ -42,6 +42,7 @@ from pushreduce.cli import simulate
 from pushreduce.cli.entry import clean_exit
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.error_text import in_one_line
+from pushreduce.settings.tables import text_table
 from pushreduce.sweep import processes, results, table
 from pushreduce.sweep.definitions import Definition
 from pushreduce.sweep.plan import Plan, Run, make_plan, read_content
@@ -194,6 +195,5 @@ def _report(plan: Plan, headline: Metric) -> None:
     (plan.folder / "results.md").write_text(table.markdown(whole), encoding="utf-8")
     draw_curves(plan, headline)
     lines = table.cells(rows, [headline_columns[0], *times])
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    print("", *("  ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in lines), sep="\n")
+    print("\n" + text_table(lines, justify="left"))
     print(f"{table.footnote(lines)}\nThe whole table, results.csv and the figures are in {plan.folder}")

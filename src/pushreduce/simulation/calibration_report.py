@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pushreduce.communication.simulated.cluster.model import save_cluster_model
 from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.settings.tables import text_table
 from pushreduce.simulation.calibration import Calibration
 from pushreduce.simulation.measurement import format_bytes
 
@@ -80,10 +81,7 @@ def print_times(calibration: Calibration) -> None:
                 f"{100 * calibration.relative_error(sample):+.1f}",
             ]
         )
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        first, *others = (cell.rjust(width) for cell, width in zip(row, widths, strict=True))
-        print("  ".join([first.strip().ljust(widths[0]), *others]))
+    print(text_table(rows))
 
 
 def print_numbers(calibration: Calibration, path: Path, is_one_host: bool) -> None:

@@ -16,6 +16,7 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator, StrMethodFormatter
 
 from pushreduce.communication.simulated.cluster.timeline import Variant
+from pushreduce.settings.tables import markdown_table
 from pushreduce.simulation.accuracy import Accuracies
 from pushreduce.simulation.planning import Interval, Prediction, baseline
 from pushreduce.training.reporting.curves import COLOURS, STYLE
@@ -187,7 +188,7 @@ def _accuracy_table(predictions: Sequence[Prediction], accuracies: Accuracies) -
                 *("-" if accuracy is None else f"{accuracy} ({accuracy.num_seeds})" for accuracy in at),
             ]
         )
-    return _markdown(rows)
+    return markdown_table(rows)
 
 
 def _table(predictions: Sequence[Prediction], cell: Callable[[Prediction], str]) -> str:
@@ -199,18 +200,7 @@ def _table(predictions: Sequence[Prediction], cell: Callable[[Prediction], str])
         [variant.name, *(cells.get((variant, size), "") for size in sizes)]
         for variant in _variants(predictions)
     ]
-    return _markdown(rows)
-
-
-def _markdown(rows: list[list[str]]) -> str:
-    """Formats a table whose first row holds the headings. Columns are aligned, so it is readable in a terminal too."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    rules = ["-" * widths[0], *(f"{'-' * (width - 1)}:" for width in widths[1:])]
-    lines = (
-        " | ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:], strict=True)])
-        for row in (rows[0], rules, *rows[1:])
-    )
-    return "".join(f"| {line} |\n" for line in lines)
+    return markdown_table(rows)
 
 
 def _milliseconds(interval: Interval) -> str:

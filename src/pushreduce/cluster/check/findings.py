@@ -16,6 +16,7 @@ from pushreduce.cluster.check import trial
 from pushreduce.cluster.check.answers import Answer, ask
 from pushreduce.cluster.check.trial import PARTS, Outcome
 from pushreduce.communication.runtime import consistency
+from pushreduce.settings.tables import text_table
 
 _MAX_CLOCK_DIFFERENCE_SECONDS = 1.0
 """The largest offset between the hosts' clocks that is not reported.
@@ -198,9 +199,7 @@ def table(
                 row[column] = "WRONG" if value == "ok" else f"{value} !"
         rows.append([row.get(column, "-") for column in _COLUMNS])
     titles = [_place(column) if column in _LEAST_FREE else column for column in _COLUMNS]
-    widths = [max(map(len, column)) for column in zip(titles, *rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in [titles, *rows]]
-    return "\n".join(lines)
+    return text_table([titles, *rows], justify="left")
 
 
 _COLUMNS = [

@@ -12,6 +12,7 @@ from pushreduce import algorithms
 from pushreduce.settings.file import load_values
 from pushreduce.settings.section import documented_option, leaves
 from pushreduce.settings.spelling import is_choice
+from pushreduce.settings.tables import text_table
 from pushreduce.training.reporting.metrics import RunMetadata
 from pushreduce.training.reporting.summary import Summary, shown_rows
 from pushreduce.training.settings.migrations import migrate_settings
@@ -119,11 +120,7 @@ def print_table(
         columns.append(
             [name, *(show(one.get(key)) for key in differing), *(result.get(key, "-") for key in headings)]
         )
-    widths = [max(map(len, column)) for column in columns]
-    for row in zip(*columns, strict=True):
-        cells = [cell.rjust(width) for cell, width in zip(row, widths, strict=True)]
-        cells[0] = row[0].ljust(widths[0])
-        print("  ".join(cells))
+    print(text_table(list(zip(*columns, strict=True))))
     if len(settings) > 1:
         every = {key: value for one in settings for key, value in one.items() if key not in differing}
         in_all = {key: value for key, value in every.items() if all(key in one for one in settings)}
