@@ -28,13 +28,7 @@ from pushreduce.workloads.fine_tuning.sequences import Example
 from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 from pushreduce.workloads.fine_tuning.sources import Source, Splits
 from pushreduce.workloads.fine_tuning.templates import start_tokens
-from pushreduce.workloads.language.documents import (
-    Documents,
-    in_parts,
-    is_arrow,
-    is_document,
-    largest_skipped,
-)
+from pushreduce.workloads.language.documents import Documents, is_arrow, is_document, largest_skipped
 from pushreduce.workloads.language.holdout import Holdout
 
 _VALIDATION_SHARE = 0.05
@@ -149,11 +143,11 @@ def write(
         texts = [Documents(files, column=settings.text_column) for files in splits[:2] if files]
         holdout = None
         if not splits.validation:
-            num_characters = sum(len(part) for parts in in_parts(texts[0]) for part in parts)
+            num_characters = sum(len(part) for parts in texts[0].in_parts() for part in parts)
             share = min(_VALIDATION_SHARE, _MAX_VALIDATION_CHARACTERS / max(1, num_characters))
-            holdout = Holdout(in_parts(texts[0]), share)
+            holdout = Holdout(texts[0].in_parts(), share)
         for split, text in (("train", texts[0]), ("validation", texts[-1])):
-            documents = in_parts(text) if holdout is None else _of_split(holdout, text, split)
+            documents = text.in_parts() if holdout is None else _of_split(holdout, text, split)
             pieces = shown(_tokens_of(documents, tokenizer), "documents")
             sequences = _cut(pieces, start_tokens(tokenizer), settings.length_to_fill(max_length))
             cache.write_examples(path := folder / f"{split}.arrow", sequences)
@@ -171,7 +165,7 @@ def _warnings_of(text: Documents) -> list[str]:
 
 
 def _of_split(holdout: Holdout, text: Documents, split: str) -> Iterator[Iterator[str]]:
-    for (_, its_split), parts in groupby(holdout.assign(in_parts(text)), key=lambda part: part[:2]):
+    for (_, its_split), parts in groupby(holdout.assign(text.in_parts()), key=lambda part: part[:2]):
         if its_split == split:
             yield (part for _, _, part in parts)
 

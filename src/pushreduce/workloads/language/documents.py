@@ -256,9 +256,10 @@ class Documents:
 
     def __iter__(self) -> Iterator[str]:
         """Yields the documents that are not blank. A file that cannot be read raises a ValueError."""
-        return map("".join, self._in_parts())
+        return map("".join, self.in_parts())
 
-    def _in_parts(self) -> Iterator[Iterator[str]]:
+    def in_parts(self) -> Iterator[Iterator[str]]:
+        """Yields each document as an iterator of its parts, which is valid until the next document is requested."""
         for path in self.files:
             is_empty = True
             for is_text, group in groupby(self._read(path), lambda text: text is not None):
@@ -307,14 +308,6 @@ class Documents:
 def without_surrogates(text: str) -> tuple[str, int]:
     """Replaces halves of surrogate pairs, which JSON can hold where an emoji was truncated, and counts them."""
     return _SURROGATE.subn("\ufffd", text)
-
-
-def in_parts(documents: Iterable[str]) -> Iterator[Iterator[str]]:
-    """Yields each document as an iterator of its parts, which is valid until the next document is requested."""
-    if isinstance(documents, Documents) and type(documents).__iter__ is Documents.__iter__:
-        return documents._in_parts()
-    # A list, or a subclass with its own reader, has only whole documents.
-    return (cut_between_words([document], _PART_CHARACTERS) for document in documents)
 
 
 def cut_between_words(pieces: Iterable[str], max_characters: int) -> Iterator[str]:

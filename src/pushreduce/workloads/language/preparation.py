@@ -25,7 +25,7 @@ from pushreduce.workloads.components.vocabulary import (
     Vocabulary,
     train_vocabulary,
 )
-from pushreduce.workloads.language.documents import Documents, cut_between_words, in_parts, subdivide
+from pushreduce.workloads.language.documents import Documents, cut_between_words, subdivide
 from pushreduce.workloads.language.holdout import Holdout
 from pushreduce.workloads.language.record import RECORD, Split, TextRecord
 
@@ -218,4 +218,4 @@ def _with_progress(documents: Documents, title: str) -> Iterator[Iterator[str]]:
                 yield part
                 bar.update(len(part))
 
-        yield from map(counted, in_parts(documents))
+        yield from map(counted, documents.in_parts())

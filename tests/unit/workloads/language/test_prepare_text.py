@@ -125,13 +125,16 @@ def test_streaming_writes_the_same_file_as_encoding_whole_documents(normalise, t
     texts = [book(300, " ", seed).replace(".", "\n  ") for seed in range(12)]
     train_vocabulary(texts, tmp_path / "vocabulary.model", size=400, normalise=normalise)
     vocabulary = Vocabulary(tmp_path / "vocabulary.model")
+    paths = [tmp_path / f"{number}.txt" for number in range(len(texts))]
+    for path, text in zip(paths, texts, strict=True):
+        path.write_text(text, "utf-8")
     files = []
     for part_characters in (10**6, 30):
         monkeypatch.setattr(documents, "_PART_CHARACTERS", part_characters)
         monkeypatch.setattr(preparation, "_ENCODE_CHARACTERS", part_characters // 3)
         monkeypatch.setattr(preparation, "_BATCH_CHARACTERS", 10 * part_characters)
         output = tmp_path / str(part_characters)
-        preparation.prepare(texts, output, vocabulary=vocabulary.path, validation_share=0.01)
+        preparation.prepare(Documents(paths), output, vocabulary=vocabulary.path, validation_share=0.01)
         files.append((output / "train-00000.npy").read_bytes())
     whole = [np.append(tokens, END).astype(np.uint16) for tokens in vocabulary.encode(texts)]
     held_out = np.load(output / "validation-00000.npy")
@@ -165,8 +168,8 @@ def test_memory_does_not_grow_with_a_file(space: str, separator, tmp_path: Path,
 
 def test_a_text_that_changes_between_the_passes_is_refused(tmp_path: Path) -> None:
     class Growing(Documents):
-        def __iter__(self):
-            yield from super().__iter__()
+        def in_parts(self):
+            yield from super().in_parts()
             with open(self.files[0], "a") as file:
                 file.write("more")
 
