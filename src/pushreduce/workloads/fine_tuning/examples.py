@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -68,12 +68,12 @@ class Examples:
     validation: TokenSequences
     are_chats: bool
     warnings: list[str]
-    totals: Totals | None = None
-    stop_token: int | None = None
+    totals: Totals
+    stop_token: int | None
     """The token that ends a response."""
-    notes: list[str] = field(default_factory=list)
+    notes: list[str]
     """Lines for the user that say which files serve for what."""
-    unused_data: list[str] = field(default_factory=list)
+    unused_data: list[str]
 
 
 def read_examples(

@@ -22,7 +22,7 @@ from pushreduce.workloads.batches import (
 from pushreduce.workloads.components.loss import perplexity_of
 from pushreduce.workloads.fine_tuning import SPEC
 from pushreduce.workloads.fine_tuning.causal_model import CausalModel
-from pushreduce.workloads.fine_tuning.examples import Examples, Totals, read_examples
+from pushreduce.workloads.fine_tuning.examples import Examples, read_examples
 from pushreduce.workloads.fine_tuning.pretrained import Pretrained
 from pushreduce.workloads.fine_tuning.preview import marked_example
 from pushreduce.workloads.fine_tuning.sequences import IGNORED
@@ -54,7 +54,7 @@ def partition_examples(
         )
     examples = read_examples(data_path(settings), own, pretrained.tokenizer, pretrained.max_length)
     pretrained.stop_token = examples.stop_token
-    largest = _totals_of(examples).largest_token
+    largest = examples.totals.largest_token
     if largest >= pretrained.num_tokens:
         raise ValueError(
             f"the tokenizer of {pretrained.name} gives the token {largest}, but the model has only "
@@ -109,7 +109,7 @@ class FineTuning(Workload):
         self._train = examples.train.select(shards[rank])
         self._whole = examples.train
         self._validation = examples.validation
-        totals = _totals_of(examples)
+        totals = examples.totals
         self._targets_per_sequence = totals.num_targets / len(examples.train)
         self._checksums = totals.checksums
         self._longest = examples.train.select(np.array([totals.longest_row]))
@@ -221,10 +221,6 @@ def _ways_to_save_memory(pretrained: Pretrained) -> list[str]:
     if not settings.load_in_4bit:
         ways.append("--load-in-4bit" if pretrained.has_adapters else "--recipe lora or qlora")
     return [*ways, "a lower --sequence-length"]
-
-
-def _totals_of(examples: Examples) -> Totals:
-    return examples.totals or Totals.of(examples.train, examples.validation)
 
 
 def _loss_sum(model: nn.Module, batch: Batch, label_smoothing: float = 0.0) -> Tensor:
