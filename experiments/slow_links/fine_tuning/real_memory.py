@@ -52,7 +52,7 @@ def _train(recipe: str, *, is_trl: bool) -> None:
     pushreduce.init()
     rank, is_qlora = None if recipe == "fine-tune" else 16, recipe == "qlora"
     settings = FineTuningSettings(lora_rank=rank, load_in_4bit=is_qlora, gradient_checkpointing=is_qlora)
-    pretrained = Pretrained(data.model_folder(), rank, settings)
+    pretrained = Pretrained(data.model_folder(), settings)
     _release_free_memory()
     before = _bytes_of("RssAnon")
     model = pretrained.build()

@@ -8,6 +8,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AutoModelForCausalLM
 
 from pushreduce.workloads.fine_tuning.pretrained import Pretrained
+from pushreduce.workloads.fine_tuning.settings import FineTuningSettings
 
 
 class Reads(TorchDispatchMode):
@@ -23,7 +24,9 @@ class Reads(TorchDispatchMode):
     [("llama", None), ("gpt2", None), slow("llama", 2), slow("gpt_neox", None)],
 )
 def test_the_forward_pass_reads_nothing_and_gives_the_same_logits(tmp_path, kind, lora_rank):
-    model = Pretrained(str(save_model(tmp_path, kind)), lora_rank).build().eval()
+    model = (
+        Pretrained(str(save_model(tmp_path, kind)), FineTuningSettings(lora_rank=lora_rank)).build().eval()
+    )
     plain = AutoModelForCausalLM.from_pretrained(tmp_path)
     tokens = torch.arange(24).view(2, 12)
     with Reads() as reads:

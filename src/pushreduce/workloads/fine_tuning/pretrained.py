@@ -41,23 +41,19 @@ _unpadded_configs: WeakValueDictionary[int, Any] = WeakValueDictionary()  # Conf
 class Pretrained:
     """A model on the Hugging Face Hub or in a folder. Code that comes with a model is never run.
 
-    Args:
-        settings: The other settings of the model. Its `lora_rank` is not used.
-
     Raises:
         ValueError: The model cannot be loaded, or is not a causal language model.
     """
 
-    def __init__(self, name: str, lora_rank: int | None, settings: FineTuningSettings | None = None) -> None:
+    def __init__(self, name: str, settings: FineTuningSettings) -> None:
         self.name = name
-        self._lora_rank = lora_rank
-        self.settings = settings = settings or FineTuningSettings()
+        self.settings = settings
         self.stop_token: int | None = None
         """If it is set, generation also ends at this token."""
-        self.has_adapters = lora_rank is not None
+        self.has_adapters = settings.lora_rank is not None
         check_model_path(name)
         path = Path(name)
-        if lora_rank is not None:
+        if self.has_adapters:
             import peft  # noqa: F401  # A missing package should be reported before a long download.
 
             patches.install("peft.import_utils:is_torchao_available", _unless_too_old)
@@ -96,7 +92,7 @@ class Pretrained:
         """Returns the content of a file that identifies the weights and the tokens, wherever a host keeps them."""
         tokens = fingerprint(json.dumps(self.tokenizer.get_vocab(), sort_keys=True).encode())
         facts: dict[str, object] = {"weights": self.checksum, "vocabulary": tokens}
-        if self.settings.lora_alpha not in (None, _LORA_ALPHA_PER_RANK * (self._lora_rank or 0)):
+        if self.settings.lora_alpha not in (None, _LORA_ALPHA_PER_RANK * (self.settings.lora_rank or 0)):
             facts["lora_alpha"] = self.settings.lora_alpha  # Saved adapters mean something else with another.
         return (json.dumps(facts, indent=2) + "\n").encode()
 
@@ -124,8 +120,8 @@ class Pretrained:
         self._add_stop_token(model)
         if self.settings.gradient_checkpointing:
             checkpoint_activations(model)
-        if self._lora_rank is not None:
-            model = self._with_adapters(model, self._lora_rank)
+        if self.settings.lora_rank is not None:
+            model = self._with_adapters(model, self.settings.lora_rank)
         built = CausalModel(model).train()
         # An adapter on the output layer is no longer one matrix.
         built.has_chunked_loss = (
@@ -199,7 +195,7 @@ class Pretrained:
         """Writes the model, or its adapters, and the tokenizer for `from_pretrained`."""
         try:
             with _quiet():
-                if self._lora_rank is None:
+                if not self.has_adapters:
                     model.inner.save_pretrained(directory)
                 elif self.settings.merge_adapters:
                     self._merged(model).save_pretrained(directory)

@@ -46,7 +46,7 @@ def partition_examples(
     Raises:
         ValueError: For the reasons listed in `build_workload`.
     """
-    pretrained = Pretrained(settings.model or SPEC.default_model, own.lora_rank, own)
+    pretrained = Pretrained(settings.model or SPEC.default_model, own)
     if pretrained.max_length is not None and (own.sequence_length or 0) > pretrained.max_length:
         raise ValueError(
             f"--sequence-length is {own.sequence_length}, but {pretrained.name} takes at most {pretrained.max_length} "
