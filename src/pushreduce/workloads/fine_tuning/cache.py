@@ -7,7 +7,7 @@ import hashlib
 import json
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
@@ -58,11 +58,8 @@ def cached(
 
 
 def _digest_of(path: Path) -> bytes:
-    digest = hashlib.sha256()
     with path.open("rb") as file:
-        while part := file.read(2**20):
-            digest.update(part)
-    return digest.digest()
+        return hashlib.file_digest(file, "sha256").digest()
 
 
 def _sizes_in(folder: Path) -> dict[str, int]:
@@ -93,7 +90,7 @@ def _fill(folder: Path, fill: Callable[[Path], dict[str, Any]]) -> Any:
 def write_examples(path: Path, examples: Iterable[Example], *, packed_length: int | None = None) -> None:
     """Writes the examples as they come. With `packed_length`, TRL puts as many into each row as fit."""
     schema = _SCHEMA
-    tables = _tables_of(iter(examples))
+    tables: Iterator[pyarrow.Table] = map(_table_of, batched(examples, _ROWS_AT_ONCE, strict=False))
     if packed_length is not None:
         schema = schema.append(pyarrow.field("seq_lengths", pyarrow.list_(pyarrow.int32())))
         tables = (_packed(table, packed_length).cast(schema) for table in tables)
@@ -102,9 +99,8 @@ def write_examples(path: Path, examples: Iterable[Example], *, packed_length: in
             writer.write_table(table.replace_schema_metadata())
 
 
-def _tables_of(examples: Iterator[Example]) -> Iterator[pyarrow.Table]:
-    while some := list(islice(examples, _ROWS_AT_ONCE)):
-        yield pyarrow.table(list(map(list, zip(*some, strict=True))), schema=_SCHEMA)
+def _table_of(examples: Sequence[Example]) -> pyarrow.Table:
+    return pyarrow.table(list(map(list, zip(*examples, strict=True))), schema=_SCHEMA)
 
 
 def _packed(table: pyarrow.Table, length: int) -> pyarrow.Table:

@@ -10,7 +10,7 @@ import json
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import islice
+from itertools import batched, islice
 from pathlib import Path
 from typing import Any
 
@@ -134,8 +134,7 @@ def _tokenise(
     skipped: Counter[str] = Counter()
     tokens: tuple[list[np.ndarray], list[np.ndarray]] = ([], [])
     lengths: list[np.ndarray] = []
-    rest = iter(pairs)
-    while chunk := list(islice(rest, _PAIRS_PER_CHUNK)):
+    for chunk in batched(pairs, _PAIRS_PER_CHUNK, strict=False):
         text = [pair for pair in chunk if None not in pair]
         skipped["a line is not UTF-8 text"] += len(chunk) - len(text)
         halves = [vocabulary.encode([pair[side] or "" for pair in text]) for side in (0, 1)]
