@@ -15,10 +15,9 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from pushreduce import workloads
 from pushreduce.communication.mpi import connection
@@ -30,10 +29,6 @@ from pushreduce.training.settings.run import Settings, check, run_settings
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.own import files
 from pushreduce.workloads.settings import DataSettings
-
-if TYPE_CHECKING:
-    from pushreduce.communication.interface.communicator import Communicator
-    from pushreduce.simulation.calibration import Calibration
 
 SMALLEST_BUDGET_SECONDS = 1.0
 
@@ -50,12 +45,17 @@ def main() -> None:
     assert arguments is not None
     from pushreduce.communication.interface.agreement import agree_with_root
     from pushreduce.simulation import calibration_report as report
-    from pushreduce.simulation.calibration_run import Progress
+    from pushreduce.simulation.calibration import StepTimes
+    from pushreduce.simulation.calibration_run import Progress, measure_cluster
 
+    is_given = arguments.step_seconds is not None
     try:
         agree_with_root(communicator, lambda: check_output(arguments.output))
+        step = StepTimes(arguments.step_seconds, arguments.step_jitter) if is_given else arguments.settings
         with Progress(communicator.rank == 0) as progress:
-            calibration, is_one_host = calibrate(arguments, communicator, progress.say)
+            calibration, is_one_host = measure_cluster(
+                communicator, step, budget_seconds=arguments.budget_seconds, say=progress.say
+            )
         agree_with_root(communicator, lambda: report.write(calibration, arguments.output))
     except ValueError as error:  # All ranks raise it.
         shutdown.exit_with_bad_input(str(error))
@@ -150,15 +150,3 @@ def check_output(path: Path) -> None:
     for output in (path, path.with_suffix(".csv")):
         if output.is_dir() or not os.access(path.parent, os.W_OK):
             raise ValueError(f"{output} cannot be written: choose another --output")
-
-
-def calibrate(
-    arguments: argparse.Namespace, communicator: Communicator, say: Callable[[str], None]
-) -> tuple[Calibration, bool]:
-    """Returns the calibration that the arguments ask for, and whether all ranks are on one host."""
-    from pushreduce.simulation.calibration import StepTimes
-    from pushreduce.simulation.calibration_run import measure_cluster
-
-    is_given = arguments.step_seconds is not None
-    step = StepTimes(arguments.step_seconds, arguments.step_jitter) if is_given else arguments.settings
-    return measure_cluster(communicator, step, budget_seconds=arguments.budget_seconds, say=say)

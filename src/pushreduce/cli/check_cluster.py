@@ -31,9 +31,4 @@ def main() -> int:
     """Runs the command with the arguments of the process, and returns the exit code."""
     arguments = build_parser().parse_args()
     with clean_exit("check-cluster"):
-        return check(arguments.hostfile)
-
-
-def check(hostfile: Path) -> int:
-    """Prints the report on the hosts of a hostfile, and returns the exit code."""
-    return 0 if report_on_hosts(hostfile) else BAD_INPUT
+        return 0 if report_on_hosts(arguments.hostfile) else BAD_INPUT

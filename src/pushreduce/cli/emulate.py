@@ -45,7 +45,7 @@ _PROGRAMS = {"ip": "iproute2", "tc": "iproute2", "nsenter": "util-linux", "unsha
 
 def main() -> None:
     """Runs the action that the arguments of the process name, and exits with its exit code."""
-    arguments = parse(sys.argv[1:])
+    arguments = build_parser().parse_args()
     try:
         if os.geteuid() != 0:
             raise UserError("network namespaces need root: run it with sudo, or as root")
@@ -155,12 +155,6 @@ def build_parser() -> Parser:
     actions.add_parser("status", help="List the clusters.").set_defaults(action=status)
     actions.add_parser("down", parents=[named], help="Remove a cluster.").set_defaults(action=down)
     return parser
-
-
-def parse(words: list[str]) -> argparse.Namespace:
-    """Returns the arguments. After a mistake, it exits with code 2."""
-    arguments: argparse.Namespace = build_parser().parse_args(words)
-    return arguments
 
 
 def up(arguments: argparse.Namespace) -> int:
