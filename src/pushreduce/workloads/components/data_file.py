@@ -6,48 +6,21 @@ Nothing here seeks, so pipes work too. File names may have been through Windows,
 
 from __future__ import annotations
 
-import bz2
-import codecs
 import glob
-import gzip
 import io
-import lzma
-import re
 import tarfile
 import zipfile
-import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import islice
 from pathlib import Path, PurePosixPath
-from typing import IO, Any, TextIO
+from typing import IO, TextIO, cast
 
-from pushreduce.settings.text_file import encoding_of
+from xopen import xopen
 
-COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz")
-UNDECODABLE = "\udcff"
-"""The character that `open_text` puts in place of invalid bytes. It is a lone surrogate, so no valid text has it."""
+from pushreduce.settings.text_file import decoded, valid_parts
 
-_HEAD_BYTES = 4096
-_DECOMPRESSORS: dict[bytes, Callable[[IO[bytes]], Any]] = {
-    rb"\x1f\x8b": gzip.open,
-    rb"BZh[1-9](1AY&SY|\x17rE8P\x90)": bz2.open,
-    rb"\xfd7zXZ\x00": lzma.open,
-}
-_NOT_TEXT = {
-    rb"\x28\xb5\x2f\xfd": "is compressed with Zstandard: decompress it with unzstd",
-    rb"PK\x03\x04": "is a zip archive or an office document: unpack it, or save it as plain text or CSV",
-    rb"(?s).{257}ustar(\x00|  \x00)": "is a tar archive: unpack it",
-    rb"%PDF-|\{\\rtf": "is a PDF or RTF document: save it as plain text",
-    rb"version https://git-lfs\.github\.com/spec/": "is only a Git LFS pointer: fetch its content with git lfs pull",
-}
-_MAX_NUL_FRACTION = 0.01
-"""The largest share of NUL characters at the start of a text file.
-
-Text may have a stray NUL character. UTF-16 without a byte-order mark has one at least in every space.
-"""
-_MARK_ERRORS = "pushreduce.mark"
-codecs.register_error(_MARK_ERRORS, lambda error: (UNDECODABLE, error.end))
+COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 
 _SYSTEM_PREFIXES = ("._", ".#", ".~lock.", "~$", ".trash")
 _SYSTEM_NAMES = frozenset(
@@ -105,8 +78,8 @@ def plain_name(path: Path) -> Path:
 
 
 def is_archive(path: Path) -> bool:
-    """Returns whether a file is named like an archive, or has a compression that cannot be read."""
-    return plain_name(path).suffix.lower() in (".zst", ".zip", ".7z", ".rar", ".tgz", ".tar")
+    """Returns whether a file is named like an archive, which may be compressed."""
+    return plain_name(path).suffix.lower() in (".zip", ".7z", ".rar", ".tgz", ".tar")
 
 
 def is_description(path: Path) -> bool:
@@ -149,22 +122,23 @@ def _first_file_in(archive: Path) -> str | None:
 
 
 @contextmanager
-def open_bytes(source: Path | IO[bytes]) -> Iterator[IO[bytes]]:
-    """Yields the decompressed content of a file, or of a stream, which stays open.
+def open_bytes(source: Path | IO[bytes]) -> Iterator[io.BufferedReader]:
+    """Yields the decompressed content of a file or of a buffered stream, and closes it afterwards.
 
     Raises:
         ValueError: The file cannot be opened, read or decompressed, even if the block is the first to notice.
     """
     try:
         with ExitStack() as stack:
-            head, file = _peek(
-                stack.enter_context(open(source, "rb")) if isinstance(source, Path) else source
-            )
-            for signature, decompress in _DECOMPRESSORS.items():
-                if re.match(signature, head):
-                    file = stack.enter_context(decompress(file))
-            yield file
-    except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+            file = source
+            if isinstance(file, Path):
+                # xopen would trust a file's suffix, so it gets one that has only a descriptor as its name.
+                descriptor = stack.enter_context(open(file, "rb")).fileno()
+                file = stack.enter_context(open(descriptor, "rb", closefd=False))
+            yield cast(io.BufferedReader, stack.enter_context(xopen(file, "rb", threads=0)))
+    except ValueError:
+        raise
+    except Exception as error:  # Each of xopen's decompressors has its own errors.
         if reason := getattr(error, "strerror", None):
             problem = f"cannot be read ({reason}): check the path and its permissions"
         else:
@@ -174,51 +148,18 @@ def open_bytes(source: Path | IO[bytes]) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def open_text(source: Path | IO[bytes], *, keep_carriage_returns: bool = False) -> Iterator[TextIO]:
-    """Yields the text of a file, without a byte-order mark and with "\\n" as its line ending.
-
-    The encoding is UTF-8, unless a byte-order mark announces UTF-16 or UTF-32. Invalid bytes become `UNDECODABLE`.
-
-    Args:
-        keep_carriage_returns: Whether a carriage return is left as it is and does not end a line. This has no effect
-            on a file that ends its lines with carriage returns alone.
-
-    Raises:
-        ValueError: The file is not text, or `open_bytes` fails.
-    """
-    with open_bytes(source) as content:
-        head, file = _peek(content)
-        for signature, problem in _NOT_TEXT.items():
-            if re.match(signature, head):
-                raise ValueError(f"{name_of(source)} {problem}")
-        encoding = encoding_of(head)
-        start = head.decode(encoding, "replace")
-        if start.count("\0") > max(1, _MAX_NUL_FRACTION * len(start)):
-            raise ValueError(
-                f"{name_of(source)} has NUL characters, so it is binary or UTF-16 without a byte-order mark: "
-                "save it as UTF-8 text"
-            )
-        is_classic_mac = "\r" in start[:-1] and "\n" not in start
-        newline = "\n" if keep_carriage_returns and not is_classic_mac else None
-        yield io.TextIOWrapper(file, encoding, _MARK_ERRORS, newline)
+    """Yields the `decoded` content of `open_bytes`. Both raise ValueError."""
+    with (
+        open_bytes(source) as file,
+        decoded(file, name_of(source), keep_carriage_returns=keep_carriage_returns) as text,
+    ):
+        yield text
 
 
 def read_text(path: Path, max_characters: int = -1, *, by_line: bool = True) -> Iterator[str]:
-    """Yields the text of `open_text` in consecutive parts of at most `max_characters`.
-
-    Args:
-        by_line: Whether every line ending also ends a part.
-
-    Raises:
-        ValueError: The file has invalid bytes, or `open_text` fails.
-    """
-    with open_text(path) as file:
-        read = file.readline if by_line else file.read
-        number = 1
-        while part := read(max_characters):
-            if UNDECODABLE in part:
-                raise not_text_error(path, number + part.count("\n", 0, part.index(UNDECODABLE)))
-            number += part.count("\n")
-            yield part
+    """Yields the `valid_parts` of `open_text`. Both raise ValueError."""
+    with open_text(path) as text:
+        yield from valid_parts(text, str(path), max_characters, by_line=by_line)
 
 
 def read_table(path: Path, max_characters: int = -1, *, by_line: bool = True) -> Iterator[str]:
@@ -231,38 +172,9 @@ def read_table(path: Path, max_characters: int = -1, *, by_line: bool = True) ->
     yield from parts
 
 
-def not_text_error(source: Path | IO[bytes], line_number: int) -> ValueError:
-    """Returns the error for a line with invalid bytes."""
-    excel = ', which Excel calls "CSV UTF-8"' if name_of(source).lower().endswith(".csv") else ""
-    return ValueError(
-        f"{name_of(source)}, line {line_number}, is not UTF-8 text: convert the file to UTF-8{excel}"
-    )
-
-
 def name_of(source: Path | IO[bytes]) -> str:
     """Returns what messages call a file or a stream."""
     return str(source) if isinstance(source, Path) else "the input"
-
-
-def _peek(file: IO[bytes]) -> tuple[bytes, IO[bytes]]:
-    """Returns the first bytes of a stream, and a stream that still starts with them."""
-    head = file.read(_HEAD_BYTES)
-    return head, io.BufferedReader(_Prefixed(head, file))
-
-
-class _Prefixed(io.RawIOBase):
-    """A stream of `prefix`, followed by the rest of `file`."""
-
-    def __init__(self, prefix: bytes, file: IO[bytes]) -> None:
-        self._prefix = io.BytesIO(prefix)
-        # A short prefix means that the stream has ended. A terminal would wait for a second end of file.
-        self._file: Any = file if len(prefix) == _HEAD_BYTES else io.BytesIO()
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        return self._prefix.readinto(buffer) or self._file.readinto1(buffer)
 
 
 def is_system_file(name: str) -> bool:

@@ -10,6 +10,7 @@ import json
 import lzma
 import os
 import sys
+from compression import zstd
 from pathlib import Path
 
 import pyarrow
@@ -71,10 +72,12 @@ def test_every_way_of_saving_gives_the_same_documents(name: str, text: str, tmp_
         ("", text.replace("\n", "\r").encode()),
         ("", f"\ufeff{text}".encode("utf-16-be")),
         ("", text.encode("utf-32")),
+        ("", text.encode("utf-16-le")),
         (".GZ", gzip.compress(text.replace("\n", "\r\n").encode("utf-16"))),
         (".gz", text.encode()),
         (".bz2", bz2.compress(text.encode())),
         (".xz", lzma.compress(text.encode())),
+        (".zst", zstd.compress(text.encode())),
     ):
         assert read(tmp_path / f"{name}{suffix}", content, separator="---") == expected
 
@@ -147,10 +150,11 @@ def test_doubtful_content_is_reported(tmp_path: Path) -> None:
         ("a.arrow", as_arrow(pyarrow.ipc.new_stream, text=TEXTS)[:-20], "cannot be read as Arrow"),
         ("a.arrow", as_arrow(pyarrow.ipc.new_file, text=TEXTS)[:-20], "cannot be read as Arrow"),
         ("a.txt", "one\ntw\u00f6".encode("cp1252"), "line 2, is not UTF-8"),
-        ("a.txt", "one two".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
+        ("a.txt", "中文 and more".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         ("a.txt.gz", gzip.compress(b"one two")[:-5], "is damaged"),
         ("a.txt.xz", lzma.compress(b"one two")[:-5], "is damaged"),
-        ("a.jsonl.zst", b"\x28\xb5\x2f\xfd", "unzstd"),
+        ("a.jsonl.zst", b"\x28\xb5\x2f\xfd", "is damaged"),
+        ("a.txt.gz", gzip.compress(b"")[:10] + b"\xff" * 20, "is damaged"),
         ("a.docx", b"PK\x03\x04", "office document"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -218,7 +222,7 @@ def test_a_directory_without_usable_files_gives_the_reason(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("name", "cause"), [("train.jsonl", "'body'.*--column"), ("train.jsonl.zst", "unpack it")]
+    ("name", "cause"), [("train.jsonl", "'body'.*--column"), ("train.jsonl.7z", "unpack it")]
 )
 def test_a_readme_does_not_stand_in_for_data_that_cannot_be_read(
     name: str, cause: str, tmp_path: Path
