@@ -112,18 +112,32 @@ class DividedMicroBatches(DividedScript):
             steps_next: Whether no code of the script runs between the end of this context and the step. That saves
                 the ranks a comparison of what they have done to the gradients.
         """
-        if not self.is_repeated_everywhere:
-            with self._accumulating(num_rows, row_sizes, factor, steps_next=steps_next) as own_rows:
-                yield own_rows
-            return
-        num_ranks = self.ranks.size
-        # Each micro-batch is listed once for each rank, as one row of size 1. The ranks take turns, so each
-        # gets one copy of every micro-batch. The smaller factor makes up for the copies.
-        copies = [1] * (len(num_rows) * num_ranks)
-        with self._accumulating(
-            num_rows=copies, row_sizes=copies, factor=factor / num_ranks, steps_next=steps_next
-        ):
-            yield dict(enumerate(map(range, num_rows)))
+        worker = self.worker
+        all_rows = None
+        if self.is_repeated_everywhere:
+            all_rows = dict(enumerate(map(range, num_rows)))
+            # Each micro-batch is listed once for each rank, as one row of size 1. The ranks take turns, so each
+            # gets one copy of every micro-batch. The smaller factor makes up for the copies.
+            num_rows = row_sizes = [1] * (len(num_rows) * self.ranks.size)
+            factor /= self.ranks.size
+        self._factor = factor
+        with worker.keeping_books():
+            self._set_minimum(sum(num_rows))
+            stays_whole = self._times_whole(num_rows)
+            counts, own_rows = self._assign(num_rows, row_sizes, stays_whole=stays_whole)
+            self.own_share = counts[self.ranks.rank] / sum(counts)
+            own_size = sum(len(rows) * row_sizes[index] for index, rows in own_rows.items())
+            work = self._count_work(own_size, num_rows, row_sizes)
+        is_split = any(len(rows) < num_rows[index] for index, rows in own_rows.items())
+        # Whole micro-batches may be faster per row. The rank that gets one must not seem faster than one without.
+        sets_speed = not stays_whole or len(num_rows) >= self.ranks.size
+        timed = self.clock.computing(
+            partial(self._add_times, work, own_size, is_split=is_split, sets_speed=sets_speed)
+        )
+        with worker.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), timed:
+            yield own_rows if all_rows is None else all_rows
+        with worker.keeping_books():
+            self._prepare_step(counts, steps_next=steps_next)
 
     def last_pass(self, weight: float) -> AbstractContextManager[None]:
         """Returns the context of this rank's last pass in `accumulating`, during which all-reduce SGD sends gradients.
@@ -241,31 +255,6 @@ class DividedMicroBatches(DividedScript):
                 f"warning: every process computes the first of an epoch's {micro_batches_per_epoch} micro-batches, "
                 "which costs much of the speed-up. To gain more, use longer epochs or smaller micro-batches"
             )
-
-    @contextmanager
-    def _accumulating(
-        self, num_rows: Sequence[int], row_sizes: Sequence[int], factor: float, *, steps_next: bool
-    ) -> Iterator[dict[int, range]]:
-        """Divides a step's rows, times this rank's passes, and then prepares the gradients for the step."""
-        worker = self.worker
-        self._factor = factor
-        with worker.keeping_books():
-            self._set_minimum(sum(num_rows))
-            stays_whole = self._times_whole(num_rows)
-            counts, own_rows = self._assign(num_rows, row_sizes, stays_whole=stays_whole)
-            self.own_share = counts[self.ranks.rank] / sum(counts)
-            own_size = sum(len(rows) * row_sizes[index] for index, rows in own_rows.items())
-            work = self._count_work(own_size, num_rows, row_sizes)
-        is_split = any(len(rows) < num_rows[index] for index, rows in own_rows.items())
-        # Whole micro-batches may be faster per row. The rank that gets one must not seem faster than one without.
-        sets_speed = not stays_whole or len(num_rows) >= self.ranks.size
-        timed = self.clock.computing(
-            partial(self._add_times, work, own_size, is_split=is_split, sets_speed=sets_speed)
-        )
-        with worker.no_sync(), self._watching_calls(are_equal=len(set(counts)) == 1), timed:
-            yield own_rows
-        with worker.keeping_books():
-            self._prepare_step(counts, steps_next=steps_next)
 
     def _set_minimum(self, total_rows: int) -> None:
         """Sets the rows that every rank gets of a step with so many."""
