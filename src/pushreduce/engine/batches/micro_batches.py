@@ -10,9 +10,10 @@ algorithm if that can average the gradients before the step, as DDP does, and ot
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from itertools import islice
 from operator import mul
 from typing import Any
 
@@ -178,10 +179,10 @@ class DividedMicroBatches(DividedScript):
         early.batch_checksum = 0
         return self.same_batches.replace(drawn)
 
-    def note_sizes(self, sizes: Sequence[int]) -> None:
+    def note_sizes(self, sizes: Iterable[int]) -> None:
         """Takes the sizes of a step's micro-batches, and tells `auto` whether the job's first ones vary much."""
         if self._automatic is not None and (room := NUM_COMPARED_FIRST - len(self._first_sizes)):
-            self._first_sizes += sizes[:room]
+            self._first_sizes += islice(sizes, room)
             is_uneven = max(self._first_sizes) > _UNEVEN_RATIO * min(self._first_sizes)
             self._automatic.describe(has_uneven_steps=is_uneven)
 

@@ -114,7 +114,7 @@ class SplitPolicy:
         """
         self._num_steps += 1
         self._global_step = global_step
-        self._divider.note_sizes([size_of(micro_batch) for micro_batch in micro_batches])
+        self._divider.note_sizes(map(size_of, micro_batches))
         # The ranks compare their hooks at the start of each epoch, and in steps 1, 2, 4, 8 and so on.
         is_compared = begins_epoch or self._num_steps.bit_count() == 1
         if self._is_whole:
