@@ -43,7 +43,7 @@ class SplitPolicy:
     - Undecided (`split` is None): no check has run yet, or the last one was inconclusive. Micro-batches are computed
       whole, and the next one with several rows gets a check.
     - Splitting (`split` is set): the loss is known, or the last check has passed. The next check may lead to any state.
-    - Whole (`is_whole`): a check has failed, the inputs cannot be split, a weight has a hook of the script, or a step
+    - Whole (`_is_whole`): a check has failed, the inputs cannot be split, a weight has a hook of the script, or a step
       has enough micro-batches anyway. This state is final.
 
     Args:
@@ -69,6 +69,7 @@ class SplitPolicy:
         self._accumulation_option = accumulation_option
         self._num_micro_batches = divider.batch_size
         self._is_whole = self._num_micro_batches >= _ENOUGH_MICRO_BATCHES * divider.ranks.size
+        """Whether micro-batches stay whole for the rest of the training."""
         self._num_steps = 0
         self._global_step = 0
         """The trainer's number for the present step, for messages. It includes the steps before a restart."""
@@ -86,11 +87,6 @@ class SplitPolicy:
         """The weights' hooks by their ids, as of the last step in which none was the script's."""
         self.split: Split | None = None
         """The split of the present step, or None if its micro-batches are whole."""
-
-    @property
-    def is_whole(self) -> bool:
-        """Whether micro-batches stay whole for the rest of the training."""
-        return self._is_whole
 
     def review(
         self,

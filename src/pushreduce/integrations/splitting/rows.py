@@ -70,12 +70,8 @@ class Layout(NamedTuple):
             counts += [Count(path, kind, block) for kind in _kinds_of(column) for block in blocks]
         return counts
 
-    def by_row(self, inputs: Any, count: Count) -> list[float] | None:
-        """Returns each row's count, or None if these inputs lack that tensor."""
-        return self.by_rows(inputs, [count]).get(count)
-
     def by_rows(self, inputs: Any, counts: Sequence[Count]) -> dict[Count, list[float]]:
-        """Returns the result of `by_row` for each count whose tensor the inputs have.
+        """Returns each row's number, for each count whose tensor the inputs have.
 
         All counts are copied from a device together, so that the process waits for a GPU only once.
         """

@@ -95,7 +95,8 @@ class RowSlice:
         if self.split is None or reduction.divisor is None:
             return 1.0
         layout = self.split.layout
-        count_by_row = None if reduction.divisor == "rows" else layout.by_row(self.whole, reduction.divisor)
+        count = reduction.divisor
+        count_by_row = None if count == "rows" else layout.by_rows(self.whole, [count]).get(count)
         if count_by_row is None:
             return len(self.rows) / layout.num_rows(self.whole)
         total = sum(count_by_row)

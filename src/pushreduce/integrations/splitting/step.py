@@ -151,11 +151,6 @@ class DividedStep:
             self.logged.discard(self._step_number)
         return of_rank_0
 
-    @property
-    def has_mean_gradient(self) -> bool:
-        """Whether `.grad` holds the gradient of the whole step after `accumulating`, which needs all-reduce SGD."""
-        return self.divider.worker.has_mean_gradient
-
     def note_hooks(self, *, between_passes: Sequence[str], before_update: Sequence[str]) -> None:
         """Reports those of the script's hooks that see other gradients than on one machine. Call it after a step.
 
@@ -168,7 +163,7 @@ class DividedStep:
                 f"the calls of {listed(between_passes, 'and')} do not alternate with all passes of a step, which "
                 "matters only if they read or change the weights or the gradients"
             )
-        if before_update and not self.has_mean_gradient:
+        if before_update and not self.divider.worker.has_mean_gradient:
             self.divider.note_difference(
                 f"each host's own part of the gradient goes to {listed(before_update, 'and')} (all-reduce SGD "
                 "gives it the whole)"

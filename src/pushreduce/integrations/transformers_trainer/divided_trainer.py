@@ -414,7 +414,7 @@ class DividedTrainer:
         run = partial(original, model)
         compute = self._compute_generated if self._generates_batches else self._compute
         losses = compute(run)
-        self._has_mean_gradient = self._step.has_mean_gradient
+        self._has_mean_gradient = self._divider.worker.has_mean_gradient
         self._note_differences()
         trainer.accelerator.sync_gradients = True  # A pass may have cleared it.
         self._collected = []
