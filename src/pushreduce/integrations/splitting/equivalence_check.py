@@ -149,7 +149,7 @@ def _try_rows(
     row_slices = [RowSlice(0, inputs, rows, any_split) for rows in rows_of_slices(num_rows)]
     state = SavedState(model, owners)
     try:
-        whole = _outcome_of(RowSlice.unsplit(0, inputs), run, model)
+        whole = _outcome_of(RowSlice(0, inputs), run, model)
         if names := state.changed_weights():
             return Verdict([], {}, f"a pass changes {names[0]}", changes_buffers=True, changes_weights=True)
         if names := state.changed_buffers():

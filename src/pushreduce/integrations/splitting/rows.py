@@ -57,8 +57,7 @@ class Layout(NamedTuple):
         The containers are copied, because a pass may change them. For example, a trainer removes the labels.
         """
         num_rows = self.num_rows(inputs)
-        takes_all = len(rows) == num_rows
-        return _rows_of(inputs, None if takes_all else rows, num_rows)
+        return _rows_of(inputs, None if len(rows) == num_rows else rows, num_rows)
 
     def counts_in(self, inputs: Any) -> list[Count]:
         """Returns all that a loss might be a mean over, apart from the rows themselves."""
@@ -87,6 +86,11 @@ class Layout(NamedTuple):
             numbers = torch.stack(list(counted.values())).tolist()
             result.update(zip(counted, numbers, strict=True))
         return result
+
+
+def with_new_containers(inputs: Any) -> Any:
+    """Returns all rows of inputs of any layout, in containers that a pass may change."""
+    return _rows_of(inputs, rows=None, num_rows=1)
 
 
 def size_of(inputs: Any) -> int:

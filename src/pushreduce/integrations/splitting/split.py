@@ -13,7 +13,7 @@ from torch import nn
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.local_update import without_gradients
-from pushreduce.integrations.splitting.rows import Count, Layout
+from pushreduce.integrations.splitting.rows import Count, Layout, with_new_containers
 
 Operation = Literal["sum", "max", "min", "concatenate", "first"]
 
@@ -61,25 +61,17 @@ class RowSlice:
     """The position of the micro-batch in its step."""
     whole: Any
     """The inputs of the micro-batch."""
-    rows: range
+    rows: range = range(1)
     """The slice's rows within the micro-batch. A whole micro-batch counts as a single row."""
     split: Split | None = None
     """How the micro-batch is split, or None if the slice is the whole micro-batch."""
     num_copies: int = 1
     """The number of ranks that compute this whole micro-batch, each with a fraction of its weight."""
 
-    @classmethod
-    def unsplit(cls, number: int, whole: Any) -> RowSlice:
-        """Returns a slice that is a whole micro-batch."""
-        return cls(number, whole, range(1))
-
     def inputs(self) -> Any:
         """Returns the slice's inputs in new containers, so that a pass may add or remove entries."""
         if self.split is None:
-            # Taking all rows only copies the containers, so any layout will do.
-            any_layout = Layout()
-            all_rows = range(any_layout.num_rows(self.whole))
-            return any_layout.take(self.whole, all_rows)
+            return with_new_containers(self.whole)
         return self.split.layout.take(self.whole, self.rows)
 
     @cached_property

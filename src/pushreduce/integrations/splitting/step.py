@@ -80,7 +80,7 @@ class DividedStep:
         """
         self._step_number = step_number
         divider = self.divider
-        wholes = [RowSlice.unsplit(number, inputs) for number, inputs in enumerate(micro_batches)]
+        wholes = [RowSlice(number, inputs) for number, inputs in enumerate(micro_batches)]
         split = None if self.policy is None else self.policy.split
         communicates = self._may_communicate if divider.communicates is None else divider.communicates
         # Splitting and repeating give equal local batches without copies.

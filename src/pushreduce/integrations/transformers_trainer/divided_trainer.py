@@ -31,6 +31,7 @@ from pushreduce.engine.batches.micro_batches import DividedMicroBatches
 from pushreduce.engine.collectives import objects
 from pushreduce.integrations.accelerate import distributed_optimizer_in
 from pushreduce.integrations.overrides import overriding
+from pushreduce.integrations.splitting.rows import with_new_containers
 from pushreduce.integrations.splitting.split import RowSlice
 from pushreduce.integrations.splitting.step import DividedStep
 from pushreduce.integrations.transformers_trainer.data_order import (
@@ -469,7 +470,7 @@ class DividedTrainer:
 
         def run(index: int) -> None:
             micro_batch = self._collected[index]
-            inputs = RowSlice.unsplit(index, micro_batch.inputs).inputs()
+            inputs = with_new_containers(micro_batch.inputs)
             accelerator.sync_gradients = index >= len(self._collected) - self._num_ranks
             on_device = send_to_device(inputs, self._trainer.args.device, accelerator.non_blocking)
             losses.append(training_step(on_device, micro_batch.num_items))
