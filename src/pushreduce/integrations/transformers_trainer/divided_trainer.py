@@ -535,32 +535,23 @@ class DividedTrainer:
         accelerator = trainer.accelerator
         inputs = send_to_device(micro_batch.inputs, trainer.args.device, accelerator.non_blocking)
         accelerator.sync_gradients = is_last
-        with self._as_in_one_process(micro_batch), holding_back(trainer, self._log_unmergeable) as values:
-            loss = training_step(inputs, micro_batch.num_items)
-        has_gathered_metrics = not self._has_local_metrics
-        if NUM_TOKENS in values and has_gathered_metrics:
-            # The count includes the tokens of all ranks. Merging adds the ranks' counts, so each keeps a share.
-            values[NUM_TOKENS] /= accelerator.num_processes
-        return loss, values
-
-    @contextmanager
-    def _as_in_one_process(self, micro_batch: MicroBatch) -> Iterator[None]:
-        """Gives a pass the loss that it has in one process, however the trainer and the model scale it."""
-        trainer = self._trainer
-        # The ranks may run unequally many passes, so these collective calls could wait for ever.
-        disabled_gathers = ("gather", "gather_for_metrics") if self._has_local_metrics else ()
+        # The ranks may run unequally many passes, so gathering their metrics could wait for ever. An unknown loss
+        # may depend on what it gathers.
+        has_local_metrics = self._has_known_loss and not self._reason_for_equal_sizes
+        disabled_gathers = ("gather", "gather_for_metrics") if has_local_metrics else ()
         with (
+            # These give the pass the loss that it has in one process, however the trainer and the model scale it.
             overriding(trainer, current_gradient_accumulation_steps=micro_batch.num_accumulated),
             overriding(trainer.args, gradient_accumulation_steps=self._job_accumulation),
             overriding(trainer.args, average_tokens_across_devices=False),
-            overriding(trainer.accelerator, **dict.fromkeys(disabled_gathers, _without_gathering)),
+            overriding(accelerator, **dict.fromkeys(disabled_gathers, _without_gathering)),
+            holding_back(trainer, self._log_unmergeable) as values,
         ):
-            yield
-
-    @property
-    def _has_local_metrics(self) -> bool:
-        """Whether the passes skip gathering their metrics. An unknown loss may depend on what it gathers."""
-        return self._has_known_loss and not self._reason_for_equal_sizes
+            loss = training_step(inputs, micro_batch.num_items)
+        if NUM_TOKENS in values and not has_local_metrics:
+            # The count includes the tokens of all ranks. Merging adds the ranks' counts, so each keeps a share.
+            values[NUM_TOKENS] /= accelerator.num_processes
+        return loss, values
 
     # -- logging ---------------------------------------------------------------------------------------------------
 
