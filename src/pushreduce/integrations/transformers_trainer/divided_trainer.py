@@ -337,10 +337,8 @@ class DividedTrainer:
         # Depending on its version, the trainer may ask for further steps after the epoch's last micro-batch.
         if iterator is self._exhausted_iterator:
             return [], None
-        if self._dispatches:
-            drawn, ends_epoch, may_end_short = self._draw_on_rank_0(iterator, num_wanted)
-        else:
-            drawn, ends_epoch, may_end_short = self._draw(iterator, num_wanted)
+        draw = self._draw_on_rank_0 if self._dispatches else self._draw
+        drawn, ends_epoch, may_end_short = draw(iterator, num_wanted)
         if ends_epoch:
             self._exhausted_iterator = iterator
         self._short_inputs = drawn[-1] if drawn and may_end_short else None
@@ -354,12 +352,10 @@ class DividedTrainer:
         It returns the inputs, whether they end the epoch, and whether the last may have fewer samples.
         """
         local_draw = self._draw(iterator, num_wanted) if self._rank == 0 else None
-        drawn: tuple[list[Any], bool, bool]
         # A backend that trusts its ranks sends any object that can be pickled. The others send only plain
         # data, into which `objects.encode` converts the inputs without pickle.
         if self._divider.ranks.unpickles:
-            drawn = broadcast_from_rank_0(local_draw)
-            return drawn
+            return broadcast_from_rank_0(local_draw)
         try:
             data = objects.encode(local_draw)
         except UsageError as error:
@@ -367,8 +363,7 @@ class DividedTrainer:
                 "a stream's batch holds an object that is not plain data, so rank 0 cannot send it to the others: "
                 'let every rank read the stream, with accelerator_config={"dispatch_batches": False}'
             ) from error
-        drawn = objects.decode(broadcast_from_rank_0(data))
-        return drawn
+        return objects.decode(broadcast_from_rank_0(data))
 
     def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
         """Returns a step's inputs, whether they end the epoch, and whether the last may have fewer samples."""

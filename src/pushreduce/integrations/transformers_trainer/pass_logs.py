@@ -51,8 +51,7 @@ def metrics_in(trainer: Trainer, mode: str) -> defaultdict[str, list[Any]] | Non
     The lists are keyed by the metric's name. `mode` is "train" or "eval".
     """
     name = _name_of_table(trainer)
-    lists: defaultdict[str, list[Any]] | None = getattr(trainer, name)[mode] if name else None
-    return lists
+    return getattr(trainer, name)[mode] if name else None
 
 
 def merged_attributes(trainer: Trainer) -> tuple[str, str]:

@@ -62,8 +62,7 @@ def stages_of(trainer: Trainer) -> TrainerStages:
     """Returns the trainer's `TrainerStages`, which the first call creates."""
     if "_pushreduce_stages" not in vars(trainer):
         trainer._pushreduce_stages = TrainerStages(trainer)
-    stages: TrainerStages = trainer._pushreduce_stages
-    return stages
+    return trainer._pushreduce_stages
 
 
 def check_attributes(trainer: Trainer) -> None:
