@@ -40,9 +40,6 @@ STATES_FILE = "rng_state.pth"
 _EPOCH_START = "pushreduce_epoch_start"
 """The key in `STATES_FILE` for the states that the generators had at the start of the current epoch."""
 
-Share = Callable[[Any], Any]
-"""A broadcast, which returns rank 0's value on all ranks. A job with one rank uses None instead."""
-
 
 def _get_states() -> dict[str, Any]:
     """Returns the global generators' states, under the trainer's names and in a form that `==` can compare."""
@@ -82,8 +79,8 @@ def broadcast_from_rank_0(value: Any) -> Any:
 class SharedGenerators:
     """A copy of rank 0's global generators, which nothing but the data advances. The constructor is collective."""
 
-    def __init__(self, share: Share | None) -> None:
-        self.first_states = share(_get_states()) if share else _get_states()
+    def __init__(self, num_ranks: int) -> None:
+        self.first_states = broadcast_from_rank_0(_get_states()) if num_ranks > 1 else _get_states()
         """The states that rank 0's generators had when they were copied."""
         self._states = self.first_states
 
@@ -116,15 +113,11 @@ class TrainerOrder:
         trainer: The trainer. A method that takes `original` wraps the trainer's method of the same name.
         loader: The training loader, which yields the micro-batches of all ranks.
         checkpoint: The folder from which the trainer resumes, or None.
-        share: The broadcast with which rank 0 sends its generators' states to all ranks at the start of each
-            epoch, such as `broadcast_from_rank_0`. It is None if the job has one rank.
     """
 
-    def __init__(
-        self, trainer: Trainer, loader: DataLoader, checkpoint: str | None, share: Share | None
-    ) -> None:
+    def __init__(self, trainer: Trainer, loader: DataLoader, checkpoint: str | None, num_ranks: int) -> None:
         self._trainer = trainer
-        self._broadcast = share
+        self._num_ranks = num_ranks
         self._loader = loader
         self._epoch_iterator: Iterator[Any] | None = None
         """The iterator from which the trainer has drawn last. A different one means that a new epoch has begun."""
@@ -210,12 +203,11 @@ class TrainerOrder:
             self._epoch_start_to_restore = None
         if self._generators is None or iterator is not self._epoch_iterator:
             self._epoch_iterator = iterator
-            self._generators = SharedGenerators(self._broadcast)
+            self._generators = SharedGenerators(self._num_ranks)
         # A single process needs the shared generators only after resuming. In the middle of an epoch, the trainer
         # draws one step's micro-batches, and only then loads the checkpoint's states into the global generators.
         # Those states are from before that draw, so the next step's data would reuse the same random numbers.
-        is_single_process = self._broadcast is None
-        if is_single_process and not self._checkpoint_states:
+        if self._num_ranks == 1 and not self._checkpoint_states:
             return original(iterator, *arguments)
         with self._generators.in_use():
             return original(iterator, *arguments)

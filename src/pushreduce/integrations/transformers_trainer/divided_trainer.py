@@ -213,7 +213,7 @@ class DividedTrainer:
         # All ranks build the loader of one process, with rank 0's random states. The trainer's call of
         # `accelerator.prepare()` reaches `_prepare_whole_loader`, which sets `_whole_loader`.
         with (
-            SharedGenerators(broadcast_from_rank_0).in_use(),
+            SharedGenerators(self._num_ranks).in_use(),
             overriding(self._trainer.args, gradient_accumulation_steps=self._job_accumulation),
             overriding(self._trainer.accelerator, prepare_data_loader=self._prepare_whole_loader),
         ):
@@ -269,8 +269,7 @@ class DividedTrainer:
 
     def _in_order(self, loader: DataLoader) -> DataLoader:
         """Makes the trainer draw from the loader in the order of one process. Returns the loader unchanged."""
-        broadcast = broadcast_from_rank_0 if self._num_ranks > 1 else None
-        self.order = TrainerOrder(self._trainer, loader, self._checkpoint, broadcast)
+        self.order = TrainerOrder(self._trainer, loader, self._checkpoint, self._num_ranks)
         self._changes.enter_context(self.order.installed())
         return loader
 
