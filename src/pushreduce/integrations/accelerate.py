@@ -65,9 +65,25 @@ def distributed_optimizer_in(optimizer: object) -> DistributedOptimizer | None:
 
 
 def check_accelerator(accelerator: Accelerator, num_ranks: int) -> None:
-    """Raises UsageError if the accelerator shards the model, or does not split the data among all ranks."""
-    if problem := _problem_of(accelerator, num_ranks):
-        raise UsageError(problem)
+    """Raises UsageError if the accelerator shards the model, or sees fewer than `num_ranks` and is not meant to."""
+    sharding = _SHARDING.get(accelerator.distributed_type.name)
+    parallelism = getattr(accelerator, "parallelism_config", None)
+    if sharding is None and parallelism is not None and parallelism.non_data_parallel_size > 1:
+        sharding = "tensor or context parallelism"
+    if sharding is not None:
+        raise UsageError(
+            f"the trainer uses {sharding}, but every rank must hold and train the whole model: "
+            f"turn {sharding} off"
+        )
+    if accelerator.num_processes < num_ranks and accelerator not in with_own_data:
+        seen = f"Accelerate sees {accelerator.num_processes} of {num_ranks} ranks"
+        # An unusable GPU may be why Accelerate sees too few ranks, and it needs another remedy.
+        if problem := gpus.driver_problem():
+            raise UsageError(f"{seen}, because {problem}")
+        raise UsageError(
+            f"{seen}, so they would train on the same batches: call pushreduce.init() first, and on CPUs use "
+            "Accelerator(cpu=True) or TrainingArguments(use_cpu=True)"
+        )
 
 
 @contextmanager
@@ -85,33 +101,6 @@ def hide_other_ranks() -> Iterator[None]:
     finally:
         logger.removeFilter(is_wanted)
         os.environ.update(removed)
-
-
-def _problem_of(accelerator: Accelerator, num_ranks: int) -> str | None:
-    """Returns the error message for an accelerator that cannot be used, or None if it can.
-
-    It cannot be used if it shards the model, or if it sees fewer processes than the job's `num_ranks` and is
-    not meant to.
-    """
-    sharding = _SHARDING.get(accelerator.distributed_type.name)
-    parallelism = getattr(accelerator, "parallelism_config", None)
-    if sharding is None and parallelism is not None and parallelism.non_data_parallel_size > 1:
-        sharding = "tensor or context parallelism"
-    if sharding is not None:
-        return (
-            f"the trainer uses {sharding}, but every rank must hold and train the whole model: "
-            f"turn {sharding} off"
-        )
-    if accelerator.num_processes < num_ranks and accelerator not in with_own_data:
-        # An unusable GPU may be why Accelerate sees too few ranks, and it needs another remedy.
-        if problem := gpus.driver_problem():
-            return f"Accelerate sees {accelerator.num_processes} of {num_ranks} ranks, because {problem}"
-        return (
-            f"Accelerate sees {accelerator.num_processes} of {num_ranks} ranks, so they would train on the same "
-            "batches: call pushreduce.init() first, and on CPUs use Accelerator(cpu=True) or "
-            "TrainingArguments(use_cpu=True)"
-        )
-    return None
 
 
 def _check_when_preparing(original: Callable[..., Any], self: Any, *arguments: Any, **keywords: Any) -> Any:
