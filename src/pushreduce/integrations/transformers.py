@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -378,22 +377,19 @@ class _Run:
 
     # -- when the trainer sees all ranks ---------------------------------------------------------------------------
 
-    def in_consensus(self, call: Callable[[], Any], *, is_needed: bool = True) -> Any:
-        """Runs `call` with the consensus model, which is collective. If `is_needed` is False, it only runs `call`."""
-        context: AbstractContextManager[None] = (
-            self.optimizer.consensus(*self._holders_of_averages) if is_needed else nullcontext()
-        )
-        with context:
+    def in_consensus(self, call: Callable[[], Any]) -> Any:
+        """Runs `call` with the consensus model, which is collective."""
+        with self.optimizer.consensus(*self._holders_of_averages):
             return call()
 
     def in_consensus_if_due(self, call: Callable[[], Any]) -> Any:
         """Runs `call`, with the consensus model if the trainer is about to evaluate or save."""
         control = self._trainer.control
-        return self.in_consensus(call, is_needed=control.should_evaluate or control.should_save)
+        return self.in_consensus(call) if control.should_evaluate or control.should_save else call()
 
     def in_consensus_if_replicas_differ(self, call: Callable[[], Any]) -> Any:
         """Runs `call`, with the consensus model unless all ranks have the same weights between steps anyway."""
-        return self.in_consensus(call, is_needed=not self.optimizer.algorithm.holds_shared_weights)
+        return call() if self.optimizer.algorithm.holds_shared_weights else self.in_consensus(call)
 
     # -- when the script shards the data ---------------------------------------------------------------------------
 
