@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sized
 from functools import lru_cache
 from itertools import chain
+from statistics import median_low
 from typing import Any
 
 import torch
@@ -34,7 +35,7 @@ from pushreduce.engine.batches.loader import (
 )
 from pushreduce.engine.batches.loop.passes import BackwardPasses
 from pushreduce.engine.batches.queued import Assigned, QueuedBatches, rows_per_unit
-from pushreduce.engine.batches.schedulers import JobScheduler, position_of
+from pushreduce.engine.batches.schedulers import SchedulerWrapper, position_of
 from pushreduce.engine.batches.weighing import (
     LocalBatchInfo,
     RunBackward,
@@ -49,6 +50,8 @@ _SEED_SPACING = 100_003
 """The factor on the loader's seed, so that adding the epoch does not give the orders of a neighbouring seed."""
 _EARLY_SHARE = 0.1
 """The share of a run within which a step at the initial learning rate does no harm."""
+_NUM_RECENT_CALLS = 5
+"""The number of calls of `step()` from which `JobScheduler` estimates the batches for each call."""
 
 
 class QueuedLoop(PreparedLoader, BatchDivider):
@@ -347,3 +350,63 @@ class QueuedLoop(PreparedLoader, BatchDivider):
     def own_batches(self) -> int | None:
         """The micro-batches that this rank has used, or None outside the loop over the batches."""
         return self._num_used if self._num_running_iterations else None
+
+
+class JobScheduler(SchedulerWrapper):
+    """A scheduler for ranks that take unequal steps.
+
+    `step()` moves it to where one machine's would be after the samples of all ranks. It counts steps if it is called
+    inside the loop over the batches, and otherwise epochs. A call with arguments is passed on as it is.
+
+    For example, one machine's loader has 100 batches, and the script calls `step()` after every second one. When the
+    job has trained for 1.5 epochs, the scheduler moves to position 75, however many steps this rank has taken.
+    """
+
+    def __init__(self, scheduler: LRScheduler, loop: QueuedLoop) -> None:
+        super().__init__(scheduler)
+        self._loop = loop
+        self._position = 0
+        """The calls that have been passed on, for a scheduler that does not count them."""
+        self._batches_at_call = 0
+        """The micro-batches that this rank had used at the last call inside the loop over the batches."""
+        self._batches_by_call: deque[int] = deque(maxlen=_NUM_RECENT_CALLS)
+        """The number of batches between recent calls. It stays empty for a scheduler that counts epochs."""
+        self._epochs_ahead = 0
+        """The epochs by which the scheduler is ahead of the loop of a host that has joined late."""
+
+    def step(self, *arguments: Any, **keywords: Any) -> None:
+        """Advances the scheduler to the job's position, or passes the call on if it has arguments."""
+        num_batches = self._loop.own_batches
+        if num_batches is not None:  # The call comes from inside the loop over the batches.
+            self._batches_by_call.append(max(num_batches - self._batches_at_call, 1))
+            self._batches_at_call = num_batches
+        if arguments or keywords:
+            self._scheduler.step(*arguments, **keywords)
+        elif self._batches_by_call:
+            self._follow_steps()
+        else:
+            self._follow_epochs()
+
+    def _follow_steps(self) -> None:
+        """Advances the scheduler to the number of steps that one machine would have taken by now."""
+        batches_per_epoch = len(self._loop)
+        batches_per_step = median_low(self._batches_by_call)
+        steps_per_epoch = max(batches_per_epoch // batches_per_step, 1)
+        target = round(self._loop.job_epochs * steps_per_epoch)
+        # `position_of` stays 0 for a scheduler that does not count its calls.
+        position = position_of(self._scheduler) or self._position
+        for _ in range(position, target):
+            self._scheduler.step()
+            self._position += 1
+
+    def _follow_epochs(self) -> None:
+        """Advances the scheduler by one epoch, plus the change in the job's lead over this rank's loop.
+
+        For example, a late host ends its first epoch when the job has completed 3. The scheduler then takes 3 steps.
+        """
+        lead_of_job = int(self._loop.job_epochs) - self._loop.own_epochs
+        # A scheduler cannot go back, so its lead shrinks by at most one epoch in a call.
+        ahead = max(lead_of_job, self._epochs_ahead - 1, 0)
+        for _ in range(1 + ahead - self._epochs_ahead):
+            self._scheduler.step()
+        self._epochs_ahead = ahead
