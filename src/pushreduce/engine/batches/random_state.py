@@ -79,24 +79,15 @@ class Generators:
           also reseeded, because the next epoch would otherwise draw the same numbers again.
         """
         own = self.state()
-        are_restored = [
-            index < _NUM_GLOBAL and own[index] != shared_state for index, shared_state in enumerate(shared)
-        ]
+        restored = {index for index in range(_NUM_GLOBAL) if own[index] != shared[index]}
         self._set(shared)
         try:
             yield
         finally:
-            shared_before = list(shared)
+            before = list(shared)
             shared[:] = self.state()
-            self._set(
-                [
-                    own[index] if are_restored[index] else shared_state
-                    for index, shared_state in enumerate(shared)
-                ]
-            )
-            were_used = [old != new for old, new in zip(shared_before, shared, strict=True)]
-            need_seed = [restored and used for restored, used in zip(are_restored, were_used, strict=True)]
-            reseed(0, need_seed)
+            self._set([own[index] if index in restored else state for index, state in enumerate(shared)])
+            reseed(0, [index in restored and shared[index] != before[index] for index in range(_NUM_GLOBAL)])
 
     def iterate(self, items: Iterator[T], shared: State) -> Iterator[T]:
         """Yields the items, and draws each from the `shared` state.
