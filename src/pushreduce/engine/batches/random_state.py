@@ -9,12 +9,11 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
 
-T = TypeVar("T")
 State = list[Any]
 """The states of the global generators of Python and NumPy, and then those of torch's, as plain data."""
 _NUM_GLOBAL = 3
@@ -89,7 +88,7 @@ class Generators:
             self._set([own[index] if index in restored else state for index, state in enumerate(shared)])
             reseed(0, [index in restored and shared[index] != before[index] for index in range(_NUM_GLOBAL)])
 
-    def iterate(self, items: Iterator[T], shared: State) -> Iterator[T]:
+    def iterate[T](self, items: Iterator[T], shared: State) -> Iterator[T]:
         """Yields the items, and draws each from the `shared` state.
 
         The context ends before each `yield`, so that the caller's own draws do not advance that state.
@@ -102,7 +101,7 @@ class Generators:
                     return
             yield item
 
-    def draw_all(self, items: Iterable[T], seed: int) -> list[T]:
+    def draw_all[T](self, items: Iterable[T], seed: int) -> list[T]:
         """Seeds all generators, and returns the items as a list. Afterwards, it restores the generators' states."""
         with self.restoring():
             random.seed(seed)

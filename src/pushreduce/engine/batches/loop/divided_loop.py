@@ -17,7 +17,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from statistics import median_low
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -45,7 +45,6 @@ from pushreduce.engine.guards.rank_local import refuse_outside
 from pushreduce.engine.guards.worker import GuardedWorker, workers_of
 from pushreduce.engine.speed.step_clock import StepClock
 
-T = TypeVar("T")
 _NUM_RECENT_STEPS = 3
 """The number of steps whose median time gives a rank's speed. The median ignores a step that an evaluation delayed."""
 _PARTS_OF_LOOP = "a loss that compares samples would see only one rank's part of a batch"
@@ -188,7 +187,7 @@ class DividedLoop(DividedScript):
             self.clock.begin_step()  # The time between two epochs must not count as a slow step.
         return iteration
 
-    def split(
+    def split[T](
         self, iteration: Iteration, index: int, batch: list[T], checksum: str = ""
     ) -> tuple[LocalBatchInfo, list[T]]:
         """Returns this rank's part of an iteration's batch with that index, and the rows in it.

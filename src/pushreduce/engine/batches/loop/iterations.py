@@ -12,7 +12,7 @@ import traceback
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -27,7 +27,6 @@ from pushreduce.engine.batches.weighing import LocalBatchInfo, Weigher, send_pas
 from pushreduce.engine.guards.worker import GuardedWorker
 from pushreduce.engine.membership.description import short_hash
 
-T = TypeVar("T")
 _PATIENCE_SECONDS = 5.0
 """How long rank 0 waits for the others to begin the first iteration, before it goes on without their answers."""
 _MAX_SKIPPED_AT_START = 64
@@ -223,7 +222,7 @@ class Iterations:
             self._skipped.note_schedule()  # A rank that has missed a step adopts these schedulers' positions.
             self._skipped.catch_up(has_ended=True)
 
-    def hand_out(
+    def hand_out[T](
         self, iteration: Iteration, local_batches: Iterator[tuple[LocalBatchInfo, T]]
     ) -> Iterator[T]:
         """Yields the batches to the script, and records each request and the local batch that the script then holds.
