@@ -74,15 +74,7 @@ class _Metric:
         # A script may log a metric several times for one batch, and `repetition` counts those calls.
         # Each record is a plain list: the batch's index, the repetition, and then the fields of `_Logged`.
         own_records = [
-            [
-                index,
-                repetition,
-                float(entry.value),
-                entry.size,
-                entry.is_size_guessed,
-                entry.num_rows,
-                entry.num_copies,
-            ]
+            [index, repetition, *entry._replace(value=float(entry.value))]
             for index, logged in by_batch.items()
             for repetition, entry in enumerate(logged)
         ]
