@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Mapping
 from enum import Enum, auto
 from numbers import Real
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -19,13 +19,6 @@ from pushreduce.integrations.transformers_trainer.stages import stages_of
 
 if TYPE_CHECKING:
     from transformers.trainer import Trainer
-
-
-class _RankResult(NamedTuple):
-    """The result of an evaluation on one rank's data. It travels as a plain tuple."""
-
-    num_samples: int
-    metrics: dict[str, Any]
 
 
 class _Evaluation(Enum):
@@ -103,14 +96,15 @@ class OwnDataMetrics:
             gathered = coordinator_of(self._sync_points.communicator).all_gather_object(
                 call, local_result, detail=call
             )
-        results = [_RankResult(count, values) for count, values in gathered or () if count > 0]
+        results = [(count, of_rank) for count, of_rank in gathered or () if count > 0]
         if not results:
             return
-        total_samples = sum(result.num_samples for result in results)
-        for name in results[0].metrics:
-            if all(isinstance(result.metrics.get(name), Real) for result in results):
-                distinct = {result.metrics[name] for result in results}
-                mean = sum(result.num_samples * result.metrics[name] for result in results) / total_samples
+        counts, metrics_by_rank = zip(*results, strict=True)
+        for name in metrics_by_rank[0]:
+            values = [of_rank.get(name) for of_rank in metrics_by_rank]
+            if all(isinstance(value, Real) for value in values):
+                distinct = set(values)
+                mean = sum(count * value for count, value in zip(counts, values, strict=True)) / sum(counts)
                 # A value on which all ranks agree keeps its type, and gets no rounding error.
                 metrics[name] = distinct.pop() if len(distinct) == 1 else mean
 
