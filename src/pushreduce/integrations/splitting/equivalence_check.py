@@ -167,27 +167,22 @@ def _try_rows(
         return Verdict([], {}, obstacle, lacks_memory=isinstance(error, torch.OutOfMemoryError))
     finally:
         state.restore()
-        _forget_peak_memory(model)
-    linear = _linear_reductions(layout.counts_in(inputs))
+        # The passes in float32 may have raised the peak, which decides whether residuals or a forecast fit in memory.
+        for gpu in _gpus_of(model):
+            torch.cuda.reset_peak_memory_stats(gpu)
+    counts = layout.counts_in(inputs)
+    # A gradient may be the mean over the rows, the sum, or the mean over a count.
+    linear = [MEAN_OVER_ROWS, Reduction("sum"), *(Reduction("sum", count) for count in counts)]
     gradient_reductions = [
         reduction for reduction in linear if _fits_gradient(reduction, row_slices, outcomes, whole)
     ]
     tested_counts = [
         count
-        for count, by_row in layout.by_rows(inputs, layout.counts_in(inputs)).items()
+        for count, by_row in layout.by_rows(inputs, counts).items()
         if len({fmean(by_row[row_slice.rows.start : row_slice.rows.stop]) for row_slice in row_slices}) > 1
     ]
     values = _reductions_of_values(linear, row_slices, outcomes, whole)
     return Verdict(gradient_reductions, values, tested_counts=tested_counts)
-
-
-def _forget_peak_memory(model: nn.Module) -> None:
-    """Resets the peak memory of the model's GPUs, which the check's passes in float32 may have raised.
-
-    That peak decides whether there is enough free memory for residuals or a forecast.
-    """
-    for gpu in _gpus_of(model):
-        torch.cuda.reset_peak_memory_stats(gpu)
 
 
 def _gpus_of(model: nn.Module) -> set[torch.device]:
@@ -296,11 +291,6 @@ def _sample_of_gradient(parameter: nn.Parameter) -> torch.Tensor:
     if parameter.grad is None:
         return torch.zeros(len(range(0, parameter.numel(), stride)), dtype=torch.float64, device="cpu")
     return parameter.grad.to_dense().flatten()[::stride].to("cpu", torch.float64, copy=True)
-
-
-def _linear_reductions(counts: Sequence[Count]) -> list[Reduction]:
-    """Returns the reductions that a gradient may have: the mean over rows, the sum, and the mean over each count."""
-    return [MEAN_OVER_ROWS, Reduction("sum"), *(Reduction("sum", count) for count in counts)]
 
 
 def _fits(
