@@ -124,13 +124,13 @@ class SplitPolicy:
             self._has_split_unchecked = False
             self._keep_whole(f"{hooked} has a gradient hook")
             return
-        num_rows = [self._layout.num_rows(micro_batch) for micro_batch in micro_batches]
         if self._num_steps == 1:
-            if max(num_rows) == 1:
+            most_rows = max(map(self._layout.num_rows, micro_batches))
+            if most_rows == 1:
                 self._keep_whole("they have a single row, or tensors whose first dimensions differ")
                 return
             # From here on, the divider divides a step's rows among the ranks, and not its micro-batches.
-            self._divider.count_rows(self._num_micro_batches * max(num_rows))
+            self._divider.count_rows(self._num_micro_batches * most_rows)
         if self._known is not None:
             self.split = self._known
             return
@@ -139,7 +139,7 @@ class SplitPolicy:
             is_scheduled = self._num_steps >= self._next_check_step
             lacks_final_check = is_last and self._last_passed_step < self._num_steps
             is_due = is_scheduled or lacks_final_check
-            if not self._is_whole and num_rows[number] > 1 and (is_due or self._uneven_counts(inputs)):
+            if self.num_rows(inputs) > 1 and (is_due or self._uneven_counts(inputs)):
                 self._run_check(inputs, partial(run, number))
         has_passed_in_this_step = self._last_passed_step == self._num_steps
         self._has_split_unchecked |= self.split is not None and not has_passed_in_this_step
