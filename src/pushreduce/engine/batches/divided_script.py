@@ -87,13 +87,6 @@ class DividedScript(DividedBatches, BatchDivider):
         """Whether the line that says which model the job gives has yet to be printed."""
         return self._automatic is not None and not self._automatic.has_named_model
 
-    def note_inexact_value(self, name: str) -> None:
-        """Warns of a logged value whose reduction over the slices of a micro-batch is not known."""
-        self.say_once(
-            f"warning: the logged {name!r} may differ from one machine's, because it is taken for a mean over the "
-            "rows of each micro-batch. That does not change the gradients"
-        )
-
     def say_once(self, notice: str) -> None:
         """Prints a notice on rank 0, unless it has been printed before."""
         if notice not in self._notices:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -127,12 +128,9 @@ class LoggedValues:
 
     def _by_micro_batch(self, terms_by_rank: Sequence[list[_Term]]) -> dict[MicroBatchId, dict[str, Any]]:
         """Groups all ranks' terms by micro-batch and by name, and merges each group into one value."""
-        terms: defaultdict[MicroBatchId, defaultdict[str, list[_Term]]] = defaultdict(
-            lambda: defaultdict(list)
-        )
-        all_terms = [term for rank_terms in terms_by_rank for term in rank_terms]
-        for term in sorted(all_terms, key=attrgetter("origin", "first_row")):
-            terms[term.origin][term.name].append(term)
+        terms: dict[MicroBatchId, dict[str, list[_Term]]] = {}
+        for term in sorted(chain(*terms_by_rank), key=attrgetter("origin", "first_row")):
+            terms.setdefault(term.origin, {}).setdefault(term.name, []).append(term)
         return {
             origin: {name: self._merged(terms) for name, terms in by_name.items()}
             for origin, by_name in terms.items()
@@ -148,7 +146,10 @@ class LoggedValues:
         if first.operation is None:
             # Zeros give zeros under any reduction, so a guess cannot make them inexact.
             if not all(is_zero(term.value) for term in terms):
-                self._divider.note_inexact_value(first.name)
+                self._divider.say_once(
+                    f"warning: the logged {first.name!r} may differ from one machine's, because it is taken for a mean "
+                    "over the rows of each micro-batch. That does not change the gradients"
+                )
             return _guessed(terms)
         if first.operation == "first" and any(term.value != first.value for term in terms[1:]):
             self._divider.note_difference(f"the slices of a micro-batch have disagreed on {first.name!r}")
