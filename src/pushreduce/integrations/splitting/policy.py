@@ -43,7 +43,7 @@ class SplitPolicy:
     - Undecided (`split` is None): no check has run yet, or the last one was inconclusive. Micro-batches are computed
       whole, and the next one with several rows gets a check.
     - Splitting (`split` is set): the loss is known, or the last check has passed. The next check may lead to any state.
-    - Whole (`is_whole`): a check has failed, the inputs cannot be split, a weight has a hook of the script, or a step
+    - Whole (`_is_whole`): a check has failed, the inputs cannot be split, a weight has a hook of the script, or a step
       has enough micro-batches anyway. This state is final.
 
     Args:
@@ -69,6 +69,7 @@ class SplitPolicy:
         self._accumulation_option = accumulation_option
         self._num_micro_batches = divider.batch_size
         self._is_whole = self._num_micro_batches >= _ENOUGH_MICRO_BATCHES * divider.ranks.size
+        """Whether micro-batches stay whole for the rest of the training."""
         self._num_steps = 0
         self._global_step = 0
         """The trainer's number for the present step, for messages. It includes the steps before a restart."""
@@ -86,11 +87,6 @@ class SplitPolicy:
         """The weights' hooks by their ids, as of the last step in which none was the script's."""
         self.split: Split | None = None
         """The split of the present step, or None if its micro-batches are whole."""
-
-    @property
-    def is_whole(self) -> bool:
-        """Whether micro-batches stay whole for the rest of the training."""
-        return self._is_whole
 
     def review(
         self,
@@ -114,7 +110,7 @@ class SplitPolicy:
         """
         self._num_steps += 1
         self._global_step = global_step
-        self._divider.note_sizes([size_of(micro_batch) for micro_batch in micro_batches])
+        self._divider.note_sizes(map(size_of, micro_batches))
         # The ranks compare their hooks at the start of each epoch, and in steps 1, 2, 4, 8 and so on.
         is_compared = begins_epoch or self._num_steps.bit_count() == 1
         if self._is_whole:
@@ -128,13 +124,13 @@ class SplitPolicy:
             self._has_split_unchecked = False
             self._keep_whole(f"{hooked} has a gradient hook")
             return
-        num_rows = [self._layout.num_rows(micro_batch) for micro_batch in micro_batches]
         if self._num_steps == 1:
-            if max(num_rows) == 1:
+            most_rows = max(map(self._layout.num_rows, micro_batches))
+            if most_rows == 1:
                 self._keep_whole("they have a single row, or tensors whose first dimensions differ")
                 return
             # From here on, the divider divides a step's rows among the ranks, and not its micro-batches.
-            self._divider.count_rows(self._num_micro_batches * max(num_rows))
+            self._divider.count_rows(self._num_micro_batches * most_rows)
         if self._known is not None:
             self.split = self._known
             return
@@ -143,7 +139,7 @@ class SplitPolicy:
             is_scheduled = self._num_steps >= self._next_check_step
             lacks_final_check = is_last and self._last_passed_step < self._num_steps
             is_due = is_scheduled or lacks_final_check
-            if not self._is_whole and num_rows[number] > 1 and (is_due or self._uneven_counts(inputs)):
+            if self.num_rows(inputs) > 1 and (is_due or self._uneven_counts(inputs)):
                 self._run_check(inputs, partial(run, number))
         has_passed_in_this_step = self._last_passed_step == self._num_steps
         self._has_split_unchecked |= self.split is not None and not has_passed_in_this_step

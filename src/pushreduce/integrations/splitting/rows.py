@@ -57,8 +57,7 @@ class Layout(NamedTuple):
         The containers are copied, because a pass may change them. For example, a trainer removes the labels.
         """
         num_rows = self.num_rows(inputs)
-        takes_all = len(rows) == num_rows
-        return _rows_of(inputs, None if takes_all else rows, num_rows)
+        return _rows_of(inputs, None if len(rows) == num_rows else rows, num_rows)
 
     def counts_in(self, inputs: Any) -> list[Count]:
         """Returns all that a loss might be a mean over, apart from the rows themselves."""
@@ -70,12 +69,8 @@ class Layout(NamedTuple):
             counts += [Count(path, kind, block) for kind in _kinds_of(column) for block in blocks]
         return counts
 
-    def by_row(self, inputs: Any, count: Count) -> list[float] | None:
-        """Returns each row's count, or None if these inputs lack that tensor."""
-        return self.by_rows(inputs, [count]).get(count)
-
     def by_rows(self, inputs: Any, counts: Sequence[Count]) -> dict[Count, list[float]]:
-        """Returns the result of `by_row` for each count whose tensor the inputs have.
+        """Returns each row's number, for each count whose tensor the inputs have.
 
         All counts are copied from a device together, so that the process waits for a GPU only once.
         """
@@ -91,6 +86,11 @@ class Layout(NamedTuple):
             numbers = torch.stack(list(counted.values())).tolist()
             result.update(zip(counted, numbers, strict=True))
         return result
+
+
+def with_new_containers(inputs: Any) -> Any:
+    """Returns all rows of inputs of any layout, in containers that a pass may change."""
+    return _rows_of(inputs, rows=None, num_rows=1)
 
 
 def size_of(inputs: Any) -> int:

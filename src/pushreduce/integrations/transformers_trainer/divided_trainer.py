@@ -31,6 +31,7 @@ from pushreduce.engine.batches.micro_batches import DividedMicroBatches
 from pushreduce.engine.collectives import objects
 from pushreduce.integrations.accelerate import distributed_optimizer_in
 from pushreduce.integrations.overrides import overriding
+from pushreduce.integrations.splitting.rows import with_new_containers
 from pushreduce.integrations.splitting.split import RowSlice
 from pushreduce.integrations.splitting.step import DividedStep
 from pushreduce.integrations.transformers_trainer.data_order import (
@@ -212,7 +213,7 @@ class DividedTrainer:
         # All ranks build the loader of one process, with rank 0's random states. The trainer's call of
         # `accelerator.prepare()` reaches `_prepare_whole_loader`, which sets `_whole_loader`.
         with (
-            SharedGenerators(broadcast_from_rank_0).in_use(),
+            SharedGenerators(self._num_ranks).in_use(),
             overriding(self._trainer.args, gradient_accumulation_steps=self._job_accumulation),
             overriding(self._trainer.accelerator, prepare_data_loader=self._prepare_whole_loader),
         ):
@@ -268,8 +269,7 @@ class DividedTrainer:
 
     def _in_order(self, loader: DataLoader) -> DataLoader:
         """Makes the trainer draw from the loader in the order of one process. Returns the loader unchanged."""
-        broadcast = broadcast_from_rank_0 if self._num_ranks > 1 else None
-        self.order = TrainerOrder(self._trainer, loader, self._checkpoint, broadcast)
+        self.order = TrainerOrder(self._trainer, loader, self._checkpoint, self._num_ranks)
         self._changes.enter_context(self.order.installed())
         return loader
 
@@ -336,10 +336,8 @@ class DividedTrainer:
         # Depending on its version, the trainer may ask for further steps after the epoch's last micro-batch.
         if iterator is self._exhausted_iterator:
             return [], None
-        if self._dispatches:
-            drawn, ends_epoch, may_end_short = self._draw_on_rank_0(iterator, num_wanted)
-        else:
-            drawn, ends_epoch, may_end_short = self._draw(iterator, num_wanted)
+        draw = self._draw_on_rank_0 if self._dispatches else self._draw
+        drawn, ends_epoch, may_end_short = draw(iterator, num_wanted)
         if ends_epoch:
             self._exhausted_iterator = iterator
         self._short_inputs = drawn[-1] if drawn and may_end_short else None
@@ -353,12 +351,10 @@ class DividedTrainer:
         It returns the inputs, whether they end the epoch, and whether the last may have fewer samples.
         """
         local_draw = self._draw(iterator, num_wanted) if self._rank == 0 else None
-        drawn: tuple[list[Any], bool, bool]
         # A backend that trusts its ranks sends any object that can be pickled. The others send only plain
         # data, into which `objects.encode` converts the inputs without pickle.
         if self._divider.ranks.unpickles:
-            drawn = broadcast_from_rank_0(local_draw)
-            return drawn
+            return broadcast_from_rank_0(local_draw)
         try:
             data = objects.encode(local_draw)
         except UsageError as error:
@@ -366,8 +362,7 @@ class DividedTrainer:
                 "a stream's batch holds an object that is not plain data, so rank 0 cannot send it to the others: "
                 'let every rank read the stream, with accelerator_config={"dispatch_batches": False}'
             ) from error
-        drawn = objects.decode(broadcast_from_rank_0(data))
-        return drawn
+        return objects.decode(broadcast_from_rank_0(data))
 
     def _draw(self, iterator: Iterator[Any], num_wanted: int) -> tuple[list[Any], bool, bool]:
         """Returns a step's inputs, whether they end the epoch, and whether the last may have fewer samples."""
@@ -414,7 +409,7 @@ class DividedTrainer:
         run = partial(original, model)
         compute = self._compute_generated if self._generates_batches else self._compute
         losses = compute(run)
-        self._has_mean_gradient = self._step.has_mean_gradient
+        self._has_mean_gradient = self._divider.worker.has_mean_gradient
         self._note_differences()
         trainer.accelerator.sync_gradients = True  # A pass may have cleared it.
         self._collected = []
@@ -469,7 +464,7 @@ class DividedTrainer:
 
         def run(index: int) -> None:
             micro_batch = self._collected[index]
-            inputs = RowSlice.unsplit(index, micro_batch.inputs).inputs()
+            inputs = with_new_containers(micro_batch.inputs)
             accelerator.sync_gradients = index >= len(self._collected) - self._num_ranks
             on_device = send_to_device(inputs, self._trainer.args.device, accelerator.non_blocking)
             losses.append(training_step(on_device, micro_batch.num_items))
@@ -534,32 +529,23 @@ class DividedTrainer:
         accelerator = trainer.accelerator
         inputs = send_to_device(micro_batch.inputs, trainer.args.device, accelerator.non_blocking)
         accelerator.sync_gradients = is_last
-        with self._as_in_one_process(micro_batch), holding_back(trainer, self._log_unmergeable) as values:
-            loss = training_step(inputs, micro_batch.num_items)
-        has_gathered_metrics = not self._has_local_metrics
-        if NUM_TOKENS in values and has_gathered_metrics:
-            # The count includes the tokens of all ranks. Merging adds the ranks' counts, so each keeps a share.
-            values[NUM_TOKENS] /= accelerator.num_processes
-        return loss, values
-
-    @contextmanager
-    def _as_in_one_process(self, micro_batch: MicroBatch) -> Iterator[None]:
-        """Gives a pass the loss that it has in one process, however the trainer and the model scale it."""
-        trainer = self._trainer
-        # The ranks may run unequally many passes, so these collective calls could wait for ever.
-        disabled_gathers = ("gather", "gather_for_metrics") if self._has_local_metrics else ()
+        # The ranks may run unequally many passes, so gathering their metrics could wait for ever. An unknown loss
+        # may depend on what it gathers.
+        has_local_metrics = self._has_known_loss and not self._reason_for_equal_sizes
+        disabled_gathers = ("gather", "gather_for_metrics") if has_local_metrics else ()
         with (
+            # These give the pass the loss that it has in one process, however the trainer and the model scale it.
             overriding(trainer, current_gradient_accumulation_steps=micro_batch.num_accumulated),
             overriding(trainer.args, gradient_accumulation_steps=self._job_accumulation),
             overriding(trainer.args, average_tokens_across_devices=False),
-            overriding(trainer.accelerator, **dict.fromkeys(disabled_gathers, _without_gathering)),
+            overriding(accelerator, **dict.fromkeys(disabled_gathers, _without_gathering)),
+            holding_back(trainer, self._log_unmergeable) as values,
         ):
-            yield
-
-    @property
-    def _has_local_metrics(self) -> bool:
-        """Whether the passes skip gathering their metrics. An unknown loss may depend on what it gathers."""
-        return self._has_known_loss and not self._reason_for_equal_sizes
+            loss = training_step(inputs, micro_batch.num_items)
+        if NUM_TOKENS in values and not has_local_metrics:
+            # The count includes the tokens of all ranks. Merging adds the ranks' counts, so each keeps a share.
+            values[NUM_TOKENS] /= accelerator.num_processes
+        return loss, values
 
     # -- logging ---------------------------------------------------------------------------------------------------
 
