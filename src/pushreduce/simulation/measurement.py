@@ -386,10 +386,7 @@ class TurnTopology(Topology):
     def __init__(self, size: int, leaders: Sequence[int]) -> None:
         self.size = size
         self._leaders = leaders
-
-    @property
-    def max_in_degree(self) -> int:
-        return 1
+        self.max_in_degree = 1
 
     def out_neighbours(self, rank: int, round_number: int) -> tuple[int, ...]:
         return tuple(to for sender, to in self._pairs(round_number) if sender == rank)
