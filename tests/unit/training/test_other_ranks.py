@@ -40,9 +40,7 @@ def test_one_rank_keeps_its_place_when_the_global_batch_changes(options, used, t
 def test_a_return_to_the_earlier_ranks_does_not_repeat_their_first_samples(used, tmp_path):  # noqa: F811
     settings = settings_of("--algorithm allreduce --epochs 1", tmp_path)
     train(SimulatedCluster(2), settings, stop_after=10)
-    first = set(used)
     train(SimulatedCluster(1), replace(settings, resume=True), stop_after=20)
-    used.clear()
-    train(SimulatedCluster(2), replace(settings, resume=True))
-    assert used
-    assert first.isdisjoint(used)
+    # The single rank has used unequal parts of the two shards, so one of them runs out shortly before the epoch's end.
+    train(SimulatedCluster(2), replace(settings, resume=True), stop_after=50)
+    assert len(used) == used.total() >= 4 * (2 * 10 + 10 + 2 * 30)

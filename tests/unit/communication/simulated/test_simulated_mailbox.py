@@ -96,8 +96,9 @@ class Run:
             assert sent == (message.payload.tobytes(), message.weight)
             self.delays.add(own_round - message.round_number)
             self.num_applied += 1
-            x[:] += message.payload.view(np.float64)
-            w += message.weight
+            part = topology.relative_share(message.source, rank)
+            x[:] += part * message.payload.view(np.float64)
+            w += part * message.weight
 
         def receive_below(round_number):
             mailbox.receive(own_round, apply)
@@ -115,7 +116,7 @@ class Run:
                 for to in neighbours
                 if mailbox.reserve(own_round, to, patience_seconds=self.patience_seconds)
             ]
-            share = 1 / (1 + len(neighbours))
+            share = topology.largest_share(rank, own_round)
             if reserved:
                 payload = mailbox.outgoing(own_round, reserved).view(np.float64)
                 payload[:] = share * x
@@ -124,8 +125,9 @@ class Run:
                 mailbox.send(own_round, reserved, share * w)
             for to in set(neighbours) - set(reserved):
                 mailbox.skip(own_round, to)
-            x *= 1 - share * len(reserved)
-            w *= 1 - share * len(reserved)
+            kept = 1 - share * sum(topology.relative_share(rank, to) for to in reserved)
+            x *= kept
+            w *= kept
             if self.wait_for_old:
                 receive_below(own_round - self.tau + 1)
         receive_below(end)
