@@ -60,6 +60,14 @@ def test_the_model_stays_exact_unless_the_bytes_cost_time(conditions):
     assert chooser.announcement("DDP's") == chooser.advice() == ""
 
 
+def test_a_trial_of_fewer_bits_takes_back_the_promise_of_the_same_model():
+    _, chooser = train([0.01] * 12)
+    assert "you get the same model" in chooser.announcement("DDP's")
+    chooser.fewest_bits_used = 16  # A search has tried that width, and has returned to float32.
+    assert "you get nearly the same model" in chooser.announcement("DDP's")
+    assert chooser.announcement("DDP's") == ""
+
+
 def seconds_of_step(bits, float32_seconds):
     """Returns the time of a step at a fixed width."""
 
