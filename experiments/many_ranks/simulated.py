@@ -2,8 +2,8 @@
 
     python -m experiments.many_ranks.simulated
 
-Where the job reshuffles its shards, LASGD and SGP also train on fixed ones. Runs that runs/many_ranks/simulated.csv
-already has are skipped.
+Where the job reshuffles its shards, LASGD also trains on fixed ones. Runs that runs/many_ranks/simulated.csv already
+has are skipped.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ _JOBS = {
     "LASGD": "--algorithm lasgd",
     "SGP": "--algorithm sgp",
     "LASGD, fixed shards": f"--algorithm lasgd {_FIXED_SHARDS}",
-    "SGP, fixed shards": f"--algorithm sgp {_FIXED_SHARDS}",
 }
 _MAX_RANKS_OF_FIXED_SHARDS = 17
 """Up to this number of ranks, the default job keeps its shards anyway."""
