@@ -104,6 +104,7 @@ def test_a_run_resumes(name: str, stored: Stored, monkeypatch) -> None:
     if name in ON_OTHER_RANKS:
         monkeypatch.setattr(Run, "_share_optimizer", lambda *_: False)
         monkeypatch.setattr(Run, "_position_after", lambda *_: {"position": 0})
+        monkeypatch.setattr(Run, "_position_after_other_ranks", lambda *_: None)
     if name == "join/alone":
         for order in (SharedOrder, DividedOrder):
             monkeypatch.setattr(order, "_origin", property(lambda _: 0, lambda *_: None), raising=False)
