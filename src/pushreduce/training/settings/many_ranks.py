@@ -24,7 +24,7 @@ _ALSO_FIXED_BY = {
     "batch_size_per_rank": _SCALING,
     "epochs": {"decay_epochs"},
     "warmup_epochs": {*_SCALING, "learning_rate", "warmup_steps"},
-    "shards": {"shard_proportions"},
+    "shards": {"shard_proportions", "join"},  # Hosts that join share one stream, and have no shards.
 }
 """For each adaptable setting, the other settings that keep it fixed if the user has chosen one of them.
 
