@@ -137,7 +137,7 @@ def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
         ),
         ("docs/results.md", "Two hosts are {:.2f} times", ORDINARY_JOB, "2 with one GPU", "Speed-up"),
         ("docs/results.md", "and four {:.2f} times", ORDINARY_JOB, "4 with one GPU", "Speed-up"),
-        ("docs/results.md", "Both take {:.0f} s", QLORA, "pushreduce on both", "From start"),
+        ("docs/results.md", "Together they take {:.0f} s", QLORA, "pushreduce on both", "From start"),
         ("docs/results.md", "host alone {:.0f} s", QLORA, "pushreduce on one", "From start"),
         ("docs/results.md", "equal hosts are {:.2f} times", DIVIDED, "Two equal", "Speed-up"),
         ("docs/results.md", "and four {:.2f} times", DIVIDED, "Four equal", "Speed-up"),

@@ -277,6 +277,7 @@ OTHER_VALUES = {
     **dict.fromkeys(("prompt_column", "lora_target_modules"), ("a",)),
     **dict.fromkeys(("lora_alpha", "lora_dropout"), 0.5),
     "sequence_length": 519,
+    "shard_proportions": (1.0, 2.0),
 }
 OF_OWN_PACE = {"outer": "whitened", "delay_steps": 1}
 NEEDED = {
