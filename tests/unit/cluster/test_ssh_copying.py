@@ -65,6 +65,15 @@ def test_data_is_copied_but_no_secret_environment_or_cache(host):
     assert not (THERE / "py").exists()
 
 
+@pytest.mark.parametrize(
+    "content", [KEY.encode("utf-16"), b"\1\0\0\7" + KEY.encode(), b"notes\n" + KEY.encode("utf-16-le")]
+)
+def test_a_private_key_stays_behind_in_any_encoding_and_inside_a_binary_file(host, content):
+    write({"train.py": ""})
+    Path("deploy").write_bytes(content)
+    assert copy(host) == {"train.py"}
+
+
 @pytest.mark.parametrize(("encoding", "end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", " \r\n")])
 def test_the_ignore_file_adds_and_removes(host, encoding, end):
     write({".env": "", "deploy": KEY, "old/model": "", "a.log": "", ".cache/deep/x": ""})

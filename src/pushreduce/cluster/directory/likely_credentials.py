@@ -28,7 +28,7 @@ _WELL_KNOWN = GitIgnoreSpec.from_lines(
     ".dockercfg .databrickscfg .modal.toml .comet.config .passwd-s3fs **/.docker/config.json".split()
 )
 _BEHIND_LINKS = _WELL_KNOWN + GitIgnoreSpec.from_lines(NAMES_OF_SECRETS.split())
-_PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+[A-Za-z0-9+/]")
+_PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+[A-Za-z0-9+/]")
 _MAX_BYTES = 1 << 14
 """The size above which a file is taken for data, unless it is a script or a notebook."""
 
@@ -76,14 +76,16 @@ class LikelyCredentials:
         return (_is_well_known(name) or self._is_likely(name)) and not self._ignore_file.is_wanted(name)
 
     def _is_likely(self, name: str) -> bool:
-        text = _text_of(name)
-        if text is None:
+        content = _content_of(name)
+        if content is None:
             return False
         last_name = os.path.basename(name).lower()
         if _TELLING_NAME.search(last_name) and not last_name.endswith((*_OF_SCRIPTS, *_OF_ARRAYS)):
             return True
-        if _PRIVATE_KEY.search(text):
+        if _has_private_key(content):
             return True
+        # PowerShell's `>` writes UTF-16.
+        text = content.decode(encoding_of(content), errors="replace")
         if "\0" in text:
             return False
         if _has_token(text):
@@ -106,7 +108,12 @@ class LikelyCredentials:
 
 
 def holds_private_key(name: str) -> bool:
-    return _PRIVATE_KEY.search(_text_of(name) or "") is not None
+    return _has_private_key(_content_of(name) or b"")
+
+
+def _has_private_key(content: bytes) -> bool:
+    # A key is in ASCII, so without the NUL bytes it looks the same in UTF-16 and inside a binary file.
+    return _PRIVATE_KEY.search(content.replace(b"\0", b"")) is not None
 
 
 def _is_well_known(name: str) -> bool:
@@ -115,16 +122,14 @@ def _is_well_known(name: str) -> bool:
     return _WELL_KNOWN.match_file(name) or (target != name and _BEHIND_LINKS.match_file(target))
 
 
-def _text_of(name: str) -> str | None:
+def _content_of(name: str) -> bytes | None:
     """Returns the content of a regular file that is a script or is small, and None for anything else."""
     try:
         if not (os.path.isfile(name) and (name.endswith(_OF_SCRIPTS) or os.path.getsize(name) <= _MAX_BYTES)):
             return None
-        content = Path(name).read_bytes()
+        return Path(name).read_bytes()
     except FileNotFoundError:  # A running script may delete its file at any time.
         return None
-    # PowerShell's `>` writes UTF-16.
-    return content.decode(encoding_of(content), errors="replace")
 
 
 def _shown_by_git(folder: Path) -> set[Path]:
