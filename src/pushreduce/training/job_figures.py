@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_REPORT_SECONDS = 0.5
-"""The time between two reports of a rank's steps, which keeps rank 0 from spending its time on many ranks' messages."""
+_REPORT_SECONDS, _REPORTS_PER_SECOND = 0.5, 25
+"""The least time between two reports of a rank's steps, and the most that all ranks together send to rank 0."""
 _MAX_OBSERVATIONS, _MAX_OBSERVED_ELEMENTS = 2, 1 << 28
 """A rank whose unfinished observations exceed both takes no further copies, and all ranks skip those observations."""
 
@@ -133,7 +133,8 @@ class JobFigures:
 
     def report_if_due(self) -> None:
         """Sends this rank's finished windows now and then. Rank 0 records what all have reported."""
-        if (now := self._ranks.clock.now()) >= self._reported_at + _REPORT_SECONDS:
+        interval = max(_REPORT_SECONDS, self._ranks.size / _REPORTS_PER_SECOND)
+        if (now := self._ranks.clock.now()) >= self._reported_at + interval:
             self._reported_at = now
             if (sums := self._windows.take_sums()).by_window:
                 self._observer.report(sums)
@@ -192,21 +193,27 @@ class JobFigures:
             self._observations[milestone] = work, wait
 
     def _observing(self, milestone: int, wall_seconds: float) -> Waits[None]:
-        num_elements = self._num_copies * self._run.algorithm.parameters.num_elements
-        is_full = self._num_copies > _MAX_OBSERVATIONS and num_elements > _MAX_OBSERVED_ELEMENTS
-        if is_full and self._evaluator.sends_weights:
+        if self._are_too_many(self._num_copies):
             yield from self._is_skipped(milestone, is_full=True)
             return
         moment, update = self._moment(wall_seconds), self.update_size.take_message()
         copies = self._evaluator.take_copies()
         self._num_copies += 1
-        if not (self._evaluator.sends_weights and (yield from self._is_skipped(milestone, is_full=False))):
+        # Asking the others takes a round trip, which is needless if the copies of all observations would fit.
+        may_be_skipped = self._are_too_many(self._run.milestones.max_observations)
+        if not (may_be_skipped and (yield from self._is_skipped(milestone, is_full=False))):
             handle = self._observer.average_async(update, f"{milestone}.update")
             scores = yield from self._evaluator.observe(copies, str(milestone))
             yield from until_done(handle)
             yield Wait(lambda: milestone == min(self._observations))  # Rank 0 records them in order.
             self._observer.report(Part(milestone, moment, scores, mean_norm(update), None))
         self._num_copies -= 1
+
+    def _are_too_many(self, num_copies: int) -> bool:
+        """Returns whether a rank with so many unfinished observations has no room for another."""
+        num_elements = num_copies * self._run.algorithm.parameters.num_elements
+        is_full = num_copies > _MAX_OBSERVATIONS and num_elements > _MAX_OBSERVED_ELEMENTS
+        return is_full and self._evaluator.sends_weights
 
     def _is_skipped(self, milestone: int, *, is_full: bool) -> Waits[bool]:
         """Returns whether any rank has had no room for its copies. All ranks call it before they send theirs."""

@@ -41,6 +41,7 @@ class Milestones:
         if steps is not None:
             self._intervals["checkpoint"].append(steps * global_batch_size)
         self.end = max(1, round(settings.epochs * num_train_samples))
+        self.max_observations = sum(math.ceil(self.end / each) for each in self._observed_intervals)
         self._last_passed = 0  # The last milestone passed, in global samples.
         self.mark_observed(0)
 
