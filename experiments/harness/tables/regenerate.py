@@ -41,7 +41,6 @@ _WITH_REPORT = (
     "reliability.checkpoints",
     "reliability.provoke",
     "reliability.slowed",
-    "slow_links.second_machine.calculate",
     "sgp_paper.convergence",
     "slow_links.small_gpt.report",
     "speed.simulator.against_simgrid",
