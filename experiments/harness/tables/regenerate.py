@@ -31,7 +31,6 @@ from experiments.speed.simulator import against_emulated
 _WITH_REPORT = (
     "slow_links.changing_hosts.behind_nat",
     "slow_links.fine_tuning.one_rank",
-    "slow_links.fine_tuning.whole_job",
     "lasgd_paper.accuracy.learning_curves.figures",
     "many_ranks.real_ranks",
     "many_ranks.simulated",
