@@ -20,7 +20,7 @@ import torchvision
 
 from experiments.harness import own_results
 from experiments.harness.table_files import markdown_table, write_table
-from experiments.slow_links.unchanged_script.hosts import printed_speed_up, timed_commands
+from experiments.slow_links.unchanged_script.hosts import on_own_cores, printed_speed_up, timed_commands
 
 HERE = Path(__file__).parent
 _MODULE = f"{sys.executable} -m {__package__}"
@@ -40,10 +40,6 @@ class _Case(NamedTuple):
     """The command with which the fastest host trains on as many samples alone."""
 
 
-def _on_own_cores(*commands: str) -> list[str]:
-    return [f"taskset -c {core} {command}" for core, command in enumerate(commands)]
-
-
 def _ordinary(num_hosts: int, num_gpus: int, kilobits: int) -> _Case:
     command = f"{_ON_HOSTS} --algorithm forecast --min-hosts {num_hosts} --processes {num_gpus} {_ORDINARY}"
     alone = _ORDINARY if num_gpus == 1 else f"{_ON_HOSTS} --min-hosts 1 --processes {num_gpus} {_ORDINARY}"
@@ -54,22 +50,22 @@ def _cases(shapes_file: Path) -> dict[str, _Case]:
     small = f"{_ON_HOSTS} {_SMALL}"
     with_calls = f"env NUM_CALLS=40 {_MODULE}.sleeping_ddp_job 0.6"
     full_size = f"{_MODULE}.full_size_ddp_job {shapes_file} 0.4 0"
-    under_torchrun = (
+    under_torchrun = [
         f"{_TORCHRUN} --nnodes 2 --node-rank {host} {_RUN} --ddp {full_size} 60" for host in "01"
-    )
-    unequal_ddp = (f"{_ON_HOSTS} --ddp {_MODULE}.sleeping_ddp_job {seconds} 23" for seconds in (0.9, 0.3))
+    ]
+    unequal_ddp = (f"{_ON_HOSTS} --ddp {_MODULE}.sleeping_ddp_job {seconds} 30" for seconds in (0.9, 0.3))
     unequal = (f"{_ON_HOSTS} {_MODULE}.sleeping_job 60 {seconds}" for seconds in (2.4, 0.8))
     return {
         "Steps of 9 ms, one core for both hosts": _Case("", [f"taskset -c 0 {small}"] * 2, _SMALL),
-        "Steps of 9 ms, 1 Gbit/s": _Case("--rate 1gbit", _on_own_cores(small, small), _SMALL),
+        "Steps of 9 ms, 1 Gbit/s": _Case("--rate 1gbit", on_own_cores([small] * 2), _SMALL),
         "`--ddp`, 40 calls in a step, 30 ms": _Case(
-            _SLOW_LINK, [f"{_ON_HOSTS} --ddp {with_calls} 23"] * 2, f"{_TORCHRUN} {with_calls} 53"
+            _SLOW_LINK, [f"{_ON_HOSTS} --ddp {with_calls} 30"] * 2, f"{_TORCHRUN} {with_calls} 60"
         ),
         "ResNet-50's tensors under `torchrun`, 1 Gbit/s": _Case(
-            "--rate 1gbit", _on_own_cores(*under_torchrun), f"taskset -c 0 {full_size} 120"
+            "--rate 1gbit", on_own_cores(under_torchrun), f"taskset -c 0 {full_size} 120"
         ),
         "`--ddp`, a host of a third of the speed": _Case(
-            "--rate 1gbit", list(unequal_ddp), f"{_TORCHRUN} {_MODULE}.sleeping_ddp_job 0.3 53"
+            "--rate 1gbit", list(unequal_ddp), f"{_TORCHRUN} {_MODULE}.sleeping_ddp_job 0.3 60"
         ),
         "The ordinary job, a host of a third of the speed": _Case(
             _SLOW_LINK, list(unequal), f"{_MODULE}.sleeping_job 60 0.8"
