@@ -17,7 +17,7 @@ from experiments.slow_links.small_gpt.report import report
 from experiments.slow_links.small_gpt.results import ALONE, HOOKS, UNDER_RUN
 from experiments.slow_links.unchanged_script import under_ddp
 from experiments.slow_links.unchanged_script.hosts import (
-    choice_in,
+    chosen_width,
     logged_values,
     on_own_cores,
     promised_model,
@@ -59,7 +59,7 @@ def _measure(folder: Path, system: str, run_number: int) -> None:
                 key | {"step": number * results.STEPS_PER_EVALUATION, "seconds": logged_at, "loss": loss}
                 for number, (logged_at, loss) in enumerate(losses.items(), 1)
             ]
-            facts = {"choice": choice_in(output), "model": promised_model(output), "commit": find_commit()}
+            facts = {"choice": chosen_width(output), "model": promised_model(output), "commit": find_commit()}
             replace_rows(folder / results.CURVES, points, list(key))
             replace_rows(folder / results.RUNS, [key | {"seconds": seconds} | facts], list(key))
 

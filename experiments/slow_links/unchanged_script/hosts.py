@@ -49,17 +49,10 @@ def promised_model(output: str) -> str:
     return ["", *re.findall(r"pushreduce: .*?\byou get (.*)", output)][-1]
 
 
-def choice_in(output: str) -> str:
-    """Returns a few words for what the job has chosen last, or "" if it has chosen nothing."""
-    if widths := re.findall(r"the gradients (?:travel in (\d+) bits|are (?:not|no longer) rounded)", output):
-        return f"waiting, {widths[-1] or 32} bits"
-    found = re.search(r"chose (`.*?`), because", output)
-    if found is None:
-        return ""
-    compression = re.search(r"compression[ =](bfloat16|\d)", found[1])
-    bits = "32" if compression is None else compression[1].removeprefix("bfloat")
-    kinds = {"forecast": "forecast", "localsgd": "local steps", "allreduce": "waiting"}
-    return next(f"{kind}, {bits} bits" for word, kind in kinds.items() if word in found[1])
+def chosen_width(output: str) -> str:
+    """Returns the width that `auto` has chosen last, such as "4 bits", or "" if the output names none."""
+    widths = re.findall(r"the gradients (?:travel in (\d+) bits|are (?:not|no longer) rounded)", output)
+    return f"{widths[-1] or 32} bits" if widths else ""
 
 
 def logged_values(lines: Sequence[tuple[float, str]], name: str, start: float) -> dict[float, float]:

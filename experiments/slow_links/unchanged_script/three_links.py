@@ -23,7 +23,7 @@ from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.slow_links.changing_hosts.train_hosts import SECRET
 from experiments.slow_links.unchanged_script import full_size_ddp_job
-from experiments.slow_links.unchanged_script.hosts import choice_in
+from experiments.slow_links.unchanged_script.hosts import chosen_width
 from pushreduce.communication.runtime.environment import find_commit
 
 HERE = Path(__file__).parent
@@ -98,7 +98,7 @@ def _measure(path: Path, link: str, run_number: int, shapes_file: Path) -> None:
         cluster.up("--hosts", "2", "--rate", _LINKS[link].rate)
         for name, num_timed in timing.in_turn(list(_LINKS[link].num_timed_steps.items()), run_number):
             seconds, output = _time_step(cluster, _METHODS[name], shapes_file, num_timed)
-            facts = {"step_seconds": seconds, "choice": choice_in(output), "commit": find_commit()}
+            facts = {"step_seconds": seconds, "choice": chosen_width(output), "commit": find_commit()}
             rows.append({"link": link, "method": name, "run": run_number, **facts})
     finally:
         cluster.remove()
@@ -122,7 +122,7 @@ def report(folder: Path) -> None:
         for name, runs in runs_of.items():
             milliseconds = timing.median_and_range([1000 * float(run["step_seconds"]) for run in runs], 0)
             speed_ups = timing.median_and_range([speed_up(run) for run in runs], 2)
-            choices = " or ".join(dict.fromkeys(run["choice"].removeprefix("waiting, ") for run in runs))
+            choices = " or ".join(dict.fromkeys(run["choice"] for run in runs))
             details.append([link, name, len(runs), milliseconds, speed_ups, choices])
         medians = {name: median(map(speed_up, runs)) for name, runs in runs_of.items()}
         best_hook = max(medians.get(_FLOAT16, 0.0), medians.get(_POWER_SGD, 0.0))
