@@ -127,8 +127,8 @@ FORECAST, STREAMING = "--algorithm forecast", "--algorithm streaming"
 WHITENED = f"{STREAMING} --outer whitened"
 _LOCAL = "--algorithm localsgd --local-steps"
 RULES = {
-    "auto-2.5": Rule("`streaming`, 2.5 bits", WHITENED, 2.5),
-    "auto-0.25": Rule("`streaming`, 0.25 bits", WHITENED, 0.25),
+    "streaming-2.5": Rule("`streaming`, 2.5 bits", WHITENED, 2.5),
+    "streaming-0.25": Rule("`streaming`, 0.25 bits", WHITENED, 0.25),
     FLEET: Rule("`streaming` on unequal hosts", WHITENED, 2.5, speeds=(1, 1 / 2, 1 / 4, 1 / 4)),
     "isoloco": Rule(
         "IsoLoCo",

@@ -25,7 +25,7 @@ from experiments.slow_links.task_suite.results import MIN_SPEED_UP, Comparison, 
 from pushreduce.training.reporting.curves import COLOURS, STYLE
 
 FILES = ("results.csv", "speed_ups.md", "losses.md", "peers.md", "fleet.md", "summary.md", "figure.png")
-AUTOMATIC = [name for name, rule in RULES.items() if rule.options == WHITENED and not rule.speeds]
+STREAMING_RULES = [name for name, rule in RULES.items() if rule.options == WHITENED and not rule.speeds]
 _TITLES = {ALONE: "One machine", DDP: "DDP"} | {name: rule.title for name, rule in RULES.items()}
 GROUPS: dict[str, Callable[[Task], bool]] = {
     "Tasks used for tuning": lambda task: task.is_for_tuning,
@@ -78,14 +78,14 @@ def write_report(folder: Path) -> None:
     peers = [
         name
         for name in RULES
-        if name not in (*AUTOMATIC, FLEET) and any(rule == name for _, rule in outcomes)
+        if name not in (*STREAMING_RULES, FLEET) and any(rule == name for _, rule in outcomes)
     ]
     summary = [
-        [group, *(_summary(ratios_of(outcomes, rule, group)) for rule in AUTOMATIC)] for group in GROUPS
+        [group, *(_summary(ratios_of(outcomes, rule, group)) for rule in STREAMING_RULES)] for group in GROUPS
     ]
-    write_table(folder / "summary.md", markdown_table(["", *map(_TITLES.get, AUTOMATIC)], summary))
-    write_table(folder / "speed_ups.md", _table(outcomes, [DDP, *AUTOMATIC], _speed_up))
-    write_table(folder / "losses.md", _table(outcomes, [ALONE, DDP, *AUTOMATIC], _loss))
+    write_table(folder / "summary.md", markdown_table(["", *map(_TITLES.get, STREAMING_RULES)], summary))
+    write_table(folder / "speed_ups.md", _table(outcomes, [DDP, *STREAMING_RULES], _speed_up))
+    write_table(folder / "losses.md", _table(outcomes, [ALONE, DDP, *STREAMING_RULES], _loss))
     write_table(folder / "peers.md", _table(outcomes, peers, _speed_up))
     write_table(folder / "fleet.md", _fleet_table(outcomes))
     _draw(outcomes, folder / "figure.png")
@@ -151,7 +151,7 @@ def _draw(outcomes: Outcomes, png: Path) -> None:
         figure = Figure(figsize=(8, 1.2 + 0.27 * len(tasks)))
         axis = figure.subplots()
         axis.axvline(1, color="black", linewidth=0.8, linestyle=":")
-        for rule, colour, marker in zip([DDP, *AUTOMATIC], ["black", *COLOURS], "|o^", strict=False):
+        for rule, colour, marker in zip([DDP, *STREAMING_RULES], ["black", *COLOURS], "|o^", strict=False):
             places = [place for place, name in enumerate(tasks) if (name, rule) in outcomes]
             values = [outcomes[tasks[place], rule].speed_up for place in places]
             axis.plot(

@@ -1,7 +1,7 @@
 """Trains the suite's tasks on one machine, with DDP and with each rule, and writes the tables and the figure.
 
     python -m experiments.slow_links.task_suite.run
-    python -m experiments.slow_links.task_suite.run --tasks lora --rules auto-0.25 --num-seeds 1
+    python -m experiments.slow_links.task_suite.run --tasks lora --rules streaming-0.25 --num-seeds 1
 
 Runs that are in runs/slow_links-task_suite/results.csv are not repeated, so the command can be stopped and resumed.
 After a change to a rule, delete its rows. The command takes one core, and several can work on different tasks at once.

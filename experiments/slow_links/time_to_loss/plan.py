@@ -39,7 +39,7 @@ class Setting(NamedTuple):
     rate: float = FIRST_RATE
 
 
-ALONE, WHITENED_ALONE, DDP, TORCHFT, OURS = "alone", "alone-whitened", "ddp", "torchft", "auto"
+ALONE, WHITENED_ALONE, DDP, TORCHFT, OURS = "alone", "alone-whitened", "ddp", "torchft", "pushreduce"
 ON_ONE_MACHINE = (ALONE, WHITENED_ALONE)
 WHITENED = {"local_steps": 4, "outer": "whitened", "outer_lr": 0.8, "outer_momentum": 0.5}
 """The whitened outer step is also a better optimizer, so one machine gets it too, without delay or compression."""

@@ -117,7 +117,7 @@ def test_a_published_case_is_measured_and_stored_alone(command, monkeypatch, run
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("program", ["run --rules auto-2.5", "same_job"])
+@pytest.mark.parametrize("program", ["run --rules streaming-2.5", "same_job"])
 def test_the_suite_resumes_only_its_own_runs(command, monkeypatch, runs, program):
     train = Mock(side_effect=lambda run: {"loss": math.log(run.rate) ** 2 + 1 / run.steps, "time_share": 0.5})
     monkeypatch.setattr("experiments.slow_links.task_suite.run.train", train)

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from experiments.slow_links.task_suite.plan import ALONE, DDP, FLEET, HERE, RULES, TASKS, WHITENED
-from experiments.slow_links.task_suite.report import AUTOMATIC, read_outcomes
+from experiments.slow_links.task_suite.report import STREAMING_RULES, read_outcomes
 from experiments.slow_links.task_suite.results import Comparison, mean_of, read_results
 from pushreduce.algorithms.auto.candidates import all_streaming
 from pushreduce.training.settings.command_line import parse
@@ -31,7 +31,7 @@ def test_one_machine_gets_the_best_rate_for_each_length(true, reported):
 
 @pytest.mark.parametrize(("task", "rate"), [("adamw", 0.02), ("adamw-high", 0.06)])
 def test_a_rule_gets_the_rate_of_ddp(task, rate):
-    assert mean_of(with_known_speed_up(task, 3).rows("auto-2.5"), "rate") == pytest.approx(rate)
+    assert mean_of(with_known_speed_up(task, 3).rows("streaming-2.5"), "rate") == pytest.approx(rate)
 
 
 def test_at_most_half_of_the_tasks_are_for_tuning():
@@ -46,16 +46,16 @@ def test_every_rule_has_valid_options():
 
 
 def test_every_stored_run_has_the_current_options_of_its_rule():
-    of_auto = [each.options for each in all_streaming(outer="whitened")]
+    of_streaming = [each.options for each in all_streaming(outer="whitened")]
     of_fleet = [each.options for each in all_streaming(speed_ratio=4, outer="whitened")]
     for run, row in read_results(HERE).items():
         if run.rule == FLEET:
             assert row["options"] in [f"{each} --pace own" for each in of_fleet], run
         elif rule := RULES.get(run.rule):
-            assert row["options"] in (of_auto if rule.options == WHITENED else [rule.options]), run
+            assert row["options"] in (of_streaming if rule.options == WHITENED else [rule.options]), run
 
 
 def test_all_tasks_have_stored_results():
     outcomes = read_outcomes(HERE)
-    for rule in AUTOMATIC:
+    for rule in STREAMING_RULES:
         assert all((task, rule) in outcomes for task in TASKS), f"run the suite for {rule}"

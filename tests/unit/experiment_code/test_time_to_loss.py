@@ -36,7 +36,7 @@ def test_speed_ups_compare_runs_of_one_seed_and_a_missed_target_gets_none():
         row = {"seed": seed, "seconds": seconds, "loss": plan.TARGET_LOSS + excess, "saved_loss": 4}
         return Setting(system)._asdict() | row | {"batches": 20, "link_bytes": 1e6, "evaluation_seconds": 0.1}
 
-    runs = [run("alone", 1, 100), run("alone", 2, 300), run("auto", 2, 100), run("auto", 1, 50)]
+    runs = [run("alone", 1, 100), run("alone", 2, 300), run("pushreduce", 2, 100), run("pushreduce", 1, 50)]
     times, _ = tables_of([*runs, run("ddp", 1, 10), run("ddp", 2, 10, math.nan)])
     assert "| pushreduce, whitened | 75 (50 to 100) | 2.50 (2.00 to 3.00) |" in times
     assert "| DDP | missed in 1 of 2 runs |  |" in times
