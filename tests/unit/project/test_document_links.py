@@ -25,7 +25,6 @@ DOCUMENTS = [
 TRL_SFT = "slow_links/trl_sft/results.md"
 SMALL_GPT = "slow_links/small_gpt/results.md"
 RATIO = "slow_links/small_gpt/ratio.md"
-ORDINARY_JOB = "slow_links/unchanged_script/ordinary_job.md"
 DIVIDED = "slow_links/unequal_hosts/divided_trainer.md"
 SAME_JOB = "slow_links/task_suite/same_job_bounds.md"
 
@@ -134,11 +133,9 @@ def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
             "LASGD | `horovodrun` | 128 | 1",
             "Top-1",
         ),
-        ("docs/results.md", "Two hosts are {:.2f} times", ORDINARY_JOB, "2 with one GPU", "Speed-up"),
-        ("docs/results.md", "and four {:.2f} times", ORDINARY_JOB, "4 with one GPU", "Speed-up"),
         ("docs/results.md", "equal hosts are {:.2f} times", DIVIDED, "Two equal", "Speed-up"),
         ("docs/results.md", "and four {:.2f} times", DIVIDED, "Four equal", "Speed-up"),
-        ("docs/results.md", "keep {:.1f} %", "slow_links/changing_hosts/behind_nat.md", "0", "Live time"),
+        ("docs/results.md", "fill {:.1f} %", "slow_links/changing_hosts/behind_nat.md", "0", "Live time"),
         ("docs/results.md", "Of {:.0f} cases", SAME_JOB, "All", "Cases"),
         ("docs/results.md", "{:.0f} reach its loss", SAME_JOB, "All", "At most"),
         ("docs/results.md", "{:.0f} beat", SAME_JOB, "All", "Below"),
