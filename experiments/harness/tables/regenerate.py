@@ -31,7 +31,6 @@ from experiments.speed.simulator import against_emulated
 _WITH_REPORT = (
     "slow_links.changing_hosts.behind_nat",
     "slow_links.fine_tuning.one_rank",
-    "slow_links.fine_tuning.whole_job",
     "lasgd_paper.accuracy.learning_curves.figures",
     "many_ranks.real_ranks",
     "many_ranks.simulated",
@@ -41,7 +40,6 @@ _WITH_REPORT = (
     "reliability.checkpoints",
     "reliability.provoke",
     "reliability.slowed",
-    "slow_links.second_machine.calculate",
     "sgp_paper.convergence",
     "slow_links.small_gpt.report",
     "speed.simulator.against_simgrid",
