@@ -100,7 +100,9 @@ class BitChooser:
         self._patience = 1
         """The factor on the time until the next search. It doubles whenever a search confirms the width."""
         self._announced_bits: int | None = None
-        self._has_promised_exact = self._has_advised = False
+        self._is_taken_for_exact = True
+        """Whether the user has yet to hear of any rounding."""
+        self._has_advised = False
 
     @property
     def holds_residuals(self) -> bool:
@@ -146,22 +148,19 @@ class BitChooser:
         self.timer.restart()
 
     def announcement(self, reference: str) -> str:
-        """Returns what the user gets, once after each change of the settled width, and otherwise "".
+        """Returns what the user gets, once at the first rounding and after each change of the settled width, or "".
 
-        If no width has settled after the early rounds, it names the present one, because the job may end soon.
-        So it does once a trial has rounded gradients that were announced as exact.
-
-        Args:
-            reference: whose model the job aims at, such as "DDP's".
+        Call it after every round, because any may be the last. An exact search is announced after the early rounds.
+        The `reference` says whose model the job aims at, such as "DDP's".
         """
         bits = self.bits
         is_exact = self.fewest_bits_used == bits == _EXACT
         is_first_due = self._announced_bits is None and self._num_rounds >= EARLY_ROUNDS
         has_changed = not self._is_searching and bits != self._announced_bits
-        if not (is_first_due or has_changed or (self._has_promised_exact and not is_exact)):
+        if not (is_first_due or has_changed or (self._is_taken_for_exact and not is_exact)):
             return ""
         self._announced_bits = bits
-        self._has_promised_exact = is_exact
+        self._is_taken_for_exact = is_exact
         if is_exact:
             return f"the gradients are not rounded, so you get the same model as {reference}"
         if bits == _EXACT:
