@@ -68,6 +68,15 @@ def test_a_trial_of_fewer_bits_takes_back_the_promise_of_the_same_model():
     assert chooser.announcement("DDP's") == ""
 
 
+@pytest.mark.parametrize(("float32_seconds", "num_steps"), [(60.0, 1), (0.7, 6)], ids=["start", "trial"])
+def test_a_job_that_ends_during_the_first_search_has_announced_its_rounding(float32_seconds, num_steps):
+    widths, chooser = train([float32_seconds] * num_steps)
+    assert widths[-1] < 32
+    assert chooser.settled is None
+    assert "you get nearly the same model" in chooser.announcement("DDP's")
+    assert chooser.announcement("DDP's") == ""
+
+
 def seconds_of_step(bits, float32_seconds):
     """Returns the time of a step at a fixed width."""
 
