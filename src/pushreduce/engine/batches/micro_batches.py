@@ -157,10 +157,10 @@ class DividedMicroBatches(DividedScript):
         if self._works_alone:
             return drawn
         early = self.worker.early_average
-        is_due = begins_epoch or (early is not None and early.batches_differ)
-        used = self.same_batches.of_rank_0(
-            drawn, is_due=is_due, sends_checksum=early is not None, loaded=loaded
-        )
+        next_draw = self.same_batches.num_draws + 1
+        # Only all-reduce SGD sends the checksum, so the other algorithms compare at every power of two.
+        may_differ = next_draw.bit_count() == 1 if early is None else early.batches_differ
+        used = self.same_batches.of_rank_0(drawn, is_due=begins_epoch or may_differ, loaded=loaded)
         if early is not None:
             early.batch_checksum = self.same_batches.checksum
         return used

@@ -58,7 +58,7 @@ class SameBatches:
         self._coordinator = coordinator
         self._say = say
         self._note_difference = note_difference
-        self._num_draws = 0
+        self.num_draws = 0
         self._num_micro_batches = 0
         self.checksum = 0
         """The checksum of the draws since the last comparison."""
@@ -67,21 +67,18 @@ class SameBatches:
         self.have_own_values = False
         """Whether the ranks keep their own augmentations of the same samples, which are too large to send."""
 
-    def of_rank_0(
-        self, drawn: list[Any], *, is_due: bool, sends_checksum: bool = False, loaded: list[Any] | None = None
-    ) -> list[Any]:
+    def of_rank_0(self, drawn: list[Any], *, is_due: bool, loaded: list[Any] | None = None) -> list[Any]:
         """Returns the micro-batches that this rank must use in place of those that it has drawn. It is collective.
 
         Args:
-            is_due: Whether an epoch begins, or the ranks' values of `checksum` are known to differ.
-            sends_checksum: Whether the step compares `checksum`.
+            is_due: Whether the ranks must compare this draw, even if it is not among the first.
             loaded: The micro-batches before their transfer to a GPU, whose checksum needs no wait for it.
         """
-        self._num_draws += 1
+        self.num_draws += 1
         is_early = self._num_micro_batches < NUM_COMPARED_FIRST
         self._num_micro_batches += len(drawn)
         if not self._is_sending:
-            if is_early or is_due or (not sends_checksum and self._num_draws.bit_count() == 1):
+            if is_early or is_due:
                 self._compare(drawn)
             else:
                 own = _summary_of(loaded or drawn)
@@ -129,7 +126,7 @@ class SameBatches:
 
     def close(self) -> None:
         """Compares the draws since the last comparison. It is collective."""
-        by_rank = self._coordinator.all_gather_object("close()", (self._num_draws, self.checksum))
+        by_rank = self._coordinator.all_gather_object("close()", (self.num_draws, self.checksum))
         num_draws, checksums = map(set, zip(*by_rank, strict=True))
         # Ranks that have stopped at different steps have different checksums even if their batches were the same.
         if len(num_draws) == 1 and len(checksums) > 1:
