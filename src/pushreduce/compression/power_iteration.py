@@ -65,9 +65,7 @@ class PowerIteration:
                 {i: gradient for i, gradient in gradients.items() if i in self.feedback.residuals}
             )
         self._own = [self._own_matrix(index, gradients) for index in self.feedback.residuals]
-        starts = map(
-            without_empty_columns, self.last_rights.values(), self._first_rights.values(), strict=True
-        )
+        starts = (without_empty_columns(last, self._first_rights[i]) for i, last in self.last_rights.items())
         return [m @ start for m, start in zip(self._own, starts, strict=True)]
 
     def rights(self, mean_lefts: Sequence[torch.Tensor]) -> list[torch.Tensor]:

@@ -295,9 +295,8 @@ class PipeSGD(GradientAveraging):
         self._damping.restore(state["rights"])
         if self._projection:
             self._projection.feedback.restore(residuals)
-            for number, slot in enumerate(
-                self._low_rank
-            ):  # Its bases are reset if r has changed or it is new.
+            # A slot's bases are reset if r has changed or the slot is new.
+            for number, slot in enumerate(self._low_rank):
                 bases = state["bases"][number] if number < len(state["bases"]) else ()
                 slot.bases = restore_factors(bases, self._projection.first_bases)
         for compressor, saved in zip(compressors, slots, strict=True):

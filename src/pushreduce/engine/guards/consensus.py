@@ -186,9 +186,8 @@ class _Visit:
         if not self._algorithm.holds_shared_weights:
             worker.frozen_checksums.clear()
             worker.frozen_checksums.update(checksums_of_frozen(self._algorithm.model.parameters()))
-        constrained = (
-            worker.held.unexplained() if worker.held and self._algorithm.communicator.size > 1 else []
-        )
+        has_others = self._algorithm.communicator.size > 1
+        constrained = worker.held.unexplained() if worker.held is not None and has_others else []
         if constrained and not is_written:
             warnings.warn(
                 f"the script changes {self._algorithm.name_of(constrained[0])} after each step, but the consensus "
