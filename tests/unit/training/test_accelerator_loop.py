@@ -133,8 +133,6 @@ def test_losses_are_copied_from_an_accelerator_asynchronously(monkeypatch) -> No
 
     def take(step: int, loss: float) -> None:
         pending.add(torch.tensor(loss), {"step": step, "wall_seconds": 0.0})
-        if pending.are_due:
-            pending.fetch()
 
     for step in range(1, 16):
         take(step, 1.0)
@@ -149,12 +147,11 @@ def test_losses_are_copied_from_an_accelerator_asynchronously(monkeypatch) -> No
 def test_losses_are_fetched_together_in_order_and_none_is_lost(tmp_path: Path) -> None:
     fetched = []
     pending = PendingLosses(lambda loss, facts: fetched.append((loss, facts["step"])))
-    for step in range(1, 9):
-        assert not pending.are_due
+    for step in range(1, 8):
         pending.add(torch.tensor(float(step)), {"step": step, "wall_seconds": 0.001 * step})
-    assert pending.are_due
+    assert fetched == []
     with CountReads() as reads:
-        pending.fetch()
+        pending.add(torch.tensor(8.0), {"step": 8, "wall_seconds": 0.008})
     assert reads.count <= 1 + 8  # On a CPU, tolist() reads each element. On a device, it is one copy.
     assert fetched == [(float(step), step) for step in range(1, 9)]
     pending.fetch()
