@@ -13,14 +13,12 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from pushreduce import algorithms, workloads
+from pushreduce import algorithms
 from pushreduce.settings.command_line import with_values
 from pushreduce.settings.error_text import listed
 from pushreduce.settings.section import leaves, option
-from pushreduce.settings.spelling import is_choice
 from pushreduce.training.settings.run import Settings
 from pushreduce.workloads.interface import Workload
-from pushreduce.workloads.settings import DataSettings
 
 _WARM_UP_SHARE = 0.1
 _MAX_WARM_UP_STEPS = 50
@@ -66,8 +64,9 @@ def adapt_to_ranks(settings: Settings, workload: Workload, num_ranks: int) -> tu
         name: value for name, value in _wanted(settings, workload, num_ranks).items() if value != before[name]
     }
     workload.batch_size_per_rank = (before | changes)["batch_size_per_rank"]
+    if "shards" in changes:
+        workload.reshuffles_shards = True
     adapted = with_values(settings, changes | {"min_steps": None, "adaptable": tuple(changes) or None})
-    workload.reshuffles_shards = adapted.data.shards == "reshuffled"
     if not changes:
         return adapted, ""
     steps_before, steps = (_num_steps(values, workload, num_ranks) for values in (before, before | changes))
@@ -83,12 +82,6 @@ def adapt_to_ranks(settings: Settings, workload: Workload, num_ranks: int) -> tu
 
 def _shown(value: float | str) -> str:
     return value if isinstance(value, str) else f"{value:g}"
-
-
-def _has_iid_shards(data: DataSettings) -> bool:
-    """Returns whether the data set has a choice of shards, and these are equal and IID."""
-    has_choice = is_choice(data.dataset, workloads.spec(data.dataset).uses.get("shards", ()))
-    return has_choice and data.shards == "iid" and data.shard_proportions is None
 
 
 def _num_steps(values: dict[str, Any], workload: Workload, num_ranks: int) -> float:
@@ -124,7 +117,7 @@ def _wanted(settings: Settings, workload: Workload, num_ranks: int) -> dict[str,
         for name in _INTERVALS:  # The run evaluates and saves as many times as before.
             if name in adaptable and (interval := getattr(training, name)) is not None:
                 wanted[name] = round(interval * wanted["epochs"] / training.epochs, 6)
-        if "shards" in adaptable and _has_iid_shards(settings.data):
+        if "shards" in adaptable and workload.reshuffles_shards is not None and settings.data.has_like_shards:
             wanted["shards"] = "reshuffled"
     if "warmup_epochs" in adaptable and optimizer.warmup_epochs == optimizer.warmup_steps == 0:
         longest = _MAX_WARM_UP_STEPS * batch_size * num_batches / workload.num_train_samples

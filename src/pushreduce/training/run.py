@@ -556,7 +556,7 @@ class Run:
         if isinstance(order, InterleavedOrder):
             return order.state_after(facts["samples"])
         states = facts.get("batches_by_rank")
-        if isinstance(order, SampleStream) and self.settings.data.shards == "iid" and states and all(states):
+        if isinstance(order, SampleStream) and self.settings.data.has_like_shards and states and all(states):
             return order.state_after(states, facts["samples"])
         return None
 

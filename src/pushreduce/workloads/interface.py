@@ -70,8 +70,8 @@ class Workload(ABC):
     """The number of training samples of each rank."""
     class_counts: Mapping[int, np.ndarray] | None = None
     """If the shards are non-IID, their `partition.count_classes`, which a run shows at its start."""
-    reshuffles_shards: bool = False
-    """Whether the ranks get other samples in every epoch. A run may set it before it asks for any batch."""
+    reshuffles_shards: bool | None = None
+    """Whether the ranks get other samples in every epoch, or None if they cannot. A run may turn it on at its start."""
     batch_size_per_rank: int
     """The number of samples in a training batch. It is an upper bound if samples come in groups, as tokens do."""
     min_batch_size_per_rank: int | None = None

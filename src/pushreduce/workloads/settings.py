@@ -74,6 +74,11 @@ class DataSettings(Section):
         OnlyWith(("shard_proportions",), "shards", ("iid", "dirichlet")),
     )
 
+    @property
+    def has_like_shards(self) -> bool:
+        """Whether the shards are IID and equally large."""
+        return self.shards != "dirichlet" and self.shard_proportions is None
+
     def require_data_dir(self, remedy: str) -> None:
         """Raises ValueError if the directory of the data does not exist. `remedy` says how to get the data there."""
         if not (path := Path(self.data_dir or f"data/{self.dataset}")).exists():

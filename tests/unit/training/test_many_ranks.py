@@ -21,6 +21,7 @@ from pushreduce.training.schedule import LearningRate
 from pushreduce.training.settings.command_line import parse
 from pushreduce.training.settings.run import load
 from pushreduce.workloads import build_workload
+from pushreduce.workloads.language.workload import LanguageModelling
 
 NUM_DIGITS = 1433
 TINY = "--dataset synthetic --image-size 2 --num-synthetic-samples 256 --model mlp"
@@ -33,6 +34,7 @@ def plan(options, num_ranks, num_samples=NUM_DIGITS, min_batch_size=8):
         num_train_samples=num_samples,
         batch_size_per_rank=settings.data.batch_size_per_rank or min(32, num_samples // num_ranks),
         min_batch_size_per_rank=min_batch_size,
+        reshuffles_shards=LanguageModelling.reshuffles_shards if settings.data.dataset == "text" else False,
     )
     settings, line = adapt_to_ranks(without_too_small_batch(settings, num_ranks)[0], workload, num_ranks)
     values = dict(leaves(settings)) | {"batch_size_per_rank": workload.batch_size_per_rank}
@@ -100,6 +102,13 @@ def test_only_equal_iid_shards_of_images_are_reshuffled(options, shards):
     run = plan(options, 64)
     assert run.epochs > 20
     assert run.shards == shards
+
+
+def test_an_adapted_workload_reshuffles_its_shards():
+    settings = parse(f"{TINY} --num-synthetic-samples 1024".split())
+    workload = build_workload(settings.data, settings.of_workload, seed=0, rank=0, size=128)
+    assert adapt_to_ranks(settings, workload, 128)[0].data.shards == "reshuffled"
+    assert workload.reshuffles_shards
 
 
 def test_reshuffled_shards_cover_each_epoch_once_and_differ_between_epochs():

@@ -44,3 +44,10 @@ def test_a_return_to_the_earlier_ranks_does_not_repeat_their_first_samples(used,
     # The single rank has used unequal parts of the two shards, so one of them runs out shortly before the epoch's end.
     train(SimulatedCluster(2), replace(settings, resume=True), stop_after=50)
     assert len(used) == used.total() >= 4 * (2 * 10 + 10 + 2 * 30)
+
+
+def test_other_ranks_do_not_take_unequal_shards_for_equal_ones(tmp_path, caplog):
+    options = "--algorithm allreduce --epochs 1 --shard-proportions"
+    train(SimulatedCluster(2), settings_of(f"{options} 1 3", tmp_path), stop_after=5)
+    train(SimulatedCluster(3), replace(settings_of(f"{options} 1 1 2", tmp_path), resume=True), stop_after=7)
+    assert "the rest of this epoch is drawn anew" in caplog.text

@@ -108,7 +108,7 @@ class Settings(Section):
     @property
     def may_share_data(self) -> bool:
         """Whether any rank may train on any batch. A trace is replayed with each rank's own shard."""
-        return self.data.shards != "dirichlet" and self.data.shard_proportions is None and not self.trace
+        return self.data.has_like_shards and not self.trace
 
     def for_workers(self, num_workers: int) -> Settings:
         """Returns a copy in which the algorithm's defaults that depend on the run are filled in."""
