@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import socket
 import threading
@@ -141,6 +142,20 @@ def test_hosts_with_unequal_ranks_compare_every_image(
     results_of(3, open_data)
     Image.new("L", (8, 8 if max_bytes else 9), 255).save(tmp_path / "b/train/cat/more100.bmp")
     assert "some images differ between a and b" in str(error_of(3, open_data))
+
+
+def test_hosts_look_at_only_a_sample_of_a_huge_image_folder(tmp_path: Path, monkeypatch) -> None:
+    write_images(tmp_path)
+    for number in range(200):
+        Image.new("L", (8, 8), number).save(tmp_path / f"train/cat/more{number:03}.bmp")
+    settings = DataSettings(dataset="imagefolder", data_dir=str(tmp_path))
+    workload = build_workload(settings, seed=0, rank=0, size=1)
+    monkeypatch.setattr(encoded, "_MAX_COMPARED_FILES", 10)
+    by_three_ranks = sum(workload.checksum_of_part(part, 3) for part in range(3))
+    asked, getsize = [], os.path.getsize
+    monkeypatch.setattr(os.path, "getsize", lambda path: asked.append(path) or getsize(path))
+    assert workload.checksum_of_part(0, 1) == by_three_ranks
+    assert sum(Path(path).is_relative_to(tmp_path / "train") for path in asked) == 10
 
 
 @pytest.mark.parametrize("dataset", ["text"])

@@ -28,6 +28,7 @@ from pushreduce.workloads.settings import DataSettings
 
 _IMAGENET = Normalisation((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
 _RESIZE_TO_CROP = 256 / 224
+_MAX_COMPARED_FILES = 2**16
 _DECODING_ERRORS = (
     SyntaxError,
     ValueError,
@@ -93,8 +94,10 @@ class EncodedImages(ImageSplit):
     def digest_of(self, rows: np.ndarray) -> str:
         """Returns a hash of the small files' contents and of the others' sizes, since ImageNet takes hours to read.
 
-        The size of a large compressed image tells it from nearly all others, and shows an interrupted copy.
+        The size of a large compressed image tells it from nearly all others, and shows an interrupted copy. A huge
+        split is sampled evenly, because even its sizes take minutes to read on a network file system.
         """
+        rows = rows[rows % math.ceil(len(self) / _MAX_COMPARED_FILES) == 0]
         return fingerprint(
             rows, *(self._summary_of(row, MAX_COMPARED_BYTES / len(self)) for row in rows.tolist())
         )
