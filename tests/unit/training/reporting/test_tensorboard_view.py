@@ -101,6 +101,14 @@ def test_a_chart_of_the_overview_exists_for_every_tag_it_names(finished_run: Eve
     assert not [tag for tag in scalars if "(" in tag]
 
 
+def test_the_first_cards_show_the_accuracy_and_the_loss(finished_run: EventAccumulator) -> None:
+    """TensorBoard sorts the tags, and opens their first two groups."""
+    tags = sorted(finished_run.Tags()["scalars"])
+    first_groups = sorted({tag.partition("/")[0] for tag in tags})[:2]
+    opened = {tag.partition(", by ")[0] for tag in tags if tag.partition("/")[0] in first_groups}
+    assert opened == {"evaluation/top-1 %", "loss/training", "loss/validation"}
+
+
 def test_points_are_means_of_at_most_five_a_second(finished_run: EventAccumulator) -> None:
     points = finished_run.Scalars(LOSS)
     steps = [0, *(point.step // 128 for point in points)]
