@@ -182,7 +182,7 @@ class _ShardWriter:
             self._write_header(self._file)
         for number, tokens in enumerate(self._vocabulary.encode(self._parts)):
             if number in self._last_parts:
-                tokens = np.append(tokens, END)
+                tokens = np.concatenate((tokens, [END]))
             self._file.write(tokens.astype(self._vocabulary.token_type).tobytes())
             self._num_shard_tokens += len(tokens)
         self._parts = []
