@@ -30,6 +30,7 @@ DUPLICATES = {
     },
     "TensorBoard tags": {
         "evaluation/workers apart, in updates",
+        "evaluation/consensus distance, in updates",  # It is under workers/, as the changelog says.
         "accuracy/top-1 %, by images",
         "accuracy/top-1 %, by wall-clock ms",
         "predictions/true class and prediction",

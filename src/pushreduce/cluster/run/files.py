@@ -19,8 +19,6 @@ from pushreduce.communication.runtime.local_files import MAY_BE_A_FILE, NO_SHARE
 from pushreduce.communication.runtime.script_notes import Note, ScriptNotes
 
 _SECONDS_FOR_DISK = 2.0
-_TICK_SECONDS = 0.01
-"""The step to which Linux rounds a process's start down. A file from just before the command must not seem newer."""
 
 
 class ScriptFiles:
@@ -34,7 +32,7 @@ class ScriptFiles:
         """The last exception that has ended one of the script's processes."""
         self._files = UsedFiles()
         # What the job has saved before a restart is its own.
-        self._began_at = time.time() - age_of_process() + _TICK_SECONDS
+        self._began_at = time.time() - age_of_process()
         self.is_training = False
         """Whether the first step is over, before which the ranks may compare their checkpoints themselves."""
 

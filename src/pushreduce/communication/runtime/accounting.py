@@ -152,4 +152,5 @@ def age_of_process() -> float:
     # On Linux, psutil's value is wrong by up to a second.
     with open("/proc/self/stat", "rb") as file:
         started_ticks = int(file.read().rpartition(b")")[2].split()[19])
-    return max(0.0, seconds_since_boot() - started_ticks / os.sysconf("SC_CLK_TCK"))
+    # Linux rounds the start down to a tick, but a file from just before the command must not seem newer.
+    return max(0.0, seconds_since_boot() - (started_ticks + 1) / os.sysconf("SC_CLK_TCK"))
