@@ -84,6 +84,11 @@ clean_up() {
   fi
 }
 trap clean_up EXIT
+# All parts share one server of warm starts, which ends when this script closes the pipe.
+export WARM_START_FOLDER=$logs/warm
+mkdir "$WARM_START_FOLDER"
+mkfifo "$WARM_START_FOLDER/stdin"
+exec 9<>"$WARM_START_FOLDER/stdin"
 # The results are collected in a file, because some parts run in a background shell.
 summary=$logs/summary
 

@@ -1,6 +1,6 @@
 """Settings for all tests: a private cache of tokens, SIGINT, cheap garbage collection, and the mark `slow_except`.
 
-It also adds the option `--file-durations`.
+It also adds the option `--file-durations` and the fixture `warm_workers`.
 """
 
 import gc
@@ -13,10 +13,12 @@ from pathlib import Path
 
 import pytest
 
-# The tokens that tests cache stay out of the user's own cache, and the tests' trainers do not report their use.
+from experiments.harness import warm_start
+
+# The tokens that tests cache stay out of the user's own cache, and the tests' trainers do not call the Hub.
 _cache = tempfile.TemporaryDirectory(prefix="pushreduce-tokens-")
 os.environ["HF_DATASETS_CACHE"] = _cache.name
-os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+os.environ.update(warm_start.TRAINER_VARIABLES)
 
 # A shell makes its background jobs and all their children ignore SIGINT, which some tests send.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
@@ -24,6 +26,13 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 
 # With Python's own threshold, garbage collection takes a quarter of the time that importing the libraries takes.
 gc.set_threshold(100_000)
+
+
+@pytest.fixture
+def warm_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets each `pushreduce run` that inherits this process's PYTHONPATH start its script warm."""
+    for name, value in warm_start.with_warm_workers({}).items():
+        monkeypatch.setenv(name, value)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -95,7 +95,7 @@ class Job:
             parent = process.parent()
             # Open MPI's mpirun also has the program in its command line, and is a child of another mpirun.
             if _is_python(process) and (parent is None or not _is_python(parent)):
-                found.setdefault(int(rank), process)
+                found.setdefault(int(rank), warm_start.fork_of(process))
         return found
 
     def terminate(self) -> None:

@@ -1,48 +1,91 @@
 """Starts programs as forks of a server that has already imported the third-party libraries, but not pushreduce or MPI.
 
-Importing torch and the other libraries takes three to six CPU seconds in every rank of every test. So the launcher
-starts a small client instead, which passes its arguments, environment and file descriptors to the server and exits as
-the fork does. From the first import of pushreduce on, including MPI and Horovod, the fork behaves like a cold start.
-One exception is state that is read at start-up: all forks share one hash seed and the server's OMP_NUM_THREADS. The
-others save time: a fork collects garbage less often, and does not take the server's libraries apart when it exits.
+Importing torch and a trainer takes many CPU seconds in every rank of every test. So a small client starts instead
+(`warm_client.py`), which passes its arguments, environment and file descriptors to the server and exits as the fork
+does. From the first import of pushreduce on, including MPI and Horovod, the fork behaves like a cold start.
 
-    python warm_start.py serve SOCKET                    the server, which runs until its standard input ends
-    python -I -S warm_start.py run SOCKET PROGRAM ...    the client
-    python -I -S warm_start.py relay SOCKET PROGRAM ...  a client that passes stop signals on to its fork
+- `warm` gives the command of a client, and `with_warm_workers` turns the scripts under `pushreduce run` into clients.
+- A fork has torch from its first line, so a patch that needs the import of torch itself takes no effect.
+- With `TRAINER_VARIABLES`, a fork also has the libraries of Hugging Face, which stay hidden until it imports one.
+- All forks share one hash seed, and the server's OMP_NUM_THREADS and HF_DATASETS_CACHE. A program that sets another
+  hash seed, or any other option of the interpreter, starts cold.
+- To save time, a fork collects garbage less often, and does not take the server's libraries apart when it exits.
 
 If a client runs on an emulated host, its fork joins that host's namespaces. The server kills a fork whose client is
-gone. This file imports only the standard library at the top, because the client runs without site-packages.
+gone. To suspend a program, use `fork_of`. As a program, this module is the server, which runs until
+its standard input ends.
 """
 
 from __future__ import annotations
 
 import atexit
+import builtins
+import compileall
 import contextlib
+import fcntl
 import gc
 import importlib
+import io
 import json
 import os
 import platform
+import runpy
+import select
 import selectors
 import shlex
+import shutil
 import signal
+import site
 import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+import weakref
+from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from experiments.harness import warm_client
+from experiments.harness.checkout import ROOT
+from experiments.harness.hidden_packages import HiddenPackages
+from experiments.harness.warm_client import (
+    BASIC,
+    COLD,
+    FACTS,
+    HASH_SEED,
+    WITH_TRAINERS,
+    read_by_python,
+    read_by_trainers,
+)
+
+if TYPE_CHECKING:
+    import psutil
 
 IMPORTED = (
     "torch._dynamo torch.utils.tensorboard torch.utils.data torchvision sklearn.datasets scipy.stats matplotlib.pyplot "
     "torch.distributed.run tqdm yaml PIL.Image psutil"
 ).split()
 """The modules that the server imports. None of them loads MPI or starts a thread."""
-COLD = "PUSHREDUCE_TEST_COLD"
-"""If this environment variable is set, all starts are cold."""
+TRAINERS = (
+    "transformers.trainer transformers.models.gpt2.modeling_gpt2 transformers.models.llama.modeling_llama "
+    "transformers.models.auto.tokenization_auto accelerate peft datasets"
+).split()
+"""The further modules for programs that use a trainer. Lightning is not among them, because its import reads RANK."""
+TRAINER_PACKAGES = {"huggingface_hub", *(name.partition(".")[0] for name in TRAINERS)}
+TRAINER_VARIABLES = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+"""The server imports `TRAINERS` with these, so only a program that has them too can use that work."""
+SHARED = "WARM_START_FOLDER"
+"""If this environment variable names a folder, all processes use one server there.
+
+The first one that needs it starts it. It runs until no process can write to the named pipe `stdin` in that folder.
+"""
+_FIRST_VARIABLES = dict(os.environ)
+"""The environment before any test has changed it, since the server outlasts the test that starts it."""
 _SYS_PIDFD_OPEN = 434
+_MAX_FILES = 253
+"""The most descriptors that Linux passes in one message."""
 NUM_OBJECTS_PER_COLLECTION = 100_000
 """The garbage collector's threshold. With Python's own, it takes a quarter of the time of a large import."""
 _ALWAYS_FINALISED = {"__main__", *sys.stdlib_module_names}
@@ -56,12 +99,21 @@ def are_possible() -> bool:
 
 
 def warm(program: Sequence[str], *, relays_signals: bool = False) -> list[str]:
-    """Returns the command that runs `program` (a Python file and its arguments) from a warm start.
+    """Returns the command that runs `program` (the arguments of Python) from a warm start.
 
     Args:
-        relays_signals: whether SIGTERM and SIGUSR1 reach the program. By default they kill it along with its client.
+        relays_signals: whether the stop signals reach the program. By default they kill it along with its client.
     """
-    return [sys.executable, "-I", "-S", __file__, "relay" if relays_signals else "run", _server(), *program]
+    role = "relay" if relays_signals else "run"
+    return [sys.executable, "-I", "-S", warm_client.__file__, role, _server(), *program]
+
+
+def with_warm_workers(variables: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables with a PYTHONPATH under which `pushreduce run` starts its script warm, if possible."""
+    if not are_possible():
+        return dict(variables)
+    folders = [variables.get("PYTHONPATH", os.environ.get("PYTHONPATH")), _server()]
+    return {**variables, "PYTHONPATH": os.pathsep.join(filter(None, folders))}
 
 
 def warm_path(folder: Path) -> str:
@@ -79,127 +131,186 @@ def warm_path(folder: Path) -> str:
     return os.pathsep.join([str(folder), str(Path(sys.executable).parent), os.environ["PATH"]])
 
 
+def fork_of(client: psutil.Process) -> psutil.Process:
+    """Returns the process that runs a client's program. For any other process, it returns that one."""
+    import psutil
+
+    match client.cmdline():
+        case [_, "-I", "-S", warm_client.__file__, _, folder, *_]:
+            return psutil.Process(int(os.readlink(os.path.join(folder, f"fork_of_{client.pid}"))))
+    return client
+
+
 @cache
 def _server() -> str:
-    """Starts the server once, and returns its address. The server ends with this process."""
-    folder = tempfile.mkdtemp(prefix="warm-")
-    address = os.path.join(folder, "socket")
-    variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    """Returns the folder of a running server. Unless that is shared, it ends with this process."""
+    if SHARED not in os.environ:
+        folder = tempfile.mkdtemp(prefix="warm-")
+        atexit.register(shutil.rmtree, folder)
+        atexit.register(_end_server, _start_server(folder, subprocess.PIPE))
+        return folder
+    folder = os.environ[SHARED]
+    with open(os.path.join(folder, "stdin"), "rb") as stdin, open(os.path.join(folder, "lock"), "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not os.path.exists(os.path.join(folder, BASIC)):
+            _start_server(folder, stdin.fileno())
+    return folder
+
+
+def _start_server(folder: str, stdin: int) -> subprocess.Popen[bytes]:
+    variables = _FIRST_VARIABLES | TRAINER_VARIABLES
+    variables |= {"PYTHONPATH": "", "PYTHONHASHSEED": HASH_SEED, "OMP_NUM_THREADS": "1"}
+    variables["HF_DATASETS_CACHE"] = os.path.join(folder, "datasets")
     # scikit-learn imports pyarrow where that is installed, and the allocator of pyarrow would start a thread.
     variables["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
+    settings = {"trainers": read_by_trainers(variables), "python": read_by_python(variables)}
+    Path(folder, FACTS).write_text(json.dumps({"programs": os.path.dirname(sys.executable), **settings}))
+    # `run --ssh` would report the bytecode as a file that the script has written.
+    compileall.compile_file(shutil.copy(warm_client.__file__, Path(folder, "sitecustomize.py")), quiet=1)
     server = subprocess.Popen(
-        [sys.executable, __file__, "serve", address],
-        cwd=folder,
-        env=variables | {"OMP_NUM_THREADS": "1"},
-        stdin=subprocess.PIPE,
+        [sys.executable, "-m", __name__, folder],
+        cwd=ROOT,
+        env=variables,
+        stdin=stdin,
         stdout=subprocess.PIPE,
         start_new_session=True,
     )
-
-    def end() -> None:
-        assert server.stdin is not None
-        server.stdin.close()
-        try:
-            server.wait(10)
-        except subprocess.TimeoutExpired:
-            server.kill()
-        Path(address).unlink(missing_ok=True)
-        os.rmdir(folder)
-
-    atexit.register(end)
     assert server.stdout is not None
-    assert server.stdout.readline() == b"ready\n"
-    return address
+    with server.stdout:
+        assert server.stdout.readline() == b"ready\n"
+    return server
 
 
-def client(address: str, program: Sequence[str], *, relays_signals: bool) -> None:
-    """Has the server run `program`, and exits with the fork's exit code or signal."""
-    files = [0, 1, 2]
-    if "PMI_FD" in os.environ:  # The connection to MPICH's launcher.
-        files.append(int(os.environ["PMI_FD"]))
-    ignored = [number for number in signal.valid_signals() if signal.getsignal(number) == signal.SIG_IGN]
-    request = {
-        "program": list(program),
-        "cwd": os.getcwd(),
-        "environment": dict(os.environ),
-        "ignored_signals": ignored,
-        "client": os.getpid(),
-    }
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
-        connection.connect(address)
-        socket.send_fds(connection, [json.dumps(request).encode()], files)
-        for file in files:  # A process that waits for their end should wait only for the fork.
-            os.close(file)
-        if relays_signals:
-            for number in (signal.SIGTERM, signal.SIGUSR1):
-                signal.signal(number, lambda received, _: connection.send(bytes([received])))
-        code = int(connection.recv(16) or b"1")
-    if code < 0:
-        with contextlib.suppress(OSError):  # SIGKILL has no handler to reset.
-            signal.signal(-code, signal.SIG_DFL)
-        os.kill(os.getpid(), -code)
-    os._exit(code)
+def _end_server(server: subprocess.Popen[bytes]) -> None:
+    try:
+        server.communicate(timeout=10)
+    except subprocess.TimeoutExpired:
+        server.kill()
 
 
-def serve(address: str) -> tuple[dict[str, Any], list[int]]:
-    """Forks on every request. It returns only in a fork, with the request and its file descriptors."""
+def prepare(folder: str) -> socket.socket:
+    """Imports the libraries, and splits into one process for each socket. It returns that socket in both."""
+    os.chdir(folder)
     _heed_signals()
-    libraries: list[str] = []
+    libraries: dict[str, ModuleType] = {}
     atexit.register(_abandon_modules, libraries)  # The first function to be registered is the last to run.
     gc.set_threshold(NUM_OBJECTS_PER_COLLECTION)
-    for name in IMPORTED:
+    for name in list(sys.modules):
+        if name.partition(".")[0] in ("experiments", "sitecustomize"):  # A program may have its own.
+            del sys.modules[name]
+    libraries |= _import(IMPORTED)
+    basic, with_trainers = (_listen(os.path.join(folder, name)) for name in (BASIC, WITH_TRAINERS))
+    if os.fork():
+        with_trainers.close()
+        os.write(1, b"ready\n")
+        return basic
+    basic.close()
+    if 0 in select.select([0, with_trainers.fileno()], [], [])[0]:  # No program has needed the trainers.
+        os._exit(0)
+    libraries |= _import(TRAINERS)
+    HiddenPackages(TRAINER_PACKAGES)
+    return with_trainers
+
+
+def _import(names: Sequence[str]) -> dict[str, ModuleType]:
+    """Imports modules, and returns all loaded ones that a fork need not finalise."""
+    for name in names:
         importlib.import_module(name)
-    libraries += [name for name in sys.modules if name.partition(".")[0] not in _ALWAYS_FINALISED]
     assert len(os.listdir("/proc/self/task")) == 1, "a fork has none of the other threads"
     assert "libmpi" not in Path("/proc/self/maps").read_text()
+    # Taking torch's operators apart and summing up its compiler's times would be most of the work of a short fork.
+    for finaliser in weakref.finalize._registry:  # type: ignore[attr-defined]
+        finaliser.atexit = False
+    atexit.unregister(sys.modules["torch._dynamo.utils"].dump_compile_times)
     gc.freeze()  # Otherwise every fork spends a second on garbage collection when it exits.
+    return {
+        name: each for name, each in sys.modules.items() if name.partition(".")[0] not in _ALWAYS_FINALISED
+    }
+
+
+def _listen(address: str) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     listener.bind(address)
     listener.listen(64)
+    return listener
+
+
+class _Fork(NamedTuple):
+    """A running program, as the server sees it."""
+
+    pid: int
+    client: socket.socket
+    pidfd: int
+    is_worker: bool
+    """Whether it runs under `pushreduce run`, which sends its signals to a script's process group and no further."""
+
+    def relay(self, number: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(-self.pid if self.is_worker else self.pid, number)
+
+    def kill(self) -> None:
+        if self.is_worker:
+            self.relay(signal.SIGKILL)
+        else:
+            _kill_with_descendants(self.pid)
+
+    def close(self) -> None:
+        self.client.close()
+        os.close(self.pidfd)
+
+
+def serve(listener: socket.socket) -> tuple[dict[str, Any], list[int]]:
+    """Forks on every request. It returns only in a fork, with the request and its file descriptors."""
     selector = selectors.DefaultSelector()
     selector.register(0, selectors.EVENT_READ)
     selector.register(listener, selectors.EVENT_READ)
-    forks: dict[int, tuple[socket.socket, int]] = {}  # The client and the pidfd by process ID.
-    os.write(1, b"ready\n")
+    forks: set[_Fork] = set()
     while True:
         for key, _ in selector.select():
             if key.fileobj == 0:
-                for pid in forks:
-                    _kill(pid)
+                for fork in forks:
+                    _kill_with_descendants(fork.pid)
                 os._exit(0)
             elif key.fileobj is listener:
                 connection, _ = listener.accept()
-                message, files, _, _ = socket.recv_fds(connection, 1 << 20, 8)
+                message, files, _, _ = socket.recv_fds(connection, 1 << 20, _MAX_FILES)
+                if not message:  # The client has been killed.
+                    connection.close()
+                    continue
+                request = json.loads(message)
                 pid = os.fork()
                 if pid == 0:
-                    selector.close()
-                    listener.close()
-                    connection.close()
-                    for other, ended in forks.values():
-                        other.close()
-                        os.close(ended)
-                    return json.loads(message), files
+                    for each in (selector, listener, connection, *forks):
+                        each.close()
+                    return request, files
                 _own_group(pid)
                 for file in files:
                     os.close(file)
-                forks[pid] = connection, _open_pidfd(pid)
-                for end in forks[pid]:
-                    selector.register(end, selectors.EVENT_READ, pid)
-            elif key.data in forks:  # Otherwise the fork was already handled in this pass.
-                connection, ended = forks[key.data]
-                if key.fileobj is connection and (relayed := connection.recv(1)):
-                    os.kill(key.data, relayed[0])
-                    continue
-                del forks[key.data]
-                selector.unregister(connection)
-                selector.unregister(ended)
-                if key.fileobj is connection:  # The client is gone.
-                    _kill(key.data)
-                _, status = os.waitpid(key.data, 0)
-                with contextlib.suppress(OSError):
-                    connection.send(str(os.waitstatus_to_exitcode(status)).encode())
-                connection.close()
-                os.close(ended)
+                forks.add(fork := _Fork(pid, connection, _open_pidfd(pid), request["role"] == "worker"))
+                selector.register(fork.client, selectors.EVENT_READ, fork)
+                selector.register(fork.pidfd, selectors.EVENT_READ, fork)
+            elif (fork := key.data) in forks:  # Otherwise the fork was already handled in this pass.
+                if key.fileobj is fork.client:
+                    if relayed := fork.client.recv(1):
+                        fork.relay(relayed[0])
+                        continue
+                    fork.kill()  # The client is gone.
+                forks.remove(fork)
+                selector.unregister(fork.client)
+                selector.unregister(fork.pidfd)
+                _report_end(fork)
+
+
+def _report_end(fork: _Fork) -> None:
+    """Sends a fork's exit code to its client, if that is still there."""
+    _, status = os.waitpid(fork.pid, 0)
+    with contextlib.suppress(OSError):
+        fork.client.send(str(os.waitstatus_to_exitcode(status)).encode())
+        # Closing it with a signal unread would reset the connection before the client has read the code.
+        fork.client.shutdown(socket.SHUT_RD)
+        while fork.client.recv(1):
+            pass
+    fork.close()
 
 
 def _open_pidfd(pid: int) -> int:
@@ -221,12 +332,12 @@ def _heed_signals() -> None:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
 
 
-def _abandon_modules(names: Sequence[str]) -> None:
+def _abandon_modules(libraries: Mapping[str, ModuleType]) -> None:
     """Hides modules from the interpreter's shutdown. Freeing their objects would copy most of the server's memory."""
     import ctypes
 
     # A reference that is never released keeps them alive. The interpreter still empties `__main__`.
-    modules = [sys.modules["__main__"], *(sys.modules.pop(name, None) for name in names)]
+    modules = [sys.modules["__main__"], libraries, *(sys.modules.pop(name, None) for name in libraries)]
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
 
 
@@ -245,7 +356,7 @@ def _own_group(pid: int) -> None:
         os.setpgid(pid, pid)
 
 
-def _kill(pid: int) -> None:
+def _kill_with_descendants(pid: int) -> None:
     """Kills a fork and the processes that it started. Those of torchrun are outside its process group."""
     import psutil
 
@@ -277,40 +388,88 @@ def _join_namespaces(pid: int) -> None:
 
 
 def become(request: dict[str, Any], files: Sequence[int]) -> None:
-    """Gives a fork the files, environment, directory and arguments of its client."""
+    """Gives a fork the files, environment and directory of its client."""
     import multiprocessing.process
 
     import numpy
+    import torch
 
     _own_group(0)
+    link = Path(f"fork_of_{request['client']}")  # The fork is still in the server's folder.
+    link.unlink(missing_ok=True)
+    link.symlink_to(str(os.getpid()))
     _skip_inherited_destructors()
-    for number, file in enumerate(files[:3]):
-        os.dup2(file, number)
-        os.close(file)
+    _move_files(files, request["files"])
     _join_namespaces(request["client"])
-    environment = request["environment"]
-    if files[3:]:
-        environment["PMI_FD"] = str(files[3])
-        os.set_inheritable(files[3], True)
     for number in request["ignored_signals"]:
         signal.signal(number, signal.SIG_IGN)
     os.getppid = lambda: _parent(request["client"])  # A rank watches for the end of the launcher's process.
     os.environ.clear()
-    os.environ.update(environment)
+    os.environ.update(request["environment"])
     os.chdir(request["cwd"])
+    os.umask(request["umask"])
     multiprocessing.process.ORIGINAL_DIR = request["cwd"]  # type: ignore[attr-defined]
-    program = request["program"]
-    sys.argv[:] = program
-    numpy.random.seed()  # Otherwise all ranks would draw the same numbers.
-    own_paths = [path for path in environment.get("PYTHONPATH", "").split(os.pathsep) if path]
-    sys.path[:1] = [os.path.dirname(os.path.realpath(program[0])), *own_paths]
+    tempfile.tempdir = None
+    sys.executable = request["python"]
+    _reopen_stdout()
+    # Otherwise all ranks would draw the same numbers.
+    numpy.random.seed()
+    torch.default_generator.seed()
+
+
+def _move_files(files: Sequence[int], numbers: Sequence[int]) -> None:
+    """Gives the received descriptors the numbers that they have in the client."""
+    above_all = [fcntl.fcntl(file, fcntl.F_DUPFD, max(numbers) + 1) for file in files]
+    for file in files:
+        os.close(file)
+    for file, number in zip(above_all, numbers, strict=True):
+        os.dup2(file, number)
+        os.close(file)
+
+
+def _reopen_stdout() -> None:
+    """Gives the standard output the buffering that a new interpreter would choose."""
+    is_unbuffered = bool(os.environ.get("PYTHONUNBUFFERED"))
+    sys.stdout = sys.__stdout__ = io.TextIOWrapper(  # type: ignore[misc]
+        open(1, "wb", buffering=0 if is_unbuffered else -1, closefd=False),  # noqa: SIM115
+        sys.stdout.encoding,
+        sys.stdout.errors,
+        line_buffering=os.isatty(1) and not is_unbuffered,
+        write_through=is_unbuffered,
+    )
+
+
+def run_as_main(program: Sequence[str], server_folder: str) -> None:
+    """Does what the interpreter does with these arguments, from the import of `sitecustomize` on."""
+    main = sys.modules["__main__"] = sys.modules["__mp_main__"] = ModuleType("__main__")
+    vars(main)["__builtins__"] = builtins
+    sys.orig_argv[:] = [sys.executable, *program]
+    first, *rest = program
+    sys.argv[:] = [first, *rest[1:]] if first in ("-c", "-m") else program
+    # The first entry is the server's own. Its folder would make the fork a client again.
+    given = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    own = [os.path.abspath(path) for path in given if path not in ("", server_folder)]
+    sys.path[:] = dict.fromkeys([*own, *sys.path[1:]])
+    site.execsitecustomize()
+    if first == "-m":
+        sys.path.insert(0, os.getcwd())
+        runpy._run_module_as_main(rest[0])  # type: ignore[attr-defined]
+    elif first == "-c":
+        sys.path.insert(0, "")
+        exec(compile(rest[0], "<string>", "exec", dont_inherit=True), vars(main))
+    else:
+        sys.path.insert(0, os.path.dirname(os.path.realpath(first)))
+        main.__file__ = os.path.abspath(first)
+        try:
+            exec(compile(Path(first).read_bytes(), main.__file__, "exec", dont_inherit=True), vars(main))
+        finally:
+            # A file's output precedes its traceback. The interpreter ignores a closed stream here too.
+            with contextlib.suppress(OSError, ValueError):
+                sys.stdout.flush()
 
 
 if __name__ == "__main__":
-    if sys.argv[1] != "serve":
-        client(sys.argv[2], sys.argv[3:], relays_signals=sys.argv[1] == "relay")
-    become(*serve(sys.argv[2]))
-    main = type(sys)("__main__")
-    main.__file__ = os.path.abspath(sys.argv[0])
-    sys.modules["__main__"] = main
-    exec(compile(Path(sys.argv[0]).read_bytes(), sys.argv[0], "exec"), main.__dict__)
+    _folder = sys.argv[1]
+    _request, _files = serve(prepare(_folder))
+    become(_request, _files)
+    run_as_main(_request["program"], _folder)

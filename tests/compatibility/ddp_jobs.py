@@ -7,13 +7,12 @@ pushreduce, so a stored folder has only the program and its results.
 from __future__ import annotations
 
 import shutil
-import sys
 import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from stopped_jobs import launched, run_command
+from stopped_jobs import run_under_launcher
 from unchanged_jobs import HERE, HOSTS, SECONDS, VARIABLES, on_both_hosts, outputs_of
 
 PROGRAM = "ddp_program.py"
@@ -40,8 +39,7 @@ def run(stored: Path, case: str, work: Path) -> list[dict[str, Any]]:
     words = ["--ddp", *CASES[case].options.split(), PROGRAM]
     if launcher := CASES[case].launcher:
         shutil.copy(stored / PROGRAM, work)
-        command = launched(2, [sys.executable, "-m", "pushreduce", "run", *words], launcher)
-        finished = run_command(command, cwd=work, env=VARIABLES, timeout_seconds=SECONDS)
+        finished = run_under_launcher(2, words, launcher, cwd=work, env=VARIABLES, timeout_seconds=SECONDS)
         assert finished.exit_code == 0, finished.output
         return [torch.load(work / f"rank{rank}.pt") for rank in range(2)]
     for host in HOSTS:

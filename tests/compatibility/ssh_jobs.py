@@ -26,7 +26,7 @@ import psutil
 import torch
 import unchanged_jobs
 from stopped_jobs import start_command
-from test_run_ssh import SSH
+from test_run_ssh import ssh_with_warm_workers
 from unchanged_jobs import (
     HELD_STEP,
     HERE,
@@ -88,7 +88,7 @@ def _wait_until(condition: Callable[[], bool]) -> None:
 @contextmanager
 def running(case: str, root: Path) -> Iterator[Any]:
     """Starts the command in the working directory in `root`, and yields its job."""
-    (root / "ssh").write_text(SSH)
+    (root / "ssh").write_text(ssh_with_warm_workers())
     (root / "ssh").chmod(0o755)
     for host in HOSTS:
         (root / host).mkdir(exist_ok=True)

@@ -30,7 +30,7 @@ import pushreduce
 TESTS = Path(__file__).resolve().parents[1]
 sys.path += [str(TESTS.parent), str(TESTS / "end_to_end"), str(TESTS / "unit" / "support")]
 
-from launch import launched, python, run_command, start_command  # noqa: E402
+from launch import launched, python, run_command, run_under_launcher, start_command, with_warm_workers  # noqa: E402, F401
 from ports import reserve_port  # noqa: E402
 
 SOURCE = Path(pushreduce.__file__).parents[1]

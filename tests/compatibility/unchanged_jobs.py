@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from stopped_jobs import SOURCE, reserve_port, start_command
+from stopped_jobs import SOURCE, reserve_port, start_command, with_warm_workers
 
 from pushreduce.integrations.run import state_file
 
@@ -89,7 +89,9 @@ def on_both_hosts(words: list[str], work: Path) -> Iterator[list[Any]]:
         jobs = []
         for host, port in zip(HOSTS, ports, strict=True):
             variables = VARIABLES | {"PUSHREDUCE_SECRET": "a secret for tests", "PUSHREDUCE_PORT": port}
-            job = start_command(command, log=work / f"{host}.log", cwd=work / host, env=variables)
+            job = start_command(
+                command, log=work / f"{host}.log", cwd=work / host, env=with_warm_workers(variables)
+            )
             jobs.append(stack.enter_context(job))
         yield jobs
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from experiments.harness import jobs, warm_start
+from experiments.harness import jobs, warm_client
 from experiments.harness.checkout import PUSHREDUCE, ROOT, TRAIN
 from experiments.harness.jobs import (
     TIMEOUT_SECONDS,
@@ -21,6 +21,7 @@ from experiments.harness.jobs import (
     is_open_mpi,
     python,
 )
+from experiments.harness.warm_start import with_warm_workers
 
 __all__ = [
     "PUSHREDUCE",
@@ -34,8 +35,10 @@ __all__ = [
     "python",
     "run",
     "run_command",
+    "run_under_launcher",
     "start",
     "start_command",
+    "with_warm_workers",
 ]
 
 
@@ -45,9 +48,29 @@ def launched(num_ranks: int, program: Sequence[str], launcher: str = "mpirun") -
     If the program starts warm, so do torchrun and horovodrun, which both import torch.
     """
     command = jobs.launched(num_ranks, program, launcher)
-    if launcher in ("torchrun", "horovodrun") and warm_start.__file__ in program:
-        return python(str(Path(sys.executable).with_name(launcher)), *command[1:], relays_signals=True)
+    return _warm_launcher(command) if warm_client.__file__ in program else command
+
+
+def _warm_launcher(command: list[str]) -> list[str]:
+    launcher, *arguments = command
+    if launcher in ("torchrun", "horovodrun"):
+        return python(str(Path(sys.executable).with_name(launcher)), *arguments, relays_signals=True)
     return command
+
+
+def run_under_launcher(
+    num_ranks: int,
+    words: Sequence[str],
+    launcher: str,
+    *,
+    cwd: Path,
+    timeout_seconds: float,
+    env: Mapping[str, str] | None = None,
+) -> Finished:
+    """Runs `pushreduce run` with `words` under a launcher, which starts warm, as does the script."""
+    command = jobs.launched(num_ranks, [sys.executable, "-m", "pushreduce", "run", *words], launcher)
+    variables = with_warm_workers(env or {})
+    return run_command(_warm_launcher(command), cwd=cwd, timeout_seconds=timeout_seconds, env=variables)
 
 
 @contextmanager
@@ -58,12 +81,9 @@ def start(
     log: Path,
     cwd: Path | None = None,
     env: Mapping[str, str] | None = None,
-    is_cold: bool = True,
+    is_cold: bool = False,
 ) -> Iterator[Job]:
-    """Starts `src/train.py` with `arguments` and its output in `log`. It is killed when the block ends.
-
-    Only SIGTERM and SIGUSR1 reach a rank that has started warm.
-    """
+    """Starts `src/train.py` with `arguments` and its output in `log`. It is killed when the block ends."""
     program = [str(TRAIN), *arguments]
     command = launched(num_ranks, ["python", *program] if is_cold else python(*program, relays_signals=True))
     with start_command(command, log=log, cwd=cwd, env=env) as job:

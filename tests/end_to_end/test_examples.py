@@ -35,7 +35,7 @@ pytestmark = pytest.mark.timeout(TIMEOUT_SECONDS + 60)
 
 def output_of(command: list[str], folder: Path, **variables: str) -> str:
     """Runs a command that must succeed without downloading anything."""
-    variables |= {"PYTHONPATH": str(ROOT / "src"), "HF_HUB_OFFLINE": "1", "HF_HOME": str(folder / "cache")}
+    variables |= {"PYTHONPATH": str(ROOT / "src")}
     finished = run_command(command, cwd=folder, timeout_seconds=TIMEOUT_SECONDS, env=variables)
     assert finished.exit_code == 0, finished.output
     return finished.output

@@ -39,15 +39,15 @@ class Hosts:
     def train(self, name, *options, num_ranks=1, **variables):
         common = "--algorithm auto --optimizer adamw --base-lr 0.004 --emulated-step-seconds 0.05".split()
         program = [str(TRAIN), *common, "--join", self.listed, "--run-dir", name, *options]
-        return self.start([*launcher(num_ranks), *program], **variables)
+        return self.start(on_ranks(num_ranks, *program), **variables)
 
 
-def launcher(num_ranks):
-    return (
-        [sys.executable]
-        if num_ranks == 1
-        else ["torchrun", "--standalone", "--nproc-per-node", str(num_ranks)]
-    )
+def on_ranks(num_ranks, *program):
+    """Returns the command of a host. torchrun starts cold, because the tests find the ranks among its children."""
+    rank = python(*program, relays_signals=True)
+    if num_ranks == 1:
+        return rank
+    return ["torchrun", "--standalone", "--nproc-per-node", str(num_ranks), "--no-python", *rank]
 
 
 @pytest.fixture
@@ -149,7 +149,7 @@ def test_a_script_that_shards_its_model_joins_a_job(hosts, other):
     (hosts.folder / "sharded.py").write_text(sharded(script))
     losses = []
     for job in [
-        hosts.start([*launcher(2), f"{each}.py", hosts.listed, name])
+        hosts.start(launched(2, python(f"{each}.py", hosts.listed, name), "torchrun"))
         for each, name in (("sharded", "a"), (other, "b"))
     ]:
         finished = job.finish()
@@ -302,7 +302,7 @@ sys.stdout.write(f"projection {model.projection.item()}\\n")
 @pytest.mark.slow
 def test_all_ranks_of_all_hosts_get_the_jobs_buffers(hosts):
     (hosts.folder / "script.py").write_text(RANDOM_BUFFER)
-    jobs = [hosts.start([*launcher(2), "script.py", hosts.listed]) for _ in range(2)]
+    jobs = [hosts.start(launched(2, python("script.py", hosts.listed), "torchrun")) for _ in range(2)]
     values = [each for job in jobs for each in re.findall(r"projection (\S+)", job.finish().output)]
     assert values == values[:1] * 4
     assert values
@@ -310,17 +310,9 @@ def test_all_ranks_of_all_hosts_get_the_jobs_buffers(hosts):
 
 @pytest.mark.slow
 def test_hosts_without_a_run_directory_continue_where_they_have_stopped(hosts):
-    command = [
-        sys.executable,
-        str(TRAIN),
-        "--algorithm",
-        "auto",
-        "--join",
-        hosts.listed,
-        "--model",
-        "mlp",
-        *ENDLESS,
-    ]
+    command = on_ranks(
+        1, str(TRAIN), "--algorithm", "auto", "--join", hosts.listed, "--model", "mlp", *ENDLESS
+    )
     for pattern in (r"epoch [1-9]\d*\.\d\d: top-1", r"resumed at epoch [1-9]"):
         jobs = [hosts.start(command) for _ in range(2)]
         for job in jobs:
@@ -345,7 +337,7 @@ def test_a_host_that_starts_after_the_end_gets_the_final_model(hosts):
 def test_the_manuals_script_resumes_after_all_hosts_were_killed(hosts):
     script = script_of_manual(step_seconds=0.01)
     (hosts.folder / "script.py").write_text(script)
-    jobs = [hosts.start([sys.executable, "script.py", hosts.listed, name]) for name in "ab"]
+    jobs = [hosts.start(python("script.py", hosts.listed, name)) for name in "ab"]
     saved = hosts.folder / "a"
     jobs[0].wait_until(
         lambda: (

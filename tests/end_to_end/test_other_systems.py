@@ -53,6 +53,7 @@ def test_only_our_own_threads_end_a_notebook(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_run_needs_none_of_linuxs_own_calls(hosts, tmp_path, monkeypatch):  # noqa: F811
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_LINUX)
     script = [str(SCRIPTS / "loop.py")]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launch import Job, python, run_command
+from launch import Job, python, run_command, with_warm_workers
 from ports import reserve_port
 from safetensors.torch import load_file
 from tiny_pretrained import save_chats, save_model, save_rows
@@ -64,7 +64,8 @@ trainer.save_state()
 
 
 class Hosts:
-    def __init__(self, folder):
+    def __init__(self, folder, *, is_cold=False):
+        self._is_cold = is_cold
         self._folder = folder
         self._list = ",".join(f"127.0.0.1:{reserve_port()}" for _ in range(2))
         self.jobs = []
@@ -74,9 +75,14 @@ class Hosts:
         return folder
 
     def start(self, host, *words):
-        command = [PYTHONS[host], "-c", WITHOUT_COST, "run", "--hosts", self._list, *words]
+        program = ["-c", WITHOUT_COST, "run", "--hosts", self._list, *words]
+        command = [PYTHONS[host], *program]
         variables = {"PUSHREDUCE_SECRET": "a secret of these tests", "OMP_NUM_THREADS": "1"}
         variables["PUSHREDUCE_PORT"] = self._list.split(",")[host].partition(":")[2]
+        if not self._is_cold and PYTHONS[host] == sys.executable:
+            variables = with_warm_workers(variables)
+            if "--setting" in words:  # Only then does the agent import torch.
+                command = python(*program, relays_signals=True)
         self.jobs.append(Job(command, self.disk(host), variables, self._folder / f"{len(self.jobs)}.log"))
         return self.jobs[-1]
 
@@ -97,8 +103,8 @@ class Hosts:
 
 
 @pytest.fixture
-def hosts(tmp_path):
-    yield (hosts := Hosts(tmp_path))
+def hosts(tmp_path, request):
+    yield (hosts := Hosts(tmp_path, is_cold=request.node.get_closest_marker("cold") is not None))
     for each in hosts.jobs:
         each.kill()
 
@@ -202,6 +208,7 @@ def test_a_prepared_loop_gives_one_machines_model(hosts):
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_a_loop_without_the_lines_ends_at_its_first_step(hosts):
     for output in finish(hosts.start_both(str(SCRIPTS / "loop.py")), 2):
         assert output.count("optimizer.prepare(loader, scheduler)") == 1
@@ -265,7 +272,8 @@ def test_the_lora_recipe_gives_one_machines_adapters(hosts, tmp_path):
     words += ["--model", str(save_model(tmp_path / "model")), "--data-dir", str(tmp_path / "chats.jsonl")]
     outputs = finish(hosts.start_both(*words))
     assert "the job has finished" in outputs[1]
-    alone = run_command([PYTHONS[0], *words], cwd=hosts.disk("alone"), timeout_seconds=SECONDS)
+    command = python(*words) if PYTHONS[0] == sys.executable else [PYTHONS[0], *words]
+    alone = run_command(command, cwd=hosts.disk("alone"), timeout_seconds=SECONDS)
     assert alone.exit_code == 0, alone.output
     adapters = (load_file(hosts.disk(each) / "out/model/adapter_model.safetensors") for each in (0, "alone"))
     torch.testing.assert_close(*adapters, atol=1e-5, rtol=0)
@@ -336,6 +344,7 @@ def test_the_outer_momentum_outlasts_a_lost_host(hosts):
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_only_one_host_uploads(hosts, tmp_path):
     script = tmp_path / "upload.py"
     script.write_text(UPLOAD)

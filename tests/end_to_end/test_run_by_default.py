@@ -34,7 +34,7 @@ def weights_in(folder):
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        ((), "the gradients travel in"),
+        pytest.param((), "the gradients travel in", marks=pytest.mark.cold),
         slow(("--algorithm", "forecast"), "forecast chose `--algorithm pipesgd"),
     ],
     ids=["auto", "forecast"],

@@ -1,12 +1,11 @@
 """`pushreduce run --ddp`, on loopback hosts and under launchers. The reference is the same script under torchrun."""
 
 import re
-import sys
 
 import pytest
 import test_run
 import torch
-from launch import launched, python, run_command
+from launch import launched, python, run_command, run_under_launcher
 from safetensors.torch import load_file
 from slow_cases import slow
 from test_run import EXACT, SCRIPTS, SECONDS, finish, hosts, warnings_in  # noqa: F401
@@ -154,9 +153,8 @@ def test_a_name_that_chooses_its_settings_takes_over(hosts, reference, name):  #
     ],
 )
 def test_the_papers_algorithms_train_it_under_a_launcher(tmp_path, reference, launcher, algorithm, num_ranks):
-    program = [sys.executable, "-m", "pushreduce", "run", "--ddp", "--algorithm", algorithm]
-    command = launched(num_ranks, [*program, SCRIPT, "usual", "scaler", "skipping"], launcher)
-    done = run_command(command, cwd=tmp_path, timeout_seconds=SECONDS)
+    words = ["--ddp", "--algorithm", algorithm, SCRIPT, "usual", "scaler", "skipping"]
+    done = run_under_launcher(num_ranks, words, launcher, cwd=tmp_path, timeout_seconds=SECONDS)
     assert done.exit_code == 0, done.output
     results = [torch.load(tmp_path / f"rank{rank}.pt") for rank in range(num_ranks)]
     assert_same_branches(results)
@@ -225,6 +223,7 @@ def test_a_frozen_base_does_not_cross_the_link(hosts, monkeypatch, options):  # 
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_a_killed_rank_is_named_with_its_signal(hosts):  # noqa: F811
     _, output = finish(hosts.start_both("--ddp", SCRIPT, "killed"), exit_code=2)
     assert re.search(r"the script has crashed on (?!this host).+ with signal 9", output), output
@@ -242,6 +241,7 @@ def test_a_script_that_resumes_goes_on_without_a_lost_host(hosts, monkeypatch): 
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_a_trainer_comes_through_its_own_ddp_path(hosts, tmp_path):  # noqa: F811
     (file := tmp_path / "trainer.py").write_text(TRAINER)
     script = str(file)

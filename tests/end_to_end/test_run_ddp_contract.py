@@ -1,10 +1,8 @@
 """Through the encrypted port and on MPI, `pushreduce run --ddp` does what torchrun and gloo do."""
 
-import sys
-
 import pytest
 import torch
-from launch import launched, python, run_command
+from launch import launched, python, run_command, run_under_launcher
 from slow_cases import slow
 from test_run import EXACT, SCRIPTS, SECONDS, finish, hosts  # noqa: F401
 from test_run_ddp import FORECAST, SCRIPT, distance, results_of, under_torchrun
@@ -39,18 +37,14 @@ print("seen:", time_limit_seconds(), sys.argv[1:])
 
 @pytest.mark.parametrize("launcher", ["hosts", slow("mpirun")])
 def test_drawn_programs_of_calls_give_gloos_results(hosts, tmp_path, launcher):  # noqa: F811
-    def run_in(folder, command):
-        done = run_command(command, cwd=folder, timeout_seconds=SECONDS)
-        assert done.exit_code == 0, done.output
-
     words = [DRAWN_CALLS, "12"]
-    run_in(tmp_path, launched(3, python(*words), "torchrun"))
+    done = run_command(launched(3, python(*words), "torchrun"), cwd=tmp_path, timeout_seconds=SECONDS)
+    assert done.exit_code == 0, done.output
     if launcher == "hosts":
         finish([hosts.start(host, "--ddp", "--processes", str(host + 1), *words) for host in range(2)])
     else:
-        run_in(
-            hosts.disk(0), launched(3, [sys.executable, "-m", "pushreduce", "run", "--ddp", *words], launcher)
-        )
+        done = run_under_launcher(3, ["--ddp", *words], launcher, cwd=hosts.disk(0), timeout_seconds=SECONDS)
+        assert done.exit_code == 0, done.output
     for rank in range(3):
         path = hosts.disk(0) / f"calls{rank}.pt"
         assert torch.load(path) == torch.load(tmp_path / f"calls{rank}.pt")

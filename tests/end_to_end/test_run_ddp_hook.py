@@ -1,10 +1,8 @@
 """`pushreduce run --ddp` with the communication hook, which is its default. The reference is torchrun."""
 
-import sys
-
 import pytest
 import torch
-from launch import launched, run_command
+from launch import run_under_launcher
 from slow_cases import slow
 from test_run import EXACT, SECONDS, finish, hosts, warnings_in  # noqa: F401
 from test_run_ddp import HIDDEN, SCRIPT, distance, results_of, under_torchrun
@@ -89,8 +87,8 @@ def test_a_single_host_leaves_all_to_ddp(hosts, reference):  # noqa: F811
 @pytest.mark.slow
 def test_the_hook_compresses_on_mpi(tmp_path, reference):
     habits = ["usual", "scaler", "uneven"]
-    program = [sys.executable, "-m", "pushreduce", "run", "--ddp", *COMPRESSED, SCRIPT, *habits]
-    done = run_command(launched(2, program, "mpirun"), cwd=tmp_path, timeout_seconds=SECONDS)
+    words = ["--ddp", *COMPRESSED, SCRIPT, *habits]
+    done = run_under_launcher(2, words, "mpirun", cwd=tmp_path, timeout_seconds=SECONDS)
     assert done.exit_code == 0, done.output
     first, second = (torch.load(tmp_path / f"rank{rank}.pt") for rank in range(2))
     for name in habits:

@@ -6,7 +6,7 @@ import pytest
 import test_run
 from test_run import await_text, finish, hosts  # noqa: F401
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.cold]
 
 SCRIPT = """
 import os, sys, time

@@ -104,7 +104,7 @@ def test_several_optimizers_are_refused_with_a_remedy(jobs):
 
 
 def test_pytorch_lightning_runs_without_the_other_package_until_the_hosts_data_differ(tmp_path, alone):
-    hosts = Hosts(tmp_path)
+    hosts = Hosts(tmp_path, is_cold=True)
     names = "logged_values", "own_folder"
     (hosts.disk(1) / "fewer samples").touch()
     words = *EXACT, SCRIPT, "pytorch_lightning", *names, "data_of_host"

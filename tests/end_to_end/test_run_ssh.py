@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import sys
@@ -11,11 +12,13 @@ import time
 import psutil
 import pytest
 import torch
-from launch import Job, python, run_command
+from launch import Job, python, run_command, with_warm_workers
 from safetensors.torch import load_file
 from test_run import EXACT, FINETUNE, SCRIPTS, SECONDS, await_text, finish
 from test_run_ddp import SCRIPT as FOR_TORCHRUN
 from test_run_ddp import under_torchrun
+
+from experiments.harness.warm_start import TRAINER_VARIABLES
 
 SSH = """#!/bin/sh
 [ "$1" != -G ] || exec echo hostname 127.0.0.1
@@ -37,6 +40,14 @@ routes.DEFAULT_PORT = 0  # With the usual port, tests that run at the same time 
 supervisor.LEASE_SECONDS = {}
 main()
 """
+
+
+def ssh_with_warm_workers():
+    """Returns a stand-in for ssh on whose hosts the script starts warm. Its caches are not in the hosts' homes."""
+    variables = with_warm_workers(TRAINER_VARIABLES | {"PYTHONPATH": ""})
+    return SSH.replace(
+        "env -i", "env -i " + shlex.join(f"{name}={value}" for name, value in variables.items())
+    )
 
 
 class Terminal:
@@ -95,6 +106,13 @@ def terminal(tmp_path):
         job.kill()
     for process in terminal.processes_on("a") + terminal.processes_on("b"):
         process.kill()
+
+
+@pytest.fixture
+def warm_terminal(terminal, warm_workers):
+    """A terminal for scripts that import torch. Files that torch writes outside the working directory go unnoticed."""
+    (terminal.folder / "ssh").write_text(ssh_with_warm_workers())
+    return terminal
 
 
 def test_a_laptop_starts_two_hosts_and_gets_the_results(terminal):
@@ -222,6 +240,7 @@ def test_a_trainer_gives_one_machines_model(terminal):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_terminal")
 def test_a_program_for_torchrun_gives_its_model(terminal):
     shutil.copy(FOR_TORCHRUN, terminal.work)
     terminal.run("a,b", "--ddp", *EXACT, "for_torchrun.py", "usual")
@@ -231,6 +250,7 @@ def test_a_program_for_torchrun_gives_its_model(terminal):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_terminal")
 def test_train_resumes_by_the_same_command(terminal):
     words = "a,b pushreduce train --algorithm sgp --model mlp --epochs 12 --emulated-step-seconds 0.05 --run-dir run"
     job = terminal.start(*words.split())

@@ -15,9 +15,9 @@ import torch
 from launch import python, run_command
 from safetensors.torch import load_file
 from test_run import EXACT, FINETUNE, SCRIPTS, SECONDS, await_text, finish
-from test_run_ssh import WITH_LEASE, terminal
+from test_run_ssh import WITH_LEASE, terminal, warm_terminal
 
-__all__ = ["terminal"]
+__all__ = ["terminal", "warm_terminal"]
 NUM_STEPS = 5
 SCRIPT = ["counted_steps.py", "--steps", str(NUM_STEPS), "--config", "config.yaml"]
 
@@ -155,6 +155,7 @@ def test_a_result_that_stays_on_a_host_is_in_the_last_line_and_in_the_exit_code(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_terminal")
 def test_train_resumes_on_new_hosts(terminal):
     words = "a,b pushreduce train --algorithm sgp --model mlp --epochs 12 --emulated-step-seconds 0.05 --run-dir run"
     job = terminal.start(*words.split())
@@ -192,6 +193,7 @@ def test_a_terminal_asks_once_before_credentials_leave(terminal, answer):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_terminal")
 def test_a_trainer_resumes_on_a_new_host_in_a_renamed_directory_and_gives_one_machines_model(terminal):
     shutil.copy(FINETUNE, terminal.work)
     (terminal.work / "hold4").touch()

@@ -23,6 +23,7 @@ MAIN = "import sys\n{}\nfrom pushreduce.cli.main import main\nmain()\n"
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.usefixtures("warm_workers")
 def test_all_checks_pass_alone_without_mpi_or_horovod(tmp_path: Path) -> None:
     (script := tmp_path / "main.py").write_text(MAIN.format("sys.modules.update(mpi4py=None, horovod=None)"))
     finished = run_command(
@@ -52,7 +53,7 @@ def test_under_torchrun_the_algorithms_with_locks_are_skipped(tmp_path: Path) ->
         "checks.all_checks = lambda: some"
     )
     (script := tmp_path / "main.py").write_text(MAIN.format(shorten))
-    command = ["torchrun", "--standalone", "--nproc-per-node", "2", str(script), "self-test"]
+    command = launched(2, python(str(script), "self-test"), "torchrun")
     finished = run_command(command, cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert "result:   3 passed, 0 failed, 2 skipped" in finished.output

@@ -10,7 +10,7 @@ import torch
 
 from pushreduce.self_test import scripts
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(700)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(700), pytest.mark.usefixtures("warm_workers")]
 
 FAULTY_SCRIPT = """
 import runpy

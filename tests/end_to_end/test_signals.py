@@ -63,7 +63,7 @@ def assert_complete(run_dir: Path, num_ranks: int) -> None:
 def test_a_signal_saves_a_checkpoint_and_prints_how_to_resume(num_ranks, algorithm, number, ranks, tmp_path):
     run_dir = tmp_path / "run"
     arguments = [*ARGUMENTS, "--algorithm", *algorithm.split()]
-    is_cold = number != signal.SIGUSR1
+    is_cold = algorithm == "lasgd"
     with start(num_ranks, arguments, log=tmp_path / "log", cwd=tmp_path, is_cold=is_cold) as job:
         job.wait_until(lambda: len(checkpoints(run_dir)) > 0)
         signal_ranks(job, number, ranks)
@@ -82,7 +82,7 @@ def test_a_signal_saves_a_checkpoint_and_prints_how_to_resume(num_ranks, algorit
 @pytest.mark.slow
 def test_a_killed_rank_ends_the_job_which_resumes_from_its_last_checkpoint(tmp_path):
     run_dir = tmp_path / "run"
-    with start(2, ARGUMENTS, log=tmp_path / "log", cwd=tmp_path) as job:
+    with start(2, ARGUMENTS, log=tmp_path / "log", cwd=tmp_path, is_cold=True) as job:
         job.wait_until(lambda: len(checkpoints(run_dir)) > 0)
         ranks = job.rank_processes()
         maps = Path(f"/proc/{ranks[0].pid}/maps").read_text()

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import json
+import signal
+import sys
 
 import psutil
 import pytest
 from launch import Job, launched, run_command
+from test_run import finish, hosts  # noqa: F401
 
-from experiments.harness.warm_start import are_possible, warm, warm_path
+from experiments.harness.warm_client import HASH_SEED
+from experiments.harness.warm_start import are_possible, fork_of, warm, warm_path, with_warm_workers
 
 pytestmark = pytest.mark.skipif(not are_possible(), reason="all starts are cold here")
 
 LOOK = """
 import json, os, resource, signal, sys
 seen = {
-    "name": [__name__, __file__, sys.argv, sys.modules["__main__"].__dict__ is globals()],
+    "name": [__name__, globals().get("__file__"), sys.argv, sys.modules["__main__"].__dict__ is globals()],
     "place": [os.getcwd(), sys.executable, sys.path, list(sys.flags)],
     "environment": dict(os.environ),
     "files": sorted(os.listdir("/proc/self/fd")),
@@ -32,13 +36,17 @@ if os.environ.get("PMI_RANK", os.environ.get("OMPI_COMM_WORLD_RANK", "0")) == "0
 """
 
 
-@pytest.mark.parametrize("num_ranks", [1, 2])
-def test_a_program_sees_the_same_environment_as_after_a_cold_start(num_ranks, tmp_path):
+@pytest.mark.parametrize(
+    ("num_ranks", "words"),
+    [(1, ["linked/look.py"]), (2, ["linked/look.py"]), (1, ["-m", "linked.look"]), (1, ["-c", LOOK])],
+    ids=["file", "ranks", "module", "text"],
+)
+def test_a_program_sees_the_same_environment_as_after_a_cold_start(num_ranks, words, tmp_path):
     (tmp_path / "real").mkdir()
     (tmp_path / "real" / "look.py").write_text(LOOK)
     (tmp_path / "linked").symlink_to("real")
-    program = ["linked/look.py", "--option", "a b"]
-    env = {"PYTHONPATH": "/here:/there", "OWN": "1"}
+    program = [*words, "--option", "a b"]
+    env = {"PYTHONPATH": "/here:/there", "OWN": "1", "PYTHONHASHSEED": HASH_SEED}
     cold, warmed = (
         run_command(launched(num_ranks, command), cwd=tmp_path, env=env)
         for command in (["python", *program], warm(program))
@@ -75,6 +83,60 @@ def test_python_in_a_shell_starts_warm_when_it_runs_a_file(tmp_path):
         assert run_command(["sh", "-c", command], cwd=tmp_path, env=env).output == f"{is_warm}\n"
 
 
+HOOKS = """
+import sys
+from pushreduce import patches
+
+def patch():
+    sys.modules["safetensors.torch"].load_file = "patched"
+
+patches.after_import("safetensors.torch", patch)
+patches.after_import("transformers.trainer", lambda: print("hook"))
+print("before", "transformers" in sys.modules)
+from transformers import Trainer
+print("after", sys.modules["accelerate.utils.modeling"].safe_load_file)
+"""
+
+
+def test_import_hooks_see_the_trainers_when_the_program_imports_them(tmp_path):
+    assert run_command(warm(["-c", HOOKS]), cwd=tmp_path).output == "before False\nhook\nafter patched\n"
+
+
+@pytest.mark.parametrize(
+    ("variables", "expression", "printed"),
+    [
+        ({"HF_HOME": "/own"}, "__import__('huggingface_hub.constants').constants.HF_HOME", "/own"),
+        ({"PYTHONHASHSEED": "1"}, "__import__('sys').flags.hash_randomization", "1"),
+    ],
+)
+def test_a_variable_that_is_read_at_the_start_takes_effect(variables, expression, printed, tmp_path):
+    done = run_command(warm(["-c", f"print({expression})"]), cwd=tmp_path, env=variables)
+    assert done.output == f"{printed}\n"
+
+
+def test_a_variable_that_the_program_sets_too_late_is_an_error(tmp_path):
+    done = run_command(
+        warm(["-c", "import os; os.environ['HF_HOME'] = '/own'; import accelerate"]), cwd=tmp_path
+    )
+    assert "a warm start has imported accelerate with other variables" in done.output
+
+
+def test_each_program_draws_its_own_numbers(tmp_path):
+    draw = "import numpy, random, torch; print(random.random(), numpy.random.rand(), torch.randn(1).item())"
+    first, second = (run_command(warm(["-c", draw]), cwd=tmp_path).output.split() for _ in range(2))
+    assert len({*first, *second}) == 6
+
+
+def test_a_script_under_run_starts_warm_and_its_agent_gets_its_exit_code(hosts):  # noqa: F811
+    (hosts.disk(0) / "script.py").write_text("import sys; print('warm', 'torch' in sys.modules); sys.exit(7)")
+    assert "warm True" in finish([hosts.start(0, "--min-hosts", "1", "script.py")], 7)[0]
+
+
+def test_a_program_outside_run_starts_cold_with_the_same_variables(tmp_path):
+    command = [sys.executable, "-c", "import sys; print('torch' in sys.modules)"]
+    assert run_command(command, cwd=tmp_path, env=with_warm_workers({})).output == "False\n"
+
+
 WAIT = """
 import os, signal
 from pathlib import Path
@@ -82,6 +144,18 @@ Path("writing").write_text(str(os.getpid()))
 Path("writing").rename("pid")
 signal.pause()
 """
+
+
+def test_a_stop_signal_reaches_the_program(tmp_path):
+    (tmp_path / "wait.py").write_text(WAIT)
+    job = Job(warm(["wait.py"], relays_signals=True), tmp_path, {}, tmp_path / "log")
+    job.wait_until((tmp_path / "pid").exists)
+    client = psutil.Process(job.pid)
+    assert fork_of(client).pid == int((tmp_path / "pid").read_text())
+    client.send_signal(signal.SIGINT)
+    finished = job.finish()
+    assert finished.exit_code == -signal.SIGINT
+    assert "KeyboardInterrupt" in finished.output
 
 
 def test_nothing_is_left_of_a_program_that_is_killed(tmp_path):

@@ -22,6 +22,7 @@ for number in itertools.count():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_workers")
 def test_no_message_is_lost_in_an_outage_that_ends_the_connections(own, tmp_path):
     own.up("--hosts", "3", "--rate", "20mbit", "--private-disks", str(tmp_path / "disks"))
     (script := tmp_path / "averages.py").write_text(AVERAGES)

@@ -17,7 +17,7 @@ ONLY_THE_AGENTS_PORT = (
     'add rule inet wall inward iifname "eth0" tcp dport != 29600 ct state new drop'
 )
 needs_nft = pytest.mark.skipif(not shutil.which("nft"), reason="not installed: nftables")
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("warm_workers")]
 
 
 def start(cluster, tmp_path, words, rate="100mbit", before=lambda: None):
