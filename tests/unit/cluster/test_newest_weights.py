@@ -11,9 +11,10 @@ from pushreduce.cluster.directory.newest_weights import finished_line
 @pytest.mark.parametrize(
     ("saved", "arguments", "place"),
     [
-        (["runs/a/checkpoint-9/model.safetensors", "runs/a/model.safetensors"], [], "runs/a"),
-        (["model.pt", "log.txt", ".pushreduce/state.pt"], [], "model.pt"),
-        (["../outside/last.ckpt"], ["--lr", "1", "--out=../outside"], "../outside"),
+        (["runs/a/checkpoint-9/model.safetensors", "runs/a/model.safetensors"], [], "weights are in runs/a"),
+        (["model.pt", "log.txt", ".pushreduce/state.pt"], [], "has saved model.pt"),
+        (["w.pt", "predictions.pt"], [], "has saved predictions.pt and w.pt"),
+        (["../outside/last.ckpt"], ["--lr", "1", "--out=../outside"], "weights are in ../outside"),
     ],
 )
 def test_the_last_line_names_the_newest_weights(saved, arguments, place, tmp_path, monkeypatch):
@@ -24,7 +25,7 @@ def test_the_last_line_names_the_newest_weights(saved, arguments, place, tmp_pat
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
         os.utime(path, (age, age))
-    assert finished_line(arguments, began_at=0).endswith(f"its newest weights are in {place}")
+    assert finished_line(arguments, began_at=0).endswith(place)
 
 
 def test_weights_from_before_the_job_are_not_its_result(tmp_path, monkeypatch):

@@ -8,7 +8,9 @@ from contextlib import suppress
 from itertools import islice
 
 from pushreduce.communication.runtime.job.config_files import WEIGHT_SUFFIXES
+from pushreduce.settings.error_text import listed_up_to
 
+_NUM_NAMED = 3
 _MAX_FOLDERS = 500
 _MAX_ENTRIES_OF_FOLDER = 500
 """These two keep a large data set from delaying the exit."""
@@ -25,7 +27,11 @@ def finished_line(arguments: Iterable[str], began_at: float, first_host: str = "
     if not files:
         return "the job has finished" + (f". Look for its result on {first_host}" if first_host else "")
     _, path = max(files)
-    return f"the job has finished, and its newest weights are in {os.path.dirname(path) or path}"
+    if folder := os.path.dirname(path):
+        return f"the job has finished, and its newest weights are in {folder}"
+    # The newest of several files may hold predictions or an optimizer's state.
+    names = sorted({path for _, path in files if not os.path.dirname(path)})
+    return f"the job has finished, and has saved {listed_up_to(_NUM_NAMED, names)}"
 
 
 def _weights_in(folders: list[str], began_at: float) -> Iterator[tuple[float, str]]:
