@@ -122,8 +122,8 @@ class DividedScript(DividedBatches, BatchDivider):
         self.ranks.wait_until(lambda: handle.done() or bool(coordinator.left_behind()))
         if not handle.done() and (who := coordinator.left_behind()):
             raise CoordinationError(
-                f"{who} after fewer steps than rank {self.ranks.rank}, but ranks that divide each batch must all "
-                "take every step: end training on all ranks at once"
+                f"{who}, with fewer steps than rank {self.ranks.rank}, but ranks that divide each batch must all "
+                "take every step: load checkpoints and end training on all ranks at once"
             )
 
     def at_drain(self) -> None:
