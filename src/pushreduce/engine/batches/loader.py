@@ -24,7 +24,7 @@ from torch.utils.data import (
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.engine.batches.random_state import Generators, State, reseed
-from pushreduce.engine.membership.description import describe_samples, describe_split
+from pushreduce.engine.membership.description import describe_labels, describe_samples, describe_split
 
 _NUM_MEASURED_BATCHES = 32
 """The number of batches from which the batch size is found if the sampler does not state it."""
@@ -288,5 +288,6 @@ def describe_loader(loader: object) -> dict[str, object]:
         # This is a hash of a `Subset`'s indices, which differ after an unseeded `random_split`.
         "the split of the data": describe_split(loader.dataset),
         "the training data": describe_data(loader),
+        "the checksum of the training data's labels": describe_labels(loader.dataset),
         "num_workers, which decides the batches of this loader,": relevant_workers,
     }

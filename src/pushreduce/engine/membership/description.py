@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 from torch import nn
-from torch.utils.data import Subset
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.differing import checksums_of, is_plain
@@ -23,6 +23,7 @@ from pushreduce.algorithms.components.combined_optimizer import parts_of
 _OF_DEVICE = {"foreach", "fused", "capturable", "differentiable"}
 """The arguments of an optimizer that choose its kernels and not its result, so that hosts may differ in them."""
 _NUM_COMPARED_SAMPLES = 16
+_INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 
 
 class Sharded(Protocol):
@@ -119,6 +120,33 @@ def describe_split(dataset: object) -> str:
     It reads no samples, because that could open files that a loader's processes must not share.
     """
     return short_hash(np.asarray(dataset.indices).tolist()) if isinstance(dataset, Subset) else ""
+
+
+def describe_labels(dataset: object) -> str:
+    """Returns a hash of all labels and tokens that a data set of torch or torchvision holds in memory.
+
+    It leaves out floating-point values, because the last digits of computed ones depend on the processor.
+    """
+    return short_hash(checksums_of(_integers_in(dataset)))
+
+
+def _integers_in(dataset: object) -> Iterator[torch.Tensor]:
+    match dataset:
+        case Subset():
+            yield from _integers_in(dataset.dataset)
+        case ConcatDataset():
+            for part in dataset.datasets:
+                yield from _integers_in(part)
+        case TensorDataset():
+            yield from filter(_has_integers, dataset.tensors)
+        case object(targets=torch.Tensor() as targets) if _has_integers(targets):
+            yield targets
+        case object(targets=[*targets]) if all(type(target) is int for target in targets):
+            yield torch.tensor(targets, device="cpu")
+
+
+def _has_integers(tensor: torch.Tensor) -> bool:
+    return isinstance(tensor, torch.Tensor) and is_plain(tensor) and tensor.dtype in _INTEGERS
 
 
 def describe_sample(sample: Any) -> str:
