@@ -11,16 +11,20 @@ from __future__ import annotations
 
 import heapq
 import math
+import operator
 import random
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 
 from pushreduce import torch_private
+
+_NUM_TRACED_FRAMES = 64
+"""The number of frames of the C stack that torch records for each of its errors."""
 
 
 class Deadlock(Exception):  # noqa: N818
@@ -65,7 +69,10 @@ class Scheduler:
         results: dict[int, T] = {}
 
         def run_rank(rank: int) -> None:
-            results[rank] = bodies[rank]()
+            # Beyond a greenlet's first frame, the C stack holds remnants, on which torch's backtrace would crash.
+            # Each of these nested calls adds a frame, so that it ends before them.
+            calls: list[Any] = [operator.call] * _NUM_TRACED_FRAMES
+            results[rank] = operator.call(*calls, bodies[rank])
 
         self._scheduler = getcurrent()
         self._greenlets = [greenlet(partial(run_rank, rank)) for rank in range(self.num_ranks)]
