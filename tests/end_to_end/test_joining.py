@@ -182,7 +182,7 @@ def test_a_sharded_host_of_train_is_lost_and_returns(hosts):
 
 @pytest.mark.slow
 def test_the_hosts_are_replaced_one_after_the_other(hosts):
-    options = "--epochs", "30", "--evaluate-every-epochs", "2", "--checkpoint-every-epochs", "2"
+    options = "--epochs", "20", "--evaluate-every-epochs", "2", "--checkpoint-every-epochs", "2"
     a, b = hosts.train("a", *options), hosts.train("b", *options)
     until_shown(a, "validation loss", 2)
     process_of(a).kill()
@@ -195,7 +195,7 @@ def test_the_hosts_are_replaced_one_after_the_other(hosts):
     until_shown(a, "has received the model")
     until_shown(c, "has received the model")
     process_of(b).kill()
-    assert_same_model([a, c], [hosts.folder / "a", hosts.folder / "c"], 30 * NUM_IMAGES)
+    assert_same_model([a, c], [hosts.folder / "a", hosts.folder / "c"], 20 * NUM_IMAGES)
     assert "resumed at epoch" in a.output
     steps = [
         each for each in read_records(hosts.folder / "a" / "metrics.rank0.jsonl") if each["kind"] == "step"

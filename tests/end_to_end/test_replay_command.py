@@ -24,7 +24,7 @@ RUNS = {  # Each run has a number of ranks and its options.
     ),
     "lasgd": (
         2,
-        "--algorithm lasgd --tau-max 5 --elastic-alpha 0.5 --elastic-beta 0.5 --label-smoothing 0.1",
+        "--algorithm lasgd --tau-max 5 --elastic-alpha 0.5 --elastic-beta 0.5 --label-smoothing 0.1 --model mlp",
     ),
     "sgp": (
         2,
@@ -32,8 +32,8 @@ RUNS = {  # Each run has a number of ranks and its options.
         "--mixup-alpha 0.2 --cutmix-alpha 1 --model mlp",
     ),
     "one worker, float32": (1, "--algorithm allreduce --warmup-epochs 0.5"),
-    "hosts as workers": (2, "--algorithm lasgd --worker host"),
-    "mass kept back": (3, "--algorithm sgp --tau 1 --biased --slot-patience-seconds 0"),
+    "hosts as workers": (2, "--algorithm lasgd --worker host --model mlp"),
+    "mass kept back": (3, "--algorithm sgp --tau 1 --biased --slot-patience-seconds 0 --model mlp"),
 }
 
 

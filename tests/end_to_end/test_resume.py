@@ -32,11 +32,11 @@ AUGMENTED = (
     "--algorithm allreduce"
 )
 RUNS = {
-    "lasgd-1": (1, "--algorithm lasgd"),
+    "lasgd-1": (1, "--algorithm lasgd --model mlp"),
     "images-1": (1, AUGMENTED),
-    "allreduce-2": (2, "--algorithm allreduce"),
+    "allreduce-2": (2, "--algorithm allreduce --model mlp"),
     "lasgd-2": (2, "--algorithm lasgd --tau-max 1"),
-    "sgp-2": (2, "--algorithm sgp --schedule constant"),
+    "sgp-2": (2, "--algorithm sgp --schedule constant --model mlp"),
 }
 
 

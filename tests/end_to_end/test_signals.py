@@ -18,8 +18,10 @@ from experiments.harness.warm_start import warm_path
 
 EPOCHS = 6
 ARGUMENTS = (
-    f"--epochs {EPOCHS} --evaluate-every-epochs {EPOCHS} --checkpoint-every-epochs 1 --run-dir run".split()
-)
+    f"--model mlp --emulated-step-seconds 0.03 --epochs {EPOCHS} --evaluate-every-epochs {EPOCHS} "
+    "--checkpoint-every-epochs 1 --run-dir run"
+).split()
+"""The steps mostly sleep, so that a signal has time to arrive at little cost."""
 
 
 def signal_ranks(job: Job, number: int, ranks: list[int]) -> None:

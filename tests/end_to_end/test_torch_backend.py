@@ -248,7 +248,7 @@ def test_a_run_matches_its_oracle_and_moves_between_the_backends(tmp_path):
     """The first part uses the torch backend under mpirun, which the later parts must not inherit."""
     run_dir = tmp_path / "run"
     options = f"--run-dir {run_dir} --algorithm sgp --staleness 1 --dtype float64 --epochs 0.5".split()
-    finished = run(2, [*options, "--backend", "torch", "--trace"], cwd=tmp_path)
+    finished = run(2, [*options, "--model", "mlp", "--backend", "torch", "--trace"], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     replayed = run_command(python(str(PUSHREDUCE), "replay", str(run_dir)), cwd=tmp_path)
     assert replayed.exit_code == 0, replayed.output

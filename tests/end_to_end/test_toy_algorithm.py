@@ -10,7 +10,9 @@ from launch import PUSHREDUCE, ROOT, launched, python, run_command
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 TOY = str(Path(__file__).with_name("toy.py"))
-OPTIONS = "--algorithm toy --toy-period 2 --toy-pull 0.5 --epochs 2 --dtype float64 --trace".split()
+OPTIONS = (
+    "--algorithm toy --toy-period 2 --toy-pull 0.5 --model mlp --epochs 2 --dtype float64 --trace".split()
+)
 
 
 def toy(program: str, *arguments: object, cwd: Path, num_ranks: int = 1):

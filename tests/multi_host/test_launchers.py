@@ -46,8 +46,8 @@ def mpirun_hosts(directory: str) -> list[str]:
     ("launcher", "options", "is_shared"),
     [
         ("mpirun", "--algorithm lasgd", False),
-        ("horovodrun", "--algorithm allreduce", True),
-        ("mpirun", "--algorithm adpsgd", False),
+        ("horovodrun", "--algorithm allreduce --model mlp", True),
+        ("mpirun", "--algorithm adpsgd --model mlp", False),
     ],
 )
 def test_training_on_all_hosts_matches_the_oracle(
@@ -150,7 +150,7 @@ def test_two_hosts_as_workers_match_the_oracle_and_resume_without_the_first_disk
 ):
     """The hosts' leaders first average gradients through Horovod, and then exchange messages through their windows."""
     launch = [horovodrun, "-np", "4", "-H", "node0:2,node1:2"]
-    options = "--worker host --algorithm sgp --tau 1 --allreduce-warmup-steps 2"
+    options = "--worker host --algorithm sgp --tau 1 --allreduce-warmup-steps 2 --model mlp"
     run_dir = train_and_replay(cluster, [*launch, *warm_training(*TRAINING, *options.split())], tmp_path)
     assert [machine["ranks"] for machine in hosts_of(run_dir)] == [[0, 1], [2, 3]]
     first = json.loads((run_dir / "summary.json").read_text())
