@@ -66,7 +66,10 @@ fi
 # nproc would report OMP_NUM_THREADS. A worker and its ranks need up to 3 GiB of memory.
 num_workers=$(env -u OMP_NUM_THREADS nproc)
 max_workers=$(awk '/^MemAvailable/ { n = int($2 / 3 / 1024 / 1024); print (n < 2 ? 2 : n > 16 ? 16 : n) }' /proc/meminfo)
+# The hosts of a job spend much of their time waiting for each other, so tests of commands get half as many again.
+num_command_workers=$((num_workers * 3 / 2))
 num_workers=${PUSHREDUCE_TEST_WORKERS:-$((num_workers < max_workers ? num_workers : max_workers))}
+num_command_workers=${PUSHREDUCE_TEST_WORKERS:-$((num_command_workers < max_workers ? num_command_workers : max_workers))}
 # Prints how long all cores together have been busy since the machine started. The shell's `times` would miss the ranks
 # that are not its descendants. The fields are user, nice, system, irq and softirq.
 machine_cpu_seconds() { awk -v ticks="$(getconf CLK_TCK)" '$1 == "cpu" { printf "%d", ($2 + $3 + $4 + $7 + $8) / ticks }' /proc/stat; }
@@ -253,7 +256,7 @@ all_parts_that_compute() {
   # The shorter parts come first, so that their failures show early.
   in_each_area in_process "unit and simulated tests" on_cores "$num_workers" --dist worksteal --hypothesis-profile all
   # The tests of one file stay in one process, because several of them look at the same runs.
-  in_each_area commands "tests of commands" yielding on_cores "$num_workers" --dist loadfile
+  in_each_area commands "tests of commands" yielding on_cores "$num_command_workers" --dist loadfile
 }
 
 all_parts_that_wait() {

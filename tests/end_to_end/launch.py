@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from experiments.harness import jobs, warm_client
+from experiments.harness import warm_client
 from experiments.harness.checkout import PUSHREDUCE, ROOT, TRAIN
 from experiments.harness.jobs import (
     TIMEOUT_SECONDS,
@@ -21,6 +21,7 @@ from experiments.harness.jobs import (
     is_open_mpi,
     python,
 )
+from experiments.harness.jobs import launched as under_cold_launcher
 from experiments.harness.warm_start import with_warm_workers
 
 __all__ = [
@@ -38,6 +39,7 @@ __all__ = [
     "run_under_launcher",
     "start",
     "start_command",
+    "under_cold_launcher",
     "with_warm_workers",
 ]
 
@@ -47,7 +49,7 @@ def launched(num_ranks: int, program: Sequence[str], launcher: str = "mpirun") -
 
     If the program starts warm, so do torchrun and horovodrun, which both import torch.
     """
-    command = jobs.launched(num_ranks, program, launcher)
+    command = under_cold_launcher(num_ranks, program, launcher)
     return _warm_launcher(command) if warm_client.__file__ in program else command
 
 
@@ -68,7 +70,7 @@ def run_under_launcher(
     env: Mapping[str, str] | None = None,
 ) -> Finished:
     """Runs `pushreduce run` with `words` under a launcher, which starts warm, as does the script."""
-    command = jobs.launched(num_ranks, [sys.executable, "-m", "pushreduce", "run", *words], launcher)
+    command = under_cold_launcher(num_ranks, [sys.executable, "-m", "pushreduce", "run", *words], launcher)
     variables = with_warm_workers(env or {})
     return run_command(_warm_launcher(command), cwd=cwd, timeout_seconds=timeout_seconds, env=variables)
 

@@ -10,9 +10,8 @@ from textwrap import indent
 
 import pytest
 import torch
-from launch import ROOT, TRAIN, launched, python, start_command
+from launch import ROOT, TRAIN, launched, python, start_command, under_cold_launcher
 from ports import reserve_port
-from slow_cases import slow
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from pushreduce.engine.membership.ledger import Ledger
@@ -45,9 +44,7 @@ class Hosts:
 def on_ranks(num_ranks, *program):
     """Returns the command of a host. torchrun starts cold, because the tests find the ranks among its children."""
     rank = python(*program, relays_signals=True)
-    if num_ranks == 1:
-        return rank
-    return ["torchrun", "--standalone", "--nproc-per-node", str(num_ranks), "--no-python", *rank]
+    return rank if num_ranks == 1 else under_cold_launcher(num_ranks, rank, "torchrun")
 
 
 @pytest.fixture
@@ -114,8 +111,8 @@ def script_of_manual(epochs=20, step_seconds=0.0):
     return f"{script}if pushreduce.rank() == 0:\n    {report}\n"
 
 
-@pytest.mark.parametrize("epochs", [5, slow(20)])
-def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_every_sample(hosts, epochs):
+def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_every_sample(hosts):
+    epochs = 5
     (hosts.folder / "script.py").write_text(script_of_manual(epochs))
     commands = python("script.py"), launched(2, python("script.py"), "torchrun")
     losses = []

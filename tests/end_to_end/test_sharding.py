@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import run_files
 import torch
-from launch import ROOT, TRAIN, launched, python, run_command, start_command
+from launch import ROOT, TRAIN, launched, python, run_command, start_command, under_cold_launcher
 from slow_cases import slow
 
 PROGRAMS = Path(__file__).parent / "sharded"
@@ -245,7 +245,7 @@ def test_auto_lets_a_fast_host_take_more_steps_and_stops_on_a_signal(tmp_path):
         "--emulated-step-seconds 0.1 --emulated-rank-slowness 1 1 4 4"
     )
     run, program = tmp_path / "run", [str(PROGRAMS / "as_hosts.py"), "2,2", str(TRAIN), *options.split()]
-    command = launched(4, ["python", *program], "torchrun")
+    command = under_cold_launcher(4, python(*program), "torchrun")
     with start_command(command, log=tmp_path / "log", cwd=tmp_path, env=ENVIRONMENT) as job:
         job.wait_until(lambda: run_files.num_lines(run / "metrics.rank0.jsonl") > 30)
         job.rank_processes()[1].send_signal(signal.SIGTERM)

@@ -98,6 +98,7 @@ def test_the_manual_trains_on_two_hosts_without_mpi_or_horovod(cluster, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("warm_workers")
 @pytest.mark.parametrize("program", ["script", "recipe"])
 def test_the_tutorial_fine_tunes_on_two_hosts_with_a_slow_link(program, own, tmp_path):
     """A folder with a tiny model has the name of the Hub's model, so the commands run as they are written."""
