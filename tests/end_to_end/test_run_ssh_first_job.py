@@ -8,6 +8,7 @@ import pytest
 from test_run import await_text, finish
 from test_run_ssh import SSH, terminal  # noqa: F401
 
+from pushreduce.cluster import ssh_config
 from pushreduce.cluster.ssh import connection
 from pushreduce.cluster.ssh.targets import parse_targets
 
@@ -79,6 +80,7 @@ def test_a_login_that_refuses_is_quoted(connect, login, printed):
 
 @pytest.mark.parametrize("login", ['read answer; echo "$answer" >input', "exec tee input", "exec sh"])
 def test_a_login_that_waits_for_input_gets_none_and_ends(connect, laptop, monkeypatch, login):
+    monkeypatch.setattr(ssh_config, "_DEFAULT_CONNECT_SECONDS", 1)
     monkeypatch.setattr(connection, "_SECONDS_TO_LOG_IN", 1)
     with pytest.raises(connection.HostError, match=r"the login to a has not started Python .*\.bashrc"):
         connect(login)
