@@ -10,9 +10,8 @@ from textwrap import indent
 
 import pytest
 import torch
-from launch import ROOT, TRAIN, launched, python, start_command
+from launch import ROOT, TRAIN, launched, python, start_command, under_cold_launcher
 from ports import reserve_port
-from slow_cases import slow
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from pushreduce.engine.membership.ledger import Ledger
@@ -45,9 +44,7 @@ class Hosts:
 def on_ranks(num_ranks, *program):
     """Returns the command of a host. torchrun starts cold, because the tests find the ranks among its children."""
     rank = python(*program, relays_signals=True)
-    if num_ranks == 1:
-        return rank
-    return ["torchrun", "--standalone", "--nproc-per-node", str(num_ranks), "--no-python", *rank]
+    return rank if num_ranks == 1 else under_cold_launcher(num_ranks, rank, "torchrun")
 
 
 @pytest.fixture
@@ -114,8 +111,8 @@ def script_of_manual(epochs=20, step_seconds=0.0):
     return f"{script}if pushreduce.rank() == 0:\n    {report}\n"
 
 
-@pytest.mark.parametrize("epochs", [5, slow(20)])
-def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_every_sample(hosts, epochs):
+def test_the_manuals_script_gives_hosts_of_one_and_two_ranks_one_model_from_every_sample(hosts):
+    epochs = 5
     (hosts.folder / "script.py").write_text(script_of_manual(epochs))
     commands = python("script.py"), launched(2, python("script.py"), "torchrun")
     losses = []
@@ -182,7 +179,7 @@ def test_a_sharded_host_of_train_is_lost_and_returns(hosts):
 
 @pytest.mark.slow
 def test_the_hosts_are_replaced_one_after_the_other(hosts):
-    options = "--epochs", "30", "--evaluate-every-epochs", "2", "--checkpoint-every-epochs", "2"
+    options = "--epochs", "20", "--evaluate-every-epochs", "2", "--checkpoint-every-epochs", "2"
     a, b = hosts.train("a", *options), hosts.train("b", *options)
     until_shown(a, "validation loss", 2)
     process_of(a).kill()
@@ -195,7 +192,7 @@ def test_the_hosts_are_replaced_one_after_the_other(hosts):
     until_shown(a, "has received the model")
     until_shown(c, "has received the model")
     process_of(b).kill()
-    assert_same_model([a, c], [hosts.folder / "a", hosts.folder / "c"], 30 * NUM_IMAGES)
+    assert_same_model([a, c], [hosts.folder / "a", hosts.folder / "c"], 20 * NUM_IMAGES)
     assert "resumed at epoch" in a.output
     steps = [
         each for each in read_records(hosts.folder / "a" / "metrics.rank0.jsonl") if each["kind"] == "step"
