@@ -7,9 +7,10 @@
 A test requests the `ranks` fixture and calls `ranks.run(body)`. That runs `body(communicator)` on every rank, and gives
 every rank the list of all results in rank order.
 
-Tests that apply to every algorithm run with its default settings on all clusters. They run with
-`variants.EXTRA_SETTINGS` on simulated clusters of 1 and 3 ranks, and on real ranks unless `--default-settings` is
-given. Comparisons, which have "equals" in their names, run with all settings on all clusters.
+Tests that apply to every algorithm run with its default settings on real ranks and on 1, 3 and 4 simulated ones.
+`scripts/test.sh --all` has two real ranks. They run with `variants.EXTRA_SETTINGS` on 3 simulated ranks, and on real
+ranks unless `--default-settings` is given. Comparisons, which have "equals" in their names, run with all settings on
+all clusters.
 
 The short run simulates 1 and 3 ranks. It has all settings in the comparisons of `CENTRAL_FILES`, on one of these
 sizes, and elsewhere the default ones and those of `variants.ONE_PER_FAMILY`. Outside those comparisons, a test with
@@ -34,7 +35,10 @@ from variants import ONE_PER_FAMILY
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
-SIMULATED_SIZES, SIZES_FOR_ALL_SETTINGS = (1, 2, 3, 4), (1, 3)
+SIMULATED_SIZES = (1, 2, 3, 4)
+SIZES_OF_SHORT_RUN = (1, 3)
+SIZES_FOR_DEFAULT_SETTINGS = (1, 3, 4)
+SIZE_FOR_FURTHER_SETTINGS = 3
 CENTRAL_FILES = ("test_communicator.py", "test_every_algorithm.py")
 ON_REAL_RANKS = (
     "test_equals_its_oracle",
@@ -88,7 +92,7 @@ def _is_in_short_run(item: pytest.Function) -> bool:
         is_needed = item.path.name == "test_communicator.py" or item.originalname in ON_REAL_RANKS
         is_repeated = item.callspec.params.get("worker") == "host" and "lasgd" not in item.callspec.id
         return is_central and is_needed and is_default and not is_repeated
-    if ranks is not None and ranks.size not in SIZES_FOR_ALL_SETTINGS:
+    if ranks is not None and ranks.size not in SIZES_OF_SHORT_RUN:
         return False
     if is_central and "equals" in item.name:
         return is_default or ranks is None or (ranks.size == 1) == ("one_rank" in item.name)
@@ -98,7 +102,8 @@ def _is_in_short_run(item: pytest.Function) -> bool:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    elsewhere = [item for item in items if _is_for_another_cluster(config, item)]
+    of_every_algorithm = {item.function for item in items if item.get_closest_marker("further_settings")}  # type: ignore[attr-defined]
+    elsewhere = [item for item in items if _is_for_another_cluster(config, item, of_every_algorithm)]
     config.hook.pytest_deselected(items=elsewhere)
     not_here = set(elsewhere)
     items[:] = [item for item in items if item not in not_here]
@@ -108,17 +113,26 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.skip(reason="needs real ranks: mpirun ... --cluster real"))
 
 
-def _is_for_another_cluster(config: pytest.Config, item: pytest.Item) -> bool:
+def _is_for_another_cluster(
+    config: pytest.Config, item: pytest.Item, of_every_algorithm: set[Callable]
+) -> bool:
     """Returns whether a test is meant for a different cluster than the current one."""
     needs_cluster = "ranks" in item.fixturenames or item.get_closest_marker("real")  # type: ignore[attr-defined]
     if not needs_cluster and config.getoption("--cluster") == "real":
         return True  # Every rank would only repeat what plain pytest has checked.
-    if not item.get_closest_marker("further_settings") or "equals" in item.name:
+    if item.function not in of_every_algorithm or "equals" in item.name:  # type: ignore[attr-defined]
         return False
+    is_default = not item.get_closest_marker("further_settings")
     if config.getoption("--cluster") == "real":
-        return config.getoption("--default-settings")
+        return not is_default and config.getoption("--default-settings")
     ranks = item.callspec.params.get("ranks")  # type: ignore[attr-defined]
-    return ranks is not None and ranks.size not in SIZES_FOR_ALL_SETTINGS
+    if ranks is None:
+        return False
+    return (
+        ranks.size not in SIZES_FOR_DEFAULT_SETTINGS
+        if is_default
+        else ranks.size != SIZE_FOR_FURTHER_SETTINGS
+    )
 
 
 @pytest.hookimpl(trylast=True)
