@@ -14,6 +14,7 @@ import pytest
 
 from experiments.harness.checkout import PUSHREDUCE, ROOT
 from experiments.harness.jobs import Job
+from experiments.harness.warm_start import are_possible, warm
 from pushreduce.cli import sweep as command
 from pushreduce.settings import yaml_text
 from pushreduce.sweep import curves, processes, results, table
@@ -84,6 +85,13 @@ def trained(folder, monkeypatch):
     monkeypatch.setattr(curves, "draw_curves", lambda *_: None)
     (folder / "trained").touch()
     return lambda: (folder / "trained").read_text().split()
+
+
+@pytest.fixture
+def warm_runs(monkeypatch):
+    """Saves the runs of a sweep in this process from importing torch. A sweep in another process starts them cold."""
+    if are_possible():
+        monkeypatch.setattr(processes, "_PROGRAM", warm([str(PUSHREDUCE)]))
 
 
 def plan_of(text: str, folder: Path):
@@ -267,6 +275,7 @@ def test_the_figures_are_written_as_pdf_and_png(folder, call, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_runs")
 def test_two_versions_of_a_plugin_and_a_diverging_run_really_train(folder, call):
     for name in ("one.py", "two.py"):
         shutil.copy(ROOT / "examples/own_algorithm/bmuf.py", folder / name)
@@ -280,6 +289,7 @@ def test_two_versions_of_a_plugin_and_a_diverging_run_really_train(folder, call)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_runs")
 @pytest.mark.parametrize(
     ("where", "number"),
     [
