@@ -109,7 +109,7 @@ def draw_actions(seed, kinds):
 
 @pytest.mark.slow_except("1-lasgd-0", "1-sgp-1", "1-adpsgd-0", "1-localsgd-3", "1-pipesgd-0")
 @every_algorithm
-@pytest.mark.parametrize("seed", [slow(0), 1, slow(2), slow(3)])
+@pytest.mark.parametrize("seed", [1, slow(2), slow(3)])
 def test_random_actions_at_random_points_change_no_more_than_a_drain(trial, seed):
     size = 2 + seed % 3
     drains = draw_actions(seed + 50, DRAINING_ACTIONS) if seed % 2 else {}

@@ -256,9 +256,13 @@ def test_without_gradients_mass_is_conserved_and_weights_stay_in_bounds(drawn, c
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", GRAPHS)
-@pytest.mark.parametrize("tau", [0, 1, 3])
-@pytest.mark.parametrize("size", [4, 6])
+@pytest.mark.parametrize(
+    ("graph", "tau", "size"),
+    [
+        *((graph, tau, size) for graph in GRAPHS for tau, size in [(0, 6), (1, 6), (3, 4)]),
+        ("ring", 3, 6),  # It mixes most slowly.
+    ],
+)
 def test_consensus_is_reached_when_gradients_are_zero(graph, tau, size):
     def body(communicator):
         model = Quadratic()

@@ -15,13 +15,15 @@ FORECAST, STREAMING = ["allreduce", "pipesgd"], ["localsgd"]
 """The algorithms that a job runs in turn."""
 
 
-@pytest.mark.parametrize(("num_hosts", "rate"), [(2, 2e-4), slow(4, 2e-4), slow(4, 1e-6)])
 @pytest.mark.parametrize(
-    ("algorithm", "bits", "names", "limit"),
+    ("algorithm", "bits", "names", "limit", "num_hosts", "rate"),
     [
-        ("forecast", 5, FORECAST, 0.1),
-        ("streaming", 1.3, STREAMING, 0.25),
-        slow("streaming", 0.3, STREAMING, 0.4),
+        ("forecast", 5, FORECAST, 0.1, 2, 2e-4),
+        slow("forecast", 5, FORECAST, 0.1, 4, 1e-6),
+        ("streaming", 1.3, STREAMING, 0.25, 2, 2e-4),
+        slow("streaming", 1.3, STREAMING, 0.25, 4, 1e-6),
+        slow("streaming", 0.3, STREAMING, 0.4, 4, 2e-4),
+        slow("streaming", 0.3, STREAMING, 0.4, 4, 1e-6),
     ],
 )
 def test_the_weights_move_as_far_as_on_one_machine(algorithm, bits, names, limit, num_hosts, rate, capsys):

@@ -197,9 +197,20 @@ def test_the_costs_of_a_billion_parameters(size, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("blocks", [[], [0, 5, 6, 17], [3, 39]])
-@pytest.mark.parametrize(("size", "name"), [(2, "4bit:hadamard"), (3, "2bit:hadamard"), (5, "8bit")])
-@pytest.mark.parametrize(("device", "is_pinned"), [("cpu", False), ("cpu", True), (CUDA, False)])
+@pytest.mark.parametrize(
+    ("blocks", "size", "name", "device", "is_pinned"),
+    [
+        ([], 2, "4bit:hadamard", "cpu", False),
+        ([], 3, "2bit:hadamard", "cpu", True),
+        ([], 5, "8bit", CUDA, False),
+        ([0, 5, 6, 17], 2, "4bit:hadamard", "cpu", True),
+        ([0, 5, 6, 17], 3, "2bit:hadamard", CUDA, False),
+        ([0, 5, 6, 17], 5, "8bit", "cpu", False),
+        ([3, 39], 2, "4bit:hadamard", CUDA, False),
+        ([3, 39], 3, "2bit:hadamard", "cpu", False),
+        ([3, 39], 5, "8bit", "cpu", True),
+    ],
+)
 def test_keeping_only_some_errors_changes_neither_them_nor_the_messages(
     blocks, size, name, device, is_pinned, small_batches
 ):

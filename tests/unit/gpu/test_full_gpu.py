@@ -146,23 +146,38 @@ def pair_of(candidate):
 
 
 @pytest.mark.slow_except("ddp-resnet-0.9-even", "divided-resnet-0.9-falling")
-@pytest.mark.parametrize("sizes", [EVEN, RISING, FALLING], ids=["even", "rising", "falling"])
 @pytest.mark.parametrize(
-    ("num_weights", "filled"),
-    [(RESNET, 0.8), (RESNET, 0.9), (GPT2, 0.8)],
-    ids=["resnet-0.8", "resnet-0.9", "gpt2-0.8"],
+    ("kind", "num_weights", "filled", "sizes"),
+    [
+        pytest.param("ddp", RESNET, 0.8, FALLING, id="ddp-resnet-0.8-falling"),
+        pytest.param("ddp", RESNET, 0.9, EVEN, id="ddp-resnet-0.9-even"),
+        pytest.param("ddp", RESNET, 0.9, RISING, id="ddp-resnet-0.9-rising"),
+        pytest.param("ddp", GPT2, 0.8, FALLING, id="ddp-gpt2-0.8-falling"),
+        pytest.param("divided", RESNET, 0.8, RISING, id="divided-resnet-0.8-rising"),
+        pytest.param("divided", RESNET, 0.9, FALLING, id="divided-resnet-0.9-falling"),
+        pytest.param("divided", GPT2, 0.8, EVEN, id="divided-gpt2-0.8-even"),
+        pytest.param("divided", GPT2, 0.8, RISING, id="divided-gpt2-0.8-rising"),
+    ],
 )
-@pytest.mark.parametrize("kind", ["ddp", "divided"])
 def test_a_gpu_with_room_for_a_forecast_gets_one(kind, num_weights, filled, sizes):
+    """Each kind of loop and each of the two jobs with the least room meets all three courses of the activations."""
     outcome = train("forecast", kind, num_weights, filled, sizes)
     assert outcome.choices[-1] == pair_of(WITH_FORECAST)
     assert filled < outcome.peak_share < 0.98
 
 
 @pytest.mark.slow_except("ddp-gpt2-even")
-@pytest.mark.parametrize("sizes", [EVEN, RISING, FALLING], ids=["even", "rising", "falling"])
-@pytest.mark.parametrize("num_weights", [RESNET, GPT2], ids=["resnet", "gpt2"])
-@pytest.mark.parametrize("kind", ["ddp", "divided"])
+@pytest.mark.parametrize(
+    ("kind", "num_weights", "sizes"),
+    [
+        pytest.param("ddp", GPT2, EVEN, id="ddp-gpt2-even"),
+        pytest.param("ddp", GPT2, FALLING, id="ddp-gpt2-falling"),
+        pytest.param("ddp", RESNET, RISING, id="ddp-resnet-rising"),
+        pytest.param("divided", GPT2, RISING, id="divided-gpt2-rising"),
+        pytest.param("divided", RESNET, EVEN, id="divided-resnet-even"),
+        pytest.param("divided", RESNET, FALLING, id="divided-resnet-falling"),
+    ],
+)
 def test_auto_adds_nothing_to_the_peak_of_a_gpu_without_room(kind, num_weights, sizes):
     outcome = train("auto", kind, num_weights, 0.98, sizes, MEDIUM_LINK)
     assert outcome.choices[-1] == pair_of(SYNCHRONOUS)

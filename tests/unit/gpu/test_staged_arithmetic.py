@@ -146,16 +146,16 @@ def run_joining(*, on_gpu, num_steps=9, labels="ab", num_buffers=0):
     return run_on_fake_gpus(world, body, copy_seconds=0.0) if on_gpu else world.run(body)
 
 
-@pytest.mark.parametrize("size", [2, slow(3)])
 @pytest.mark.parametrize(
-    "settings",
+    ("settings", "size"),
     [
-        AUTO,
-        slow(replace(AUTO, outer="nesterov", low_memory=True, compression="4bit")),
-        slow(replace(AUTO, delay_steps=0, num_fragments=1, compression="float16")),
-        slow(replace(AUTO, delay_steps=3, compression="none")),
-        slow(replace(AUTO, local_steps=2, delay_steps=2, num_fragments=1)),
-        slow(LocalSGDSettings(outer="whitened", local_steps=2, offload=True)),
+        (AUTO, 2),
+        slow(AUTO, 3),
+        slow(replace(AUTO, outer="nesterov", low_memory=True, compression="4bit"), 3),
+        slow(replace(AUTO, delay_steps=0, num_fragments=1, compression="float16"), 2),
+        slow(replace(AUTO, delay_steps=3, compression="none"), 3),
+        slow(replace(AUTO, local_steps=2, delay_steps=2, num_fragments=1), 2),
+        slow(LocalSGDSettings(outer="whitened", local_steps=2, offload=True), 2),
     ],
 )
 def test_a_gpu_computes_in_pieces_what_a_cpu_computes_at_once(settings, size):

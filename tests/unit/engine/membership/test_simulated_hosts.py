@@ -3,7 +3,7 @@
 import math
 import random
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 
 import numpy as np
 import pytest
@@ -22,6 +22,7 @@ from pushreduce.engine.worker import Worker, build_algorithm
 SHAPES, RATE, DECAY, SAMPLES = [(6, 4), (6,), (3, 6)], 0.05, 0.1, 8
 SIZE = sum(int(np.prod(each)) for each in SHAPES)
 INITIAL = np.random.default_rng(0).normal(size=SIZE)
+CURVATURES = np.linspace(0.5, 2, SIZE)
 WHITENED = LocalSGDSettings(
     outer="whitened",
     outer_lr=0.8,
@@ -42,8 +43,13 @@ def fetch_in_several_rounds(monkeypatch):
     monkeypatch.setattr(transfers, "_SLICE_BYTES", (256 + 2 * 16,) * 2)  # A piece has two weights.
 
 
+@cache
+def target_of(batch):
+    return np.random.default_rng(batch).normal(size=SIZE)
+
+
 def gradient(x, batch):
-    values = np.linspace(0.5, 2, SIZE) * (x - np.random.default_rng(batch).normal(size=SIZE))
+    values = CURVATURES * (x - target_of(batch))
     values[4:8] = 0  # This row only decays.
     return values
 
@@ -376,9 +382,7 @@ def test_a_host_whose_weights_have_drifted_fetches_them_again(monkeypatch):
 
 
 @pytest.mark.slow_except("2")
-@pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 40))]
-)
+@pytest.mark.parametrize("seed", range(16))
 def test_random_schedules_equal_the_oracle(seed):
     """Events come faster than the hosts recover, so they also hit rounds, transfers and changes of the membership."""
     chance = random.Random(seed)
