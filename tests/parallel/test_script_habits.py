@@ -95,6 +95,7 @@ def stop_before_a_step_of_two_batches(script, ahead):
         script.train(batch, steps=index % 2 == 1)
 
 
+@pytest.mark.slow_except("*-3", "look_first-0")
 @pytest.mark.parametrize("ahead", [0, 3])
 @pytest.mark.parametrize(
     "before",

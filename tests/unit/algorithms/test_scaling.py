@@ -54,7 +54,7 @@ def changes(signal, new_optimizer):
     return finals[0] - FIRST, weights.detach().numpy() - FIRST
 
 
-@pytest.mark.parametrize("signal", [0.0, 0.3, slow(1.0), 30.0])
+@pytest.mark.parametrize("signal", [0.0, slow(0.3), slow(1.0), 30.0])
 def test_adam_moves_as_far_as_with_the_mean_gradient(signal):
     together, alone = changes(signal, torch.optim.Adam)
     assert np.linalg.norm(together) == pytest.approx(np.linalg.norm(alone), rel=0.15)

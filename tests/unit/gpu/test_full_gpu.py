@@ -145,7 +145,7 @@ def pair_of(candidate):
     return candidate.algorithm, candidate.settings
 
 
-@pytest.mark.slow_except("ddp-resnet-0.9-even", "divided-resnet-0.9-falling")
+@pytest.mark.slow_except("divided-resnet-0.9-falling")
 @pytest.mark.parametrize(
     ("kind", "num_weights", "filled", "sizes"),
     [
@@ -184,8 +184,9 @@ def test_auto_adds_nothing_to_the_peak_of_a_gpu_without_room(kind, num_weights, 
     assert outcome.peak_share == pytest.approx(0.98, abs=0.005)
 
 
-@pytest.mark.parametrize("kind", ["ddp", slow("divided")])
-@pytest.mark.parametrize(("algorithm", "expected"), [slow("forecast", SYNCHRONOUS), ("streaming", OFFLOADED)])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["ddp", "divided"])
+@pytest.mark.parametrize(("algorithm", "expected"), [("forecast", SYNCHRONOUS), ("streaming", OFFLOADED)])
 def test_peaks_that_vary_widely_leave_no_room_although_those_seen_are_low(kind, algorithm, expected):
     """The first steps reach 80 % of the memory, as an even job does that gets a forecast."""
     outcome = train(algorithm, kind, GPT2, 0.98, WILD)

@@ -170,7 +170,7 @@ def test_the_last_line_has_the_speed_up_of_the_clock_and_names_the_largest_delay
     assert output.count("warning:") == (measured < 1.1)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *map(slow, range(2, 12))])
+@pytest.mark.parametrize("seed", [slow(0), 1, *map(slow, range(2, 12))])
 def test_the_last_line_is_within_a_tenth_of_the_clock_in_drawn_jobs(seed, capsys):
     draw = random.Random(seed)
     job = Job(
