@@ -34,8 +34,12 @@ _started_at = time.time()
 def watch() -> None:
     """Notes the files that this process opens from now on."""
 
+    is_finalizing = sys.is_finalizing  # By then, the interpreter may have cleared this module's names.
+
     def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open" and isinstance(arguments[0], str | Path) and str(arguments[0]).endswith(_SUFFIXES):
+        if event != "open" or is_finalizing():
+            return
+        if isinstance(arguments[0], str | Path) and str(arguments[0]).endswith(_SUFFIXES):
             _opened.add(os.path.abspath(arguments[0]))
 
     sys.addaudithook(on_event)
