@@ -64,7 +64,7 @@ def test_a_simulated_run_equals_its_oracle_and_is_compared_without_the_file(cwd:
 def test_a_resumed_run_ends_with_the_weights_of_an_uninterrupted_one(cwd: Path) -> None:
     resume = "--run-dir parts --resume --epochs 2".split()
     for options in (
-        [*OPTIONS, "--run-dir", "whole", "--epochs", "2"],
+        [*OPTIONS, "--run-dir", "whole", "--epochs", "2", "--checkpoint-every-epochs", "1"],
         [*OPTIONS, "--run-dir", "parts", "--epochs", "1"],
         [*resume, "--algorithm", "bmuf.py"],
     ):
