@@ -25,7 +25,8 @@ def main() -> None:
     ends: list[float] = []
 
     def after_step() -> int | None:
-        ends.append(timing.now())
+        if len(ends) < num_steps:  # The loop asks again after it has stopped.
+            ends.append(timing.now())
         return 1 if len(ends) >= num_steps else None
 
     loop = workbench.build_loop(
@@ -46,9 +47,8 @@ def main() -> None:
     loop.algorithm.step = timed_step  # type: ignore[method-assign]
     workbench.run_to_stop(loop)
     if communicator.rank == 0:
-        report_shares(
-            arguments, communicator.size, list(read_records(loop.run_directory.metrics(0))), in_step, ends
-        )
+        steps = [each for each in read_records(loop.run_directory.metrics(0)) if each["kind"] == "step"]
+        report_shares(arguments, communicator.size, steps, in_step, ends)
     shutdown.shut_down()
 
 
