@@ -244,7 +244,8 @@ def test_the_commands_of_trl_give_one_machines_adapters(hosts, method, tmp_path,
     options += (
         " --use_peft --lora_dropout 0 --use_cpu --bf16 false --optim sgd --learning_rate 0.5 --output_dir out"
     )
-    assert "pushreduce: warning" not in "".join(finish(hosts.start_both(*EXACT, "trl", *options.split())))
+    outputs = finish(hosts.start_both(*EXACT, "trl", *options.split()))
+    assert not [line for line in warnings_in(*outputs) if "pushreduce: warning" in line]
     script = [str(Path(sys.executable).with_name("trl")), *options.split()]
     # TRL 0.24 makes the adapters before it sets a seed, so the reference needs that of `run`.
     (tmp_path / "sitecustomize.py").write_text("import torch; torch.manual_seed(0)")
@@ -353,6 +354,7 @@ def test_only_one_host_uploads(hosts, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_a_host_that_cannot_know_whether_the_first_uploads_leaves_that_to_the_user(hosts, tmp_path):
     script = tmp_path / "upload.py"
     script.write_text(UPLOAD)
@@ -370,6 +372,7 @@ def test_a_host_that_cannot_know_whether_the_first_uploads_leaves_that_to_the_us
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_a_host_that_returns_after_the_end_does_not_start_the_job_again(hosts, tmp_path):
     script = tmp_path / "upload.py"
     script.write_text(UPLOAD)
