@@ -81,15 +81,10 @@ class _Training:
         self._inputs = torch.randn(2 * size.batch_size, _NUM_INPUTS, dtype=size.dtype).to(device)
         self.step_seconds = 0.0
 
-    def run_together(self, hosts: str, worker: str) -> tuple[list[float], bool]:
+    def run_together(self, options: dict[str, Any]) -> tuple[list[float], bool]:
         """Returns how some weights of the consensus model have changed, and whether its loss has fallen."""
         feature = self._feature
         loss_before = self._final_loss()
-        options: dict[str, Any] = {"algorithm": "streaming", "join": hosts if feature.joins else None}
-        if not feature.is_automatic:
-            chosen = streaming(4, 1, 4, feature.offloads)
-            options = {"algorithm": chosen.algorithm, **chosen.settings}
-        options["worker"] = worker
         self._optimizer = optimizer = DistributedOptimizer(self._optimizer, self._model, **options)
         sampler = SharedBatchSampler(range(NUM_RANKS * _NUM_STEPS), 1, optimizer, epochs=1)
         self.run(number for (number,) in sampler)
@@ -139,6 +134,13 @@ def _timed_event() -> torch.cuda.Event:
     return event
 
 
+def _options_of(feature: Feature, hosts: str, worker: str) -> dict[str, Any]:
+    if feature.is_automatic:
+        return {"algorithm": "streaming", "join": hosts if feature.joins else None, "worker": worker}
+    chosen = streaming(4, 1, 4, feature.offloads)
+    return {"algorithm": chosen.algorithm, **chosen.settings, "worker": worker}
+
+
 def main(title: str, device_type: str, rank: str, hosts: str, folder: str) -> None:
     """Writes this rank's results into `folder`."""
     feature = next(feature for feature in FEATURES if feature.title == title)
@@ -148,17 +150,20 @@ def main(title: str, device_type: str, rank: str, hosts: str, folder: str) -> No
     assert process.size() == (1 if feature.joins else NUM_RANKS)
     if device_type == "cuda":
         torch.cuda.set_device(device := gpus.gpu_of(int(rank)) or torch.device("cuda", 0))
+    options = _options_of(feature, hosts, worker)
     timed = _Training(feature, _TIMED[device_type], device)
-    change, has_learnt = timed.run_together(hosts, worker)
+    change, has_learnt = timed.run_together(options)
     seconds = timed.step_seconds
     reference = change  # Hosts that join depend on timing, so they must only agree.
     del timed
     # Both ranks do this at once, so they share a device just as they did before.
     (plain := _Training(feature, _TIMED[device_type], device)).run(range(_NUM_PLAIN_STEPS))
     if not feature.joins:
-        change, _ = _Training(feature, _EXACT, device).run_together(hosts, worker)
-        simplest = Feature(title, feature.is_automatic)
-        reference, _ = _Training(simplest, _EXACT, torch.device("cpu")).run_together(hosts, worker)
+        change, _ = _Training(feature, _EXACT, device).run_together(options)
+        simplest = Feature(title)
+        # A single sharded host is one worker, which takes the steps of all-reduce SGD.
+        options = {"algorithm": "allreduce"} if feature.is_automatic else _options_of(simplest, hosts, worker)
+        reference, _ = _Training(simplest, _EXACT, torch.device("cpu")).run_together(options)
     results = {"change": change, "reference": reference, "has_learnt": has_learnt}
     times = {"seconds": seconds, "plain_seconds": plain.step_seconds}
     (Path(folder) / f"{rank}.json").write_text(json.dumps(results | times))
