@@ -16,7 +16,7 @@ import random
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import torch
 from greenlet import GreenletExit, getcurrent, greenlet
@@ -71,8 +71,8 @@ class Scheduler:
         def run_rank(rank: int) -> None:
             # Beyond a greenlet's first frame, the C stack holds remnants, on which torch's backtrace would crash.
             # Each of these nested calls adds a frame, so that it ends before them.
-            calls: list[Any] = [operator.call] * _NUM_TRACED_FRAMES
-            results[rank] = operator.call(*calls, bodies[rank])
+            call: Callable[..., T] = operator.call
+            results[rank] = call(*[call] * _NUM_TRACED_FRAMES, bodies[rank])
 
         self._scheduler = getcurrent()
         self._greenlets = [greenlet(partial(run_rank, rank)) for rank in range(self.num_ranks)]
