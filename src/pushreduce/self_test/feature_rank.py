@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import streaming
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.engine import process
 from pushreduce.engine.optimizer import DistributedOptimizer
@@ -162,7 +162,8 @@ def main(title: str, device_type: str, rank: str, hosts: str, folder: str) -> No
         change, _ = _Training(feature, _EXACT, device).run_together(options)
         simplest = Feature(title)
         # A single sharded host is one worker, which takes the steps of all-reduce SGD.
-        options = {"algorithm": "allreduce"} if feature.is_automatic else _options_of(simplest, hosts, worker)
+        exact = {"algorithm": ALL_REDUCE.algorithm}
+        options = exact if feature.is_automatic else _options_of(simplest, hosts, worker)
         reference, _ = _Training(simplest, _EXACT, torch.device("cpu")).run_together(options)
     results = {"change": change, "reference": reference, "has_learnt": has_learnt}
     times = {"seconds": seconds, "plain_seconds": plain.step_seconds}
