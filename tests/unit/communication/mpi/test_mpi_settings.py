@@ -272,4 +272,5 @@ def test_ranks_that_share_a_core_poll_less_often_the_more_they_are(launch, cycle
     made = before_mpi(MPICH, launch, 2, [], False, {})
     assert made.get("HOROVOD_CYCLE_TIME") == cycle
     assert mpi_settings.crowded_pause_seconds(launch, 2) == pytest.approx(pause)
+    assert mpi_settings.long_pause_seconds(launch, 2) == pytest.approx(5 * pause)
     assert ("MPIR_CVAR_CH4_PROGRESS_THROTTLE" in made) == (pause > 0)

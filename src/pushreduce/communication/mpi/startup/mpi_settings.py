@@ -28,7 +28,7 @@ CROWDED_CYCLE_MILLISECONDS = 5.0
 _PAUSE_SECONDS_PER_RING = 1e-3
 """The pauses between polls, summed over all ranks, which a ring all-reduce meets one after another."""
 
-_PAUSE_SECONDS_PER_CORE, _CYCLE_MILLISECONDS_PER_CORE = 1e-4, 2.5
+_PAUSE_SECONDS_PER_CORE, _LONG_PAUSE_SECONDS_PER_CORE, _CYCLE_MILLISECONDS_PER_CORE = 1e-4, 5e-4, 2.5
 """Ranks that share a core multiply these by their number, so that their waiting takes a fixed part of that core."""
 
 _DOUBLING_THRESHOLD_BYTES = 4096
@@ -89,6 +89,14 @@ def _ranks_per_core(launch: Launch, num_cores: int) -> float:
 def crowded_pause_seconds(launch: Launch, num_cores: int) -> float:
     """Returns how long every thread should sleep between polls because the ranks share cores, or 0 if they do not."""
     return _PAUSE_SECONDS_PER_CORE * _ranks_per_core(launch, num_cores)
+
+
+def long_pause_seconds(launch: Launch, num_cores: int) -> float:
+    """Returns the pause that the polls of a long wait may grow to because the ranks share cores, or 0 if they do not.
+
+    Most long waits are for ranks that still compute, and each poll takes the core from one of those.
+    """
+    return _LONG_PAUSE_SECONDS_PER_CORE * _ranks_per_core(launch, num_cores)
 
 
 def pause_seconds(launch: Launch, num_cores: int, has_rdma: bool, environment: Mapping[str, str]) -> float:
