@@ -159,7 +159,7 @@ class ScriptBatches:
             if any(other_facts[name] != value for other_facts in facts_of_others):
                 raise UsageError(
                     f"{name} differs between the ranks: give all the same loader of one machine, with all the data, "
-                    "split with the same seed"
+                    "split with the same seed, or leave out prepare() if each rank has data of its own"
                 )
         if self._has_own_pace:
             queued = build_on_all(

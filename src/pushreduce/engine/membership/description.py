@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from numbers import Real
 from typing import Any, Protocol
@@ -19,10 +20,13 @@ from pushreduce.algorithms.base.differing import checksums_of, is_plain
 from pushreduce.algorithms.base.local_update import LocalUpdater
 from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parts_of
+from pushreduce.communication.runtime.host_facts import digest
 
 _OF_DEVICE = {"foreach", "fused", "capturable", "differentiable"}
 """The arguments of an optimizer that choose its kernels and not its result, so that hosts may differ in them."""
 _NUM_COMPARED_SAMPLES = 16
+_MAX_ROWS = 10_000
+"""The largest number of a table's rows that enter its digest."""
 _INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 
 
@@ -123,30 +127,47 @@ def describe_split(dataset: object) -> str:
 
 
 def describe_labels(dataset: object) -> str:
-    """Returns a hash of all labels and tokens that a data set of torch or torchvision holds in memory.
+    """Returns a hash of the labels and tokens in a data set of torch, torchvision or Hugging Face.
 
     It leaves out floating-point values, because the last digits of computed ones depend on the processor.
     """
-    return short_hash(checksums_of(_integers_in(dataset)))
-
-
-def _integers_in(dataset: object) -> Iterator[torch.Tensor]:
     match dataset:
         case Subset():
-            yield from _integers_in(dataset.dataset)
+            return describe_labels(dataset.dataset)
         case ConcatDataset():
-            for part in dataset.datasets:
-                yield from _integers_in(part)
+            return short_hash([describe_labels(part) for part in dataset.datasets])
         case TensorDataset():
-            yield from filter(_has_integers, dataset.tensors)
-        case object(targets=torch.Tensor() as targets) if _has_integers(targets):
-            yield targets
+            return _hash_of_integers(dataset.tensors)
+        case object(targets=torch.Tensor() as targets):
+            return _hash_of_integers([targets])
         case object(targets=[*targets]) if all(type(target) is int for target in targets):
-            yield torch.tensor(targets, device="cpu")
+            return _hash_of_integers([torch.tensor(targets, device="cpu")])
+    return short_hash(digests_of_tokens(dataset))
 
 
-def _has_integers(tensor: torch.Tensor) -> bool:
-    return isinstance(tensor, torch.Tensor) and is_plain(tensor) and tensor.dtype in _INTEGERS
+def _hash_of_integers(columns: Iterable[object]) -> str:
+    # A `TensorDataset` also accepts other objects that have a size.
+    tensors = (column for column in columns if isinstance(column, torch.Tensor) and is_plain(column))
+    return short_hash(checksums_of(tensor for tensor in tensors if tensor.dtype in _INTEGERS))
+
+
+def digests_of_tokens(dataset: Any) -> list[str]:
+    """Returns a digest of each column of integers in a Hugging Face `Dataset`, or [] for any other data set.
+
+    Such columns hold tokens and labels. They can be read far faster than samples, so that many more rows are covered.
+    """
+    # Many projects have a package of their own that is named `datasets`.
+    if type(dataset).__module__ != "datasets.arrow_dataset":
+        return []
+    digests = []
+    stride = len(dataset) // _MAX_ROWS + 1
+    for column in dataset.with_format("arrow")[::stride].columns:
+        # The pattern matches Arrow's types such as "int64" and "list<item: int32>".
+        if re.fullmatch(r"((large_)?list<\w+: )?u?int\d+>?", str(column.type)):
+            values = column.combine_chunks()
+            flat = values.flatten() if "list" in str(column.type) else values
+            digests.append(digest(flat.fill_null(0).to_numpy().astype("int64").tobytes()))
+    return sorted(digests)
 
 
 def describe_sample(sample: Any) -> str:

@@ -8,7 +8,6 @@ attributes, such as a dropout rate.
 from __future__ import annotations
 
 import itertools
-import re
 from collections.abc import Callable, Mapping, Sized
 from functools import partial
 from multiprocessing.context import BaseContext
@@ -26,7 +25,12 @@ from pushreduce.communication.runtime.host_facts import digest, release
 from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.membership.description import describe_samples, describe_split, short_hash
+from pushreduce.engine.membership.description import (
+    describe_samples,
+    describe_split,
+    digests_of_tokens,
+    short_hash,
+)
 from pushreduce.integrations.run.model_settings import settings_of
 
 if TYPE_CHECKING:
@@ -42,8 +46,6 @@ _ARGUMENTS = (
 """The names of the training arguments that are compared."""
 _ADAPTER_OPTIONS = ("lora_alpha", "lora_dropout", "use_rslora")
 """The names of the options of PEFT's adapters that are compared."""
-_MAX_ROWS = 10_000
-"""The largest number of a table's rows that enter its digest."""
 _VALUES_PER_WEIGHT = 64
 """The number of a weight matrix's elements that enter the model's digest."""
 _MAX_SETTINGS = 2000
@@ -204,7 +206,7 @@ def describe_data(dataset: Any, read: Callable[[Any], dict[str, str]]) -> str:
         return "missing" if dataset is None else "a stream"
     samples = read(dataset) if len(dataset) else {}
     digest_of_indices = describe_split(dataset)  # It is "" unless the data set is a `Subset`.
-    content = [digest_of_indices, samples, _digests_of_tokens(dataset)]
+    content = [digest_of_indices, samples, digests_of_tokens(dataset)]
     return f"{len(dataset):,} samples (digest {short_hash(content)})"
 
 
@@ -229,21 +231,3 @@ def describe_in_worker(context: BaseContext | str | None, dataset: Any) -> dict[
         generator=Generator(),
     )
     return dict(description)
-
-
-def _digests_of_tokens(dataset: Any) -> list[str]:
-    """Returns a digest of each column of integers in a Hugging Face `Dataset`, or [] for any other data set.
-
-    Such columns hold tokens and labels. They can be read far faster than samples, so that many more rows are covered.
-    """
-    if not type(dataset).__module__.startswith("datasets."):
-        return []
-    digests = []
-    stride = len(dataset) // _MAX_ROWS + 1
-    for column in dataset.with_format("arrow")[::stride].columns:
-        # The pattern matches Arrow's types such as "int64" and "list<item: int32>".
-        if re.fullmatch(r"((large_)?list<\w+: )?u?int\d+>?", str(column.type)):
-            values = column.combine_chunks()
-            flat = values.flatten() if "list" in str(column.type) else values
-            digests.append(digest(flat.fill_null(0).to_numpy().astype("int64").tobytes()))
-    return sorted(digests)

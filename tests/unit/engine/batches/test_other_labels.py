@@ -7,6 +7,8 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
 from pushreduce import DistributedOptimizer
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.engine.membership.description import describe_samples
+from pushreduce.integrations.run.facts import describe_data
 
 INPUTS = torch.linspace(0, 1, 2000).unsqueeze(1)
 
@@ -22,7 +24,13 @@ class WithTargets:
         return INPUTS[index], self.targets[index]
 
 
+def of_hugging_face(labels):
+    datasets = pytest.importorskip("datasets")
+    return datasets.Dataset.from_dict({"inputs": INPUTS.tolist(), "labels": labels.tolist()})
+
+
 DATA_SETS = {
+    "Hugging Face": of_hugging_face,
     "tensors": lambda labels: TensorDataset(INPUTS, labels),
     "nested": lambda labels: Subset(ConcatDataset([TensorDataset(INPUTS, labels)]), range(2000)),
     "targets": WithTargets,
@@ -54,3 +62,12 @@ def test_inputs_may_differ_in_their_last_digits():
         return len(prepare(ranks, TensorDataset(inputs, torch.arange(2000) % 3)))
 
     assert SimulatedCluster(2).run(body) == [125, 125]
+
+
+def test_a_project_may_have_a_package_named_datasets():
+    class Own(WithTargets):
+        __module__ = "datasets.images"
+
+    dataset = Own(["cat"] * 2000)
+    assert describe_data(dataset, describe_samples).startswith("2,000 samples")
+    assert SimulatedCluster(2).run(lambda ranks: len(prepare(ranks, dataset))) == [125, 125]
