@@ -415,10 +415,10 @@ def test_outdated_code_ends_the_job_unless_the_rank_already_runs_it(start, tmp_p
         a.write(name)
     group.barrier()
     (b / "generated.py").read_text()  # As an editor would.
-    b.gate.report_code("open", (b / "train.py", "r", os.O_RDONLY))
+    b.gate.report_code(b / "train.py", "r", os.O_RDONLY)
     group.barrier()
     path = cache_from_source(b / "generated.py") if is_import else b / "generated.py"
-    b.gate.report_code("open", (path, "r", os.O_RDONLY))
+    b.gate.report_code(path, "r", os.O_RDONLY)
     with pytest.raises(ConnectionError, match=r"b has read an outdated generated\.py"):
         b.pass_gate()
 

@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import source_from_cache
-from typing import Any
 
 REQUEST = struct.Struct("<BH")
 """What a rank wants from its agent, and the rank's index on its host."""
@@ -137,15 +136,15 @@ class FileGate:
                     raise ConnectionError("pushreduce run has ended")
                 self._while_waiting()
 
-    def report_code(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """An audit hook that lets the agent know if this rank imports or reads outdated code."""
-        if event != "open" or not (path := str(arguments[0])).endswith((*EDITED_CODE, ".pyc")):
+    def report_code(self, opened: object, _mode: object, flags: int) -> None:
+        """Handles the audit event "open", and lets the agent know if this rank imports or reads outdated code."""
+        if not (path := str(opened)).endswith((*EDITED_CODE, ".pyc")):
             return
         # An import always tries the compiled file first. Without a source, nothing can be outdated.
         with suppress(OSError, ValueError):
             is_import = path.endswith(".pyc")
             stand_in = stand_in_for(source_from_cache(path) if is_import else path, self._socket_path)
-            is_read = os.path.exists(stand_in) and not arguments[2] & os.O_WRONLY
+            is_read = os.path.exists(stand_in) and not flags & os.O_WRONLY
             # Tracebacks and compilers read the source of a running module, for which the earlier version is right.
             if is_read and (is_import or not _is_of_module(path)):
                 open(stand_in).close()

@@ -6,7 +6,6 @@ each other's files wherever they would on one disk, whichever library carries th
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
@@ -15,7 +14,7 @@ from typing import Any
 import torch.distributed as dist
 
 from pushreduce import patches
-from pushreduce.communication.runtime import waiting
+from pushreduce.communication.runtime import audit_events, waiting
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.file_gate import PASS, PASS_AND_COUNT, FileGate
 from pushreduce.communication.runtime.health import shutdown
@@ -46,7 +45,7 @@ def watch_calls(stopwatch: Stopwatch) -> None:
     stopwatch.copying_seconds = lambda: gate.board.copying_seconds
     waiting.is_excused = lambda: gate.board.is_copying
     shutdown.before_shut_down(before_call, first=True)  # The last line then counts the last copy.
-    sys.addaudithook(gate.report_code)
+    audit_events.handle({"open": gate.report_code})
     process_group.wrap_calls((*patches.COLLECTIVES, *_SENDS), _after_gate, layer="files")
     patches.install("torch.distributed:broadcast_object_list", other_paths.broadcast_objects, layer="files")
 

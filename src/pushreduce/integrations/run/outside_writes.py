@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from pushreduce import patches
+from pushreduce.communication.runtime import audit_events
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.integrations.run.write_log import LOG_VARIABLE, WORK_VARIABLE, Entry, Kind, WriteLog
@@ -68,13 +68,7 @@ def install() -> None:
         "subprocess.Popen": writes.on_program,
         "os.system": writes.on_shell,
     }
-
-    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-        # Python calls this for events as frequent as `id()`, so any other event must cost only this test.
-        if event in handlers:
-            handlers[event](*arguments)
-
-    sys.addaudithook(on_event)
+    audit_events.handle(handlers)
     for target, parameter in _NATIVE_WRITERS.items():
         patches.install_until_exit(target, partial(writes.on_native_writer, parameter))
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 import os
 import re
-import sys
 import time
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
+from pushreduce.communication.runtime import audit_events
 from pushreduce.communication.runtime.job import fingerprints
 from pushreduce.communication.runtime.job.job_facts import FILE
 
@@ -33,16 +32,12 @@ _started_at = time.time()
 
 def watch() -> None:
     """Notes the files that this process opens from now on."""
+    audit_events.handle({"open": _on_open})
 
-    is_finalizing = sys.is_finalizing  # By then, the interpreter may have cleared this module's names.
 
-    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-        if event != "open" or is_finalizing():
-            return
-        if isinstance(arguments[0], str | Path) and str(arguments[0]).endswith(_SUFFIXES):
-            _opened.add(os.path.abspath(arguments[0]))
-
-    sys.addaudithook(on_event)
+def _on_open(path: object, *_: object) -> None:
+    if isinstance(path, str | Path) and str(path).endswith(_SUFFIXES):
+        _opened.add(os.path.abspath(path))
 
 
 def facts() -> dict[str, str]:
