@@ -34,7 +34,7 @@ RESULTS = (
     ("consensus_distance_mean", "mean consensus distance", "{:.3g}"),
     ("consensus_distance_updates_mean", "mean consensus distance, updates", "{:.3g}"),
     ("megabytes_sent", "MB sent by a worker", "{:,.1f}"),
-    ("wall_seconds", "wall s", "{:.1f}"),
+    ("wall_seconds", "training time s", "{:.1f}"),
 )
 # These settings say where a run is stored and how it was started, and do not affect its results.
 IGNORED_SETTINGS = {"run_dir", "resume", "trace", "evaluate"}
