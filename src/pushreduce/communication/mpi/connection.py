@@ -46,7 +46,6 @@ from pushreduce.communication.runtime.launch import (
     SIZE_OF_SRUN,
     SIZE_OF_TORCHRUN,
     StartupError,
-    num_cores,
     one_line,
     this_launch,
 )
@@ -149,11 +148,8 @@ def start(
     raise_first_problem(world, problem)
     import torch
 
-    from pushreduce.communication.runtime import waiting
     from pushreduce.communication.runtime.devices import nccl
 
-    long_pause = mpi_settings.long_pause_seconds(launch, num_cores())
-    waiting.longest_pause_seconds = max(waiting.longest_pause_seconds, long_pause)
     settings_made.update(nccl.stay_in_vpn(world.allgather, settings_made))
     if one_thread:
         torch.set_num_threads(1)

@@ -34,11 +34,16 @@ from pushreduce.communication.mpi.collectives.compressed_averages import Compres
 from pushreduce.communication.mpi.collectives.transfers import Transfers, raise_first_error
 from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma import one_sided
-from pushreduce.communication.mpi.startup.mpi_settings import TIME_LIMIT_VARIABLE, time_limit_seconds
+from pushreduce.communication.mpi.startup.mpi_settings import (
+    TIME_LIMIT_VARIABLE,
+    long_pause_seconds,
+    time_limit_seconds,
+)
 from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.communication.runtime.launch import num_cores, this_launch
 from pushreduce.communication.runtime.waiting import RealCommunicator, SingleRankHandle
 
 _SECONDS_FOR_NCCL = 60
@@ -72,6 +77,7 @@ class HorovodMPI(RealCommunicator):
             without_nccl, self._messages.poll, lambda: mixed or _conflict_with_script()
         )
         self._has_nccl_answered = False
+        self._long_pause = long_pause_seconds(this_launch(), num_cores())
         self._compressed = CompressedAverages(self._transfers, self._messages)
         shutdown.before_shut_down(horovod_thread.close, first=True)
 
@@ -134,7 +140,9 @@ class HorovodMPI(RealCommunicator):
         _complete(self._ranks.Ibarrier())
 
     def wait_until(self, predicate: Callable[[], bool], timeout_seconds: float = math.inf) -> bool:
-        return waiting.wait_until(_while_horovod_runs(predicate), timeout_seconds)
+        return waiting.wait_until(
+            _while_horovod_runs(predicate), timeout_seconds, long_pause_seconds=self._long_pause
+        )
 
     def open_mailbox(self, topology: Topology, *, num_payload_bytes: int, num_slot_rounds: int) -> Mailbox:
         return one_sided.open_mailbox(
@@ -312,6 +320,7 @@ def _while_horovod_runs(predicate: Callable[[], bool]) -> Callable[[], bool]:
 
 
 def _complete(request: MPI.Request) -> None:
+    """Waits for a collective of MPI. It takes no long pauses, because each of its rounds needs a poll."""
     waiting.wait_until(_while_horovod_runs(request.Test))
 
 

@@ -17,13 +17,12 @@ from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.observer import RealObserver
 
 _SHORTEST_PAUSE_SECONDS = 20e-6
+_LONGEST_PAUSE_SECONDS = 1e-3  # This is Horovod's cycle time, so faster polling finds nothing new.
 _PAUSE_SHARE = 1 / 8
 """The pause between polls as a fraction of the time waited so far. It bounds how late a completion is noticed."""
 _FIRST_EXIT_CHECK_SECONDS = 1.0  # Most waits are shorter and never pay for this check.
 _STALL_SECONDS = 1.0  # A longer pause between polls means that the process could not run.
 
-longest_pause_seconds = 1e-3
-"""By default Horovod's cycle time, so that faster polling would find nothing new. Ranks that share a core raise it."""
 stalled_seconds = 0.0
 """The part of this process's waiting time that no time limit counts: it could not run, or the wait `is_excused`."""
 is_excused: Callable[[], bool] = bool
@@ -77,9 +76,16 @@ def wait_until(
     predicate: Callable[[], bool],
     timeout_seconds: float = math.inf,
     pause_for: Callable[[float], object] = time.sleep,
+    long_pause_seconds: float = 0.0,
 ) -> bool:
-    """Implements `Communicator.wait_until`. `pause_for` takes a number of seconds, and may return earlier."""
+    """Implements `Communicator.wait_until`.
+
+    Args:
+        pause_for: takes a number of seconds, and may return earlier.
+        long_pause_seconds: what the pause between polls may grow to, if that is more than usual.
+    """
     global stalled_seconds
+    longest_pause = max(_LONGEST_PAUSE_SECONDS, long_pause_seconds)
     start = time.perf_counter()
     deadline = start + timeout_seconds
     next_exit_check = start + _FIRST_EXIT_CHECK_SECONDS
@@ -99,7 +105,7 @@ def wait_until(
             has_exiting_rank = shutdown.has_exiting_rank()
             next_exit_check = now + shutdown.exit_patience_seconds()
         pause = _PAUSE_SHARE * (now - start)
-        pause_for(min(max(pause, _SHORTEST_PAUSE_SECONDS), longest_pause_seconds))
+        pause_for(min(max(pause, _SHORTEST_PAUSE_SECONDS), longest_pause))
         if (paused := time.perf_counter() - now) > _STALL_SECONDS or is_excused():
             stalled_seconds += paused
     if has_reported:
