@@ -21,7 +21,7 @@ from pushreduce.communication.runtime import agent, connection, consistency, hos
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import SIZE_OF_TORCHRUN, has_agent, is_torchrun, this_launch
 from pushreduce.settings.error_text import in_one_line
-from pushreduce.settings.section import SettingsError, documented_option, leaves
+from pushreduce.settings.section import SettingsError, leaves, option, shared_names
 from pushreduce.training.settings.command_line import HOLDS_A_RUN, Request, build_parser, own_files
 from pushreduce.training.settings.run import Settings, run_settings
 
@@ -147,4 +147,5 @@ def _by_option(settings: Settings) -> dict[str, str]:
     values = [*leaves(settings), *(leaves(own) if own is not None else ())]
     # Each host has its own paths. The ranks only have to agree on whether these two are given.
     values += [(name, getattr(settings, name) and "given") for name in ("run_dir", "evaluate")]
-    return {documented_option(settings, name): str(value) for name, value in values if name != "data_dir"}
+    shared = shared_names(settings)
+    return {option(shared.get(name, name)): str(value) for name, value in values if name != "data_dir"}

@@ -131,11 +131,17 @@ def is_hidden(section: type, name: str) -> bool:
 
 def documented_option(settings: Section, name: str) -> str:
     """Returns the option that help and messages use for a field of `settings` or of a section inside it."""
+    return option(shared_names(settings).get(name, name))
+
+
+def shared_names(settings: Section) -> dict[str, str]:
+    """Returns the shared name that takes the place of each hidden field of `settings` and of its sections."""
+    names: dict[str, str] = {}
     for section in sections(settings):
         for alias in section.ALIASES:
-            if alias.setting == name and alias.hides_setting:
-                return option(alias.shared.name)
-    return option(name)
+            if alias.hides_setting:
+                names.setdefault(alias.setting, alias.shared.name)
+    return names
 
 
 def check(settings: Section, only_with: Iterable[OnlyWith] = ()) -> None:

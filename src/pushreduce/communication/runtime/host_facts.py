@@ -8,6 +8,7 @@ different or missing. `consistency.py` compares the facts.
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import json
 import os
@@ -79,8 +80,9 @@ def code() -> dict[str, str]:
     if root is None:
         return {}
     return {
-        f"pushreduce/{path.relative_to(root)}": digest(path.read_bytes())
-        for path in root.rglob("[!.]*.py")  # Hidden files belong to editors and may be broken links.
+        f"pushreduce/{name}": digest((root / name).read_bytes())
+        # This leaves out hidden files, which belong to editors and may be broken links.
+        for name in glob.glob("**/*.py", root_dir=root, recursive=True)
     }
 
 
