@@ -103,6 +103,8 @@ class BitChooser:
         self._is_taken_for_exact = True
         """Whether the user has yet to hear of any rounding."""
         self._has_advised = False
+        self.may_have_news = True
+        """Whether `announcement` or `advice` may have changed since a caller has reset this."""
 
     @property
     def holds_residuals(self) -> bool:
@@ -127,11 +129,13 @@ class BitChooser:
         self.timer.end_round()
         self._num_rounds += 1
         self.fewest_bits_used = min(self.fewest_bits_used, self.bits)
+        self.may_have_news |= self._num_rounds == EARLY_ROUNDS
         ends_early_rounds = self._num_rounds == EARLY_ROUNDS and self.bits == EARLY_BITS
         if ends_early_rounds:
             self._is_searching = True
         if self.timer.num_rounds < self._lap_rounds and not ends_early_rounds:
             return
+        self.may_have_news = True
         num_rounds = self.timer.num_rounds
         by_rank = gather(self._communicator, [*self.timer.take(), self._has_own_room()], self._name, wait)
         self._has_room = self.fewest_bits_used < _ROUNDED or all(row[-1] for row in by_rank)

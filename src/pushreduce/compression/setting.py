@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from math import prod
 
 from pushreduce.settings.section import SettingsError
@@ -101,6 +102,7 @@ def compression_named(text: str) -> Compression:
     raise SettingsError(f"--compression is {text!r}: give {_FORMS}")
 
 
+@cache
 def compression_of_width(bits: int) -> Compression:
     """Returns the format for gradients that has one of the `WIDTHS`."""
     return compression_named(_FORMAT_OF_WIDTH[bits])

@@ -20,8 +20,9 @@ def bit_chooser_of(algorithm: Algorithm) -> BitChooser | None:
 
 def report_width(algorithm: Algorithm, job: Job | None, say: Callable[[str], None]) -> bool:
     """Returns whether the chooser has a new width to announce. On rank 0, it passes any news to `say`."""
-    if (chooser := bit_chooser_of(algorithm)) is None:
+    if (chooser := bit_chooser_of(algorithm)) is None or not chooser.may_have_news:
         return False
+    chooser.may_have_news = False
     ranks = algorithm.communicator
     reference = reference_of(job)
     # The chooser knows only of the rounding, and not of what else differs.
