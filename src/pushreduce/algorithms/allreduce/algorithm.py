@@ -112,7 +112,6 @@ class AllReduceSGD(Algorithm):
 
     replicas_are_identical = follows_shares = True
     gather_async: Callable[[str, bytes], Gathered] | None = None
-    copies_buffers = True
     works_alone = False
     limit_if_resent: float | None = None
     batch_checksum = 0
@@ -149,10 +148,15 @@ class AllReduceSGD(Algorithm):
         """The value of `Vote.changed_buffers` that has been found since the last step."""
         self._previous_sample: HostCopy | None = None
         self._hooks: list[RemovableHandle] = []
+        self.copies_buffers: Callable[[], bool] = lambda: True
+        self._statistics: RunningStatistics | None = None
+        self._buffers: WatchedBuffers | None = None
         if self._acts_like_ddp:
             # The caller has the hooks, because it knows which backward passes only accumulate.
-            self._statistics = RunningStatistics(self.model, self.communicator, self._name("statistics"))
-            self._buffers = WatchedBuffers(self.model)
+            statistics = RunningStatistics(self.model, self.communicator, self._name("statistics"))
+            self._statistics = statistics if statistics.has_layers else None
+            buffers = WatchedBuffers(self.model)
+            self._buffers = buffers if buffers.has_places else None
         elif self.communicator.size > 1:  # A single rank's gradients are already the mean.
             self._hooks = [
                 parameter.register_post_accumulate_grad_hook(
@@ -218,7 +222,7 @@ class AllReduceSGD(Algorithm):
             self._post_gradients()
         agreed = self._read(messages)
         self._copy_changed_buffers(agreed.votes, _BEFORE_UPDATE)
-        if self._acts_like_ddp:
+        if self._statistics is not None:
             with self._timed("blocked_seconds"):
                 self._statistics.end_step()
         if own.holds_mean and needs_own_gradients(agreed.votes):
@@ -238,8 +242,9 @@ class AllReduceSGD(Algorithm):
     def _take_announced_step(self, announced: Round, num_samples: int) -> None:
         self._announced = self._previous_sample = None
         self.is_averaged = False
-        with self._timed("blocked_seconds"):
-            self._statistics.end_step()
+        if self._statistics is not None:
+            with self._timed("blocked_seconds"):
+                self._statistics.end_step()
         samples = num_samples * self.communicator.size
         self._end_round(num_samples, samples, stop_wanted=announced.num_stopping > 0)
 
@@ -351,6 +356,15 @@ class AllReduceSGD(Algorithm):
         agreed = self._wait_for(messages)
         votes = agreed.votes
         self.batches_differ = len({round(vote.batch_checksum) for vote in votes}) > 1
+        if any(vote.steps for vote in votes):  # Only a step can show that an early mean is wrong.
+            agreed = self._review_early_mean(agreed)
+        if any(vote.sent_too_early for vote in votes):
+            self._discard_round()
+        return agreed
+
+    def _review_early_mean(self, agreed: Round) -> Round:
+        """Stops averaging early if the steps are irregular. Returns the round, in which GPUs may have voted again."""
+        votes = agreed.votes
         own = self._own_vote
         cause = irregularity(votes)
         is_sure = is_regular(votes) and self._round >= _NUM_EXACT_ROUNDS
@@ -362,8 +376,6 @@ class AllReduceSGD(Algorithm):
         cause = irregularity(agreed.votes) or cause
         if cause and cause != SOME_LEFT_STEP:
             self._stop_averaging_early(cause)
-        if any(vote.sent_too_early for vote in votes):
-            self._discard_round()
         return agreed
 
     def _discard_round(self) -> None:
@@ -486,12 +498,17 @@ class AllReduceSGD(Algorithm):
         if samples > 0:
             self._local_update()
         self._own = []
-        facts = self._facts_of_new_format()
-        if self._loss_divisor > 0 and num_samples > 0:
-            facts["loss_divisor"] = self._loss_divisor
-        self._record(
-            "round", round=self._round, num_samples=num_samples, learning_rate=self._learning_rate, **facts
-        )
+        if self._recorder is not None:
+            facts = self._facts_of_new_format()
+            if self._loss_divisor > 0 and num_samples > 0:
+                facts["loss_divisor"] = self._loss_divisor
+            self._record(
+                "round",
+                round=self._round,
+                num_samples=num_samples,
+                learning_rate=self._learning_rate,
+                **facts,
+            )
         self._round += 1
         self.progress.agreed_samples += samples
         self.progress.stop_requested = self.progress.stop_requested or stop_wanted
@@ -538,8 +555,13 @@ class AllReduceSGD(Algorithm):
 
     def average_gradients(self, samples_of_step: int = 0) -> None:
         if self.averages_early and (agreed := self._begin_average(self._vote_of_average(samples_of_step))):
-            if self.copies_buffers and all(vote.averages for vote in agreed.votes):
-                self._statistics.send()
+            statistics = self._statistics
+            if (
+                statistics is not None
+                and self.copies_buffers()
+                and all(vote.averages for vote in agreed.votes)
+            ):
+                statistics.send()
             self._end_average(agreed)
 
     def average_parts(self, *, has_failed: bool) -> None:
@@ -615,7 +637,7 @@ class AllReduceSGD(Algorithm):
             self._buckets.keep_in_residuals({index: mean - own})
 
     def after_finish(self) -> None:
-        if self._acts_like_ddp:
+        if self._statistics is not None:
             self._statistics.receive()
         if self._mean_is_outdated:
             self._mean_is_outdated = False
@@ -632,7 +654,7 @@ class AllReduceSGD(Algorithm):
             holds_mean=holds_mean,
             is_edited=holds_mean and self._votes_late and versions_of(self._gradients()) != self._placed,
             changed_buffers=self._when_to_copy_buffers() or self._changed_buffers,
-            buffer_layout=self._buffers.layout(),
+            buffer_layout=0 if self._buffers is None else self._buffers.layout(),
         )
         self._changed_buffers = 0
         previous = self._previous_sample
@@ -675,12 +697,12 @@ class AllReduceSGD(Algorithm):
         self.averages_early = False
 
     def leave_buffers(self, local: set[torch.Tensor]) -> None:
-        if self._acts_like_ddp:
-            self._buffers.leave(local)
-            self._statistics.leave(local)
+        for watcher in (self._buffers, self._statistics):
+            if watcher is not None:
+                watcher.leave(local)
 
     def before_evaluation(self) -> None:
-        if self._acts_like_ddp:
+        if self._statistics is not None:
             self._statistics.take_latest_of_rank_0()
 
     def _when_to_copy_buffers(self) -> int:
@@ -689,12 +711,14 @@ class AllReduceSGD(Algorithm):
         Before is faster, because a broadcast after the update waits for a GPU. But if the script has step hooks, they
         must see each rank's own buffers.
         """
-        if not (self.copies_buffers and self._buffers.have_changed()):
+        if self._buffers is None or not (self.copies_buffers() and self._buffers.have_changed()):
             return 0
         has_hooks = any(map(torch_private.has_scripts_step_hooks, parts_of(self.optimizer)))
         return _AFTER_UPDATE if has_hooks else _BEFORE_UPDATE
 
     def _copy_changed_buffers(self, votes: list[Vote], when: int) -> None:
+        if self._buffers is None:
+            return
         can_copy = all(vote.steps and vote.buffer_layout == votes[0].buffer_layout for vote in votes)
         if can_copy and max((round(vote.changed_buffers) for vote in votes), default=0) == when:
             name = self._name("buffers")

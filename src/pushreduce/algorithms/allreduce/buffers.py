@@ -49,6 +49,11 @@ class WatchedBuffers:
         self._has_warned = False
         self.accept()
 
+    @property
+    def has_places(self) -> bool:
+        """Whether the model has any buffer to watch."""
+        return bool(self._places)
+
     def tensors(self) -> list[torch.Tensor]:
         """Returns the buffers as they are now."""
         buffers = (torch_private.buffer_of(module, name) for module, name in self._places)

@@ -138,9 +138,7 @@ def irregularity(votes: list[Vote]) -> str:
 
 def gives_no_mean(votes: list[Vote]) -> bool:
     """Returns whether some ranks average in this round, but all must discard the result."""
-    return any(vote.averages for vote in votes) and (
-        bool(irregularity(votes)) or any(vote.has_failed for vote in votes)
-    )
+    return any(vote.averages for vote in votes) and any(vote.steps or vote.has_failed for vote in votes)
 
 
 def is_regular(votes: list[Vote]) -> bool:

@@ -47,6 +47,11 @@ class RunningStatistics:
         self._layer_of = torch.repeat_interleave(widths).to(self._before.device)
         self._read_momenta()
 
+    @property
+    def has_layers(self) -> bool:
+        """Whether the model has any statistics to exchange."""
+        return bool(self._layers)
+
     def leave(self, local: set[torch.Tensor]) -> None:
         """Ends the exchange if the model has since declared some of the statistics rank-local."""
         if not local.isdisjoint(self._tensors()):

@@ -29,8 +29,8 @@ class EarlyAverage(ABC):
     gather_async: Callable[[str, bytes], Gathered] | None = None
     """Starts a named all-gather that is faster than a small all-reduce. Set it on all ranks or on none."""
 
-    copies_buffers = True
-    """Whether a step gives all ranks the buffers of rank 0, like DDP's `broadcast_buffers`."""
+    copies_buffers: Callable[[], bool]
+    """Returns whether a step gives all ranks the buffers of rank 0, like DDP's `broadcast_buffers`."""
 
     works_alone = False
     """Whether every rank computes the whole batch, so that its own gradient stands for the mean, and none is sent.

@@ -67,7 +67,7 @@ class Conventions:
         if isinstance(algorithm, EarlyAverage):
             algorithm.leave_buffers(local)
         for name, buffer in self.model.named_buffers():
-            if name in self._overwritten and (buffer in local or not self._copies_buffers()):
+            if name in self._overwritten and (buffer in local or not self.copies_buffers()):
                 warnings.warn(
                     f"buffer '{name}' is not to be broadcast, but it has been replaced by that of rank 0: to keep each "
                     f"rank's own, put it in the model's {IGNORED} before {_start_of_training()}",
@@ -75,14 +75,8 @@ class Conventions:
                 )
                 break
 
-    def apply_to(self, algorithm: EarlyAverage) -> None:
-        """Tells an algorithm that averages early whether its steps copy rank 0's buffers.
-
-        No other kind of algorithm copies buffers during training.
-        """
-        algorithm.copies_buffers = self._copies_buffers()
-
-    def _copies_buffers(self) -> bool:
+    def copies_buffers(self) -> bool:
+        """Returns whether the steps copy rank 0's buffers. Only an algorithm that averages early does so."""
         return all(map(copies_buffers, (self.model, *self.wrappers)))
 
     def _digests(self) -> dict[str, bytes]:

@@ -26,6 +26,7 @@ class AverageInBackward(Guard):
         self._worker = worker
         self._early = early
         self._hooks = list[BackwardHook]()
+        early.copies_buffers = worker.conventions.copies_buffers
         algorithm = worker.algorithm
         coordinator = worker.coordinator
         if coordinator.communicator.size == 1:
@@ -35,9 +36,6 @@ class AverageInBackward(Guard):
             self._hooks = [BackwardHook(worker.parameters, algorithm.number, *calls), self._watch_frozen()]
         if coordinator.direct is not None:
             early.gather_async = coordinator.direct.gather_async
-
-    def before_step(self) -> None:
-        self._worker.conventions.apply_to(self._early)
 
     @contextmanager
     def draining(self, *, may_defer: bool) -> Iterator[None]:

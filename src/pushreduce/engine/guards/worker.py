@@ -249,7 +249,6 @@ class GuardedWorker(ScriptWorker):
         if early is not None and early.averages_early and not early.is_averaged and not self.is_in_consensus:
             with self.coordinator.lock, self.keeping_books():
                 self._restart_if_needed()
-                self.conventions.apply_to(early)
                 with self.coordinator.stepping(self.algorithm, "backward()"), torch.no_grad():
                     average(early)
 
