@@ -42,6 +42,13 @@ class Worker:
         build: Creates the algorithm that synchronises the given parameters.
     """
 
+    parameters: list[nn.Parameter]
+    """The parameters that the algorithm synchronises."""
+    live: LiveHost | None
+    """This rank's side of a host that may come and go, or None if the job's hosts are fixed."""
+    sharded: ShardedWeights | None
+    """This rank's shards, or None if it has the whole model."""
+
     def __init__(
         self, parameters: list[nn.Parameter], build: Callable[[list[nn.Parameter]], Algorithm]
     ) -> None:
@@ -55,28 +62,10 @@ class Worker:
         self.algorithm.deal_batches_to(self.batch_queue)
 
     @property
-    def parameters(self) -> list[nn.Parameter]:
-        """The parameters that the algorithm synchronises."""
-        return self.algorithm.parameters.parameters
-
-    @property
     def gradients(self) -> list[torch.Tensor]:
         """The gradients of those parameters, or of this rank's shards, as far as they exist."""
         parameters = self.parameters if self.sharded is None else self.sharded.shards.parameters
         return [parameter.grad for parameter in parameters if parameter.grad is not None]
-
-    @property
-    def live(self) -> LiveHost | None:
-        """This rank's side of a host that may come and go, or None if the job's hosts are fixed."""
-        if isinstance(self.algorithm, HostWorker) and self.algorithm.has_changing_peers:
-            return cast("LiveHost", self.algorithm.assigner)
-        return None
-
-    @property
-    def sharded(self) -> ShardedWeights | None:
-        """This rank's shards, or None if it has the whole model."""
-        weights = self.algorithm.weights if isinstance(self.algorithm, HostWorker) else None
-        return None if isinstance(weights, ReplicatedWeights) else cast("ShardedWeights | None", weights)
 
     @property
     def live_leader(self) -> ChangingRounds | None:
@@ -195,7 +184,14 @@ class Worker:
         self.is_closed = True
 
     def _start(self, parameters: list[nn.Parameter]) -> None:
-        self.algorithm = self._build(parameters)
+        self.algorithm = algorithm = self._build(parameters)
+        self.parameters = algorithm.parameters.parameters
+        self.live = self.sharded = None
+        if isinstance(algorithm, HostWorker):
+            if algorithm.has_changing_peers:
+                self.live = cast("LiveHost", algorithm.assigner)
+            if not isinstance(algorithm.weights, ReplicatedWeights):
+                self.sharded = cast("ShardedWeights", algorithm.weights)
 
     def _stop(self) -> None:
         self.algorithm.close()

@@ -72,7 +72,9 @@ class AlgorithmGroup:
         Raises:
             ValueError: if this makes several members unfinished and one of them has `trains_alone` set.
         """
-        active = {**self.unfinished, member.number: member}.values()
+        if member.number in self.unfinished:
+            return
+        active = [*self.unfinished.values(), member]
         alone = next((other for other in active if other.trains_alone), None)
         if alone is not None and len(active) > 1:
             raise ValueError(

@@ -26,7 +26,7 @@ class BackwardCounter:
             self._hook = None
         if self._listeners:
             trainable = [parameter for parameter in parameters if parameter.requires_grad]
-            self._hook = BackwardHook(trainable, -1, self._before_gradient, lambda _: None, self._after_pass)
+            self._hook = BackwardHook(trainable, -1, self._before_gradient, lambda _: True, self._after_pass)
 
     def listen(
         self, after_pass: Callable[[], None], before_gradient: Callable[[], None] = lambda: None

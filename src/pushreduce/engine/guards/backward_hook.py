@@ -19,10 +19,10 @@ class BackwardHook:
 
     Args:
         order: If a pass reaches the parameters of several hooks, their `at_end` runs in this order on all ranks.
-        before_gradient: Called before a gradient changes. If it returns True, `at_end` is called in any case.
+        before_gradient: Called before a gradient changes.
         after_gradient: Called with a parameter's index once the pass has added to its `.grad`, and the script's own
             hooks have run. With re-entrant activation checkpointing, that may happen several times.
-        at_end: Called before `backward()` returns, if the pass has added to `.grad`.
+        at_end: Called before `backward()` returns, if one of those two has returned True in the pass.
     """
 
     def __init__(
@@ -30,7 +30,7 @@ class BackwardHook:
         parameters: Sequence[torch.Tensor],
         order: int,
         before_gradient: Callable[[], bool],
-        after_gradient: Callable[[int], None],
+        after_gradient: Callable[[int], bool],
         at_end: Callable[[], None],
     ) -> None:
         self._order = order
@@ -49,8 +49,8 @@ class BackwardHook:
 
         @uncompiled
         def after(index: int, _: torch.Tensor) -> None:
-            self._touch()
-            after_gradient(index)
+            if after_gradient(index):
+                self._touch()
 
         numbered = list(enumerate(parameters))
         self._handles = [

@@ -19,6 +19,8 @@ from pushreduce.engine.worker import unfrozen
 class AverageInBackward(Guard):
     """Connects the worker's algorithm, which is `early`, to autograd."""
 
+    acts_in_steps = False
+
     def __init__(
         self, worker: ScriptWorker, early: EarlyAverage, average_gradients: Callable[[], None]
     ) -> None:
@@ -62,17 +64,19 @@ class AverageInBackward(Guard):
             and not (parameter.requires_grad or parameter.is_inference())
         ]
         with unfrozen(frozen):
-            return BackwardHook(frozen, worker.algorithm.number, lambda: False, lambda _: None, at_end)
+            return BackwardHook(frozen, worker.algorithm.number, lambda: False, lambda _: True, at_end)
 
-    def _after_gradient(self, index: int) -> None:
+    def _after_gradient(self, index: int) -> bool:
+        """Passes a gradient on to be sent. Returns False if the pass is weighted, because its caller then averages."""
         worker = self._worker
+        weight = worker.weight_of_pass
         # A loaded state restarts the algorithm when the pass ends, which would discard what has been sent.
-        if worker.is_in_consensus or worker.loaded is not None:
-            return
-        if worker.weight_of_pass is not None:
-            self._early.after_accumulating(index, worker.weight_of_pass)
-        elif worker.averages_after_backward and worker.syncs_after_backward:
+        may_send = not worker.is_in_consensus and worker.loaded is None
+        if may_send and weight is not None:
+            self._early.after_accumulating(index, weight)
+        elif may_send and worker.averages_after_backward and worker.syncs_after_backward:
             self._early.after_accumulating(index, 1.0)
+        return weight is None
 
     def _after_backward(self) -> None:
         worker = self._worker

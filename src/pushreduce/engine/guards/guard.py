@@ -15,6 +15,9 @@ from pushreduce.engine.restoring import LoadedState
 class Guard:
     """Watches for one thing that a script may do, for as long as one algorithm lives."""
 
+    acts_in_steps = True
+    """Whether the next step must call `before_step` and `after_step`."""
+
     def before_step(self) -> None:
         """Runs before the algorithm's step, in the order of the worker's list."""
 

@@ -21,6 +21,8 @@ from pushreduce.engine.guards.guard import Guard
 class KnownParameters(Guard):
     """The optimizer's groups and the model's buffers as they were when an algorithm was created."""
 
+    acts_in_steps = False
+
     def __init__(self, algorithm: Algorithm) -> None:
         self._algorithm = algorithm
         self._model = algorithm.model

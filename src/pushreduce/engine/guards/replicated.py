@@ -46,7 +46,7 @@ class ReplicaGuard(WeightsGuard):
         worker = self._worker
         algorithm = worker.algorithm
         self._has_outer_step = getattr(getattr(algorithm, "settings", None), "outer", "none") != "none"
-        self._has_checked_values = False
+        self.acts_in_steps = True
         self._replaced = worker.held = None
         guards: list[Guard] = [self]
         if worker.early_average is None:  # All-reduce SGD has nothing in flight that could undo a write.
@@ -68,10 +68,10 @@ class ReplicaGuard(WeightsGuard):
         return self._must_restart(in_step=True) or self._worker.coordinator.restart_is_requested()
 
     def before_step(self) -> None:
-        if not self._has_checked_values:
-            self._has_checked_values = True
-            worker = self._worker
-            check_values(worker.algorithm, worker.frozen_checksums, has_outer_step=self._has_outer_step)
+        """Checks the values before an algorithm's first step."""
+        self.acts_in_steps = False
+        worker = self._worker
+        check_values(worker.algorithm, worker.frozen_checksums, has_outer_step=self._has_outer_step)
 
     def _apply_deferred_change(self) -> None:
         if self._deferred is not None and not self._worker.is_superseded:

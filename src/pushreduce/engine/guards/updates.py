@@ -98,6 +98,7 @@ class Updates(Guard):
     def before_step(self) -> None:
         self._has_updated = False
         self._stop_watching()
+        self.acts_in_steps = self._local is not None
         if self._local is not None:
             self._local.before_step()
 

@@ -216,7 +216,8 @@ class GuardedWorker(ScriptWorker):
                 account_of(self.coordinator.communicator).begin("training")
             follow_optimizer(self, in_step=True)
             self._restart_if_needed()
-            for guard in self._guards:
+            guards = [guard for guard in self._guards if guard.acts_in_steps]
+            for guard in guards:
                 guard.before_step()
             self.has_stepped = True
             self.has_dropped_step = self._weights.steps_to_skip > 0
@@ -225,7 +226,7 @@ class GuardedWorker(ScriptWorker):
                 return
             with self.coordinator.stepping(self.algorithm, "step()"):
                 super().step(num_samples, loss_divisor=loss_divisor, weight=weight)
-            for guard in reversed(self._guards):
+            for guard in reversed(guards):
                 guard.after_step()
             if self._clipping is None and self.drift is not None and not self.can_average:
                 # The ranks have given up averaging in `backward()`, so only the step can clip their mean.
