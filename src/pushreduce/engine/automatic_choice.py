@@ -108,7 +108,7 @@ class AutomaticChoice:
         self.is_final = True
 
     def end_passes(self, num_rows: int = 1) -> None:
-        """Is called after the passes of each step, which have computed so many rows on this rank."""
+        """Is called after the passes of each step until the choice `is_final`, with this rank's number of rows."""
 
     def after_step(self, worker: GuardedWorker, clock: StepClock) -> None:
         """Is called after each step, and may replace the worker's algorithm."""

@@ -220,7 +220,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             else:
                 automatic = TimedChoice(name, ranks, model, wrapped, job, **agreed_settings)
         self._automatic = automatic
-        self.leave_trainers_consensus: Callable[[], None] = lambda: None
+        self.leave_trainers_consensus: Callable[[], None] | None = None
         """Leaves the `consensus()` that a trainer has entered for a script's hooks, which may go on training."""
         self.trainer_unscales = False
         """Whether a trainer is unscaling the gradients itself, so that this optimizer does not claim to do so."""
@@ -406,7 +406,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Returns:
             The result of `closure`, or None if there is no closure.
         """
-        self.leave_trainers_consensus()
+        if self.leave_trainers_consensus is not None:
+            self.leave_trainers_consensus()
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -421,13 +422,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @uncompiled
     def _step(self, num_samples: int | None) -> None:
-        # Without this, a scheduler warns about the order of calls if the first update is delayed.
-        for part in parts_of(self.wrapped):
-            torch_private.mark_as_stepped(part)
-        found_inf = vars(self).get("found_inf")  # A `GradScaler` sets this and `grad_scale` for the step.
+        if not self._worker.has_stepped:
+            # Without this, a scheduler warns about the order of calls if the first update is delayed.
+            for part in parts_of(self.wrapped):
+                torch_private.mark_as_stepped(part)
+        scale = vars(self).get("grad_scale")  # A `GradScaler` sets this and `found_inf` for the step.
+        found_inf = vars(self).get("found_inf")
         if found_inf is not None:
             self.batches.divider.note_loss_scaling()
-        is_usable = self.algorithm.updater.unscale(vars(self).get("grad_scale"), found_inf)
+        is_usable = (scale is None and found_inf is None) or self.algorithm.updater.unscale(scale, found_inf)
         self.batches.step(num_samples, is_usable=is_usable)
 
     def register_step_pre_hook(self, hook: Any) -> RemovableHandle:
@@ -492,7 +495,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Ranks may call it after different numbers of steps: a rank that is done keeps serving those that are still
         training. A second call does nothing, and training may continue afterwards.
         """
-        self.leave_trainers_consensus()
+        if self.leave_trainers_consensus is not None:
+            self.leave_trainers_consensus()
         self.batches.divider.before_call()
         self._worker.finish()
 

@@ -102,9 +102,8 @@ class TimedChoice(AutomaticChoice):
         return held_copies(self.chosen.algorithm, self.chosen.settings, has_residuals=self._has_residuals)
 
     def end_passes(self, num_rows: int = 1) -> None:
-        """Notes the memory that the passes of a step have taken, as long as the choice depends on it."""
-        if not self.is_final:
-            self._chooser.memory.end_passes(self._held_copies, num_rows)
+        """Notes the memory that the passes of a step have taken."""
+        self._chooser.memory.end_passes(self._held_copies, num_rows)
 
     def after_step(self, worker: GuardedWorker, clock: StepClock) -> None:
         """Chooses when enough steps have been timed."""

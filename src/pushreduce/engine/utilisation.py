@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from pushreduce.communication.interface.agent_messages import Utilisation
 from pushreduce.communication.runtime.agent import client
@@ -15,7 +16,7 @@ class UtilisationMeter:
     """Measures the share of the time that one rank waits. Without an agent, it does nothing."""
 
     def __init__(self, num_ranks: int) -> None:
-        self.batch_share = 1 / num_ranks
+        self.batch_share: Callable[[], float] = lambda: 1 / num_ranks
         self.speed_up: float | None = None
         self._has_agent = has_agent()
         self._began_at: float | None = None
@@ -32,6 +33,6 @@ class UtilisationMeter:
                 return
             waiting_share = (blocked_seconds - self._blocked_before) / seconds
             # A GPU's times arrive a few steps late, and a loaded state replaces the total.
-            client().tell(Utilisation(self.batch_share, min(max(waiting_share, 0.0), 1.0), self.speed_up))
+            client().tell(Utilisation(self.batch_share(), min(max(waiting_share, 0.0), 1.0), self.speed_up))
         self._began_at = now
         self._blocked_before = blocked_seconds

@@ -162,10 +162,10 @@ class SyncPoints:
                 buffer.data.copy_(own_values)  # With `.data`, autograd neither records nor refuses the write.
         assert self._consensus is not None
         for optimizer in self._optimizers:
-            # `step()` and `finish()` begin by calling this attribute, which by default does nothing.
+            # `step()` and `finish()` begin by calling this attribute, which by default is None.
             optimizer.leave_trainers_consensus = self.leave_consensus
             # The exit stack puts that default back when the consensus model is left.
-            self._consensus.callback(setattr, optimizer, "leave_trainers_consensus", lambda: None)
+            self._consensus.callback(setattr, optimizer, "leave_trainers_consensus", None)
 
     def end(self) -> None:
         """Tells the ranks that are still training to stop, and waits until all ranks have called this method."""

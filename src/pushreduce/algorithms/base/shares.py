@@ -277,7 +277,7 @@ class Shares:
 
     def continue_with(self, algorithm: Algorithm) -> None:
         """Adopts an algorithm, which may replace an earlier one. All ranks call it before they draw the same batch."""
-        self._algorithm = algorithm
+        self.algorithm = algorithm
         settings = getattr(algorithm, "settings", None)  # Only some algorithms have the options read below.
         worker_of_rank = algorithm.worker_of_rank
         self._forced_speeds: tuple[Speed, ...] = ()
@@ -421,7 +421,7 @@ class Shares:
 
     def _take_report(self) -> _Report:
         """Returns this rank's report, and begins to count its waiting anew."""
-        blocked_seconds = self._algorithm.stats.blocked_seconds
+        blocked_seconds = self.algorithm.stats.blocked_seconds
         speed = self.own_speed
         report = _Report(
             seconds_per_row=speed.seconds_per_row,
@@ -441,7 +441,7 @@ class Shares:
         table = torch.zeros(self._communicator.size, len(report), dtype=torch.float64, device="cpu")
         table[self._communicator.rank] = table.new_tensor(list(report))
         # The ranks match their averages by name, and `number` tells apart the algorithms of one communicator.
-        self._pending = self._communicator.average_async(table.flatten(), f"shares.{self._algorithm.number}")
+        self._pending = self._communicator.average_async(table.flatten(), f"shares.{self.algorithm.number}")
 
     def _asks_for_retry(self) -> bool:
         """Decides whether this rank asks for a part in order to be timed again, and records the request.
@@ -505,7 +505,7 @@ class Shares:
 
     def _wait_for_reports(self, gather: Handle) -> list[_Report]:
         """Returns the reports of an all-gather in rank order, and counts the wait as blocked time."""
-        algorithm = self._algorithm
+        algorithm = self.algorithm
         num_ranks = self._communicator.size
         with Timed(algorithm.stats, "blocked_seconds", self._communicator.clock, algorithm.device_timer):
             self._wait(gather)
@@ -521,7 +521,7 @@ class Shares:
         speeds = [report.speed if report.is_timed else slowest for report in reports]
         # If a host's ranks form one worker, all wait while one of them updates the weights. Each of them therefore gets
         # the longest fixed time among them.
-        pairs = list(zip(self._algorithm.worker_of_rank, speeds, strict=True))
+        pairs = list(zip(self.algorithm.worker_of_rank, speeds, strict=True))
         fixed_seconds: dict[int, float] = {}
         for worker, speed in pairs:
             fixed_seconds[worker] = max(speed.fixed_seconds, fixed_seconds.get(worker, -math.inf))

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from itertools import islice, product
 from typing import NamedTuple
 
@@ -158,6 +159,17 @@ class Assignment:
             first = sum(rows[index] for rows in self._rows_by_rank[:rank])
             rows[index] = range(first, first + count)
         return rows
+
+
+@lru_cache
+def rows_by_rank(
+    num_rows: tuple[int, ...], counts: tuple[int, ...], row_sizes: tuple[int, ...] | None
+) -> tuple[dict[int, range], ...]:
+    """Returns each rank's rows in an `Assignment`, which is balanced if there are `row_sizes`. Do not change them."""
+    assignment = Assignment(num_rows, counts)
+    if row_sizes is not None:
+        assignment.balance(row_sizes)
+    return tuple(map(assignment.rows_of, range(len(counts))))
 
 
 def _size_of(rows: Counter[int], row_sizes: Sequence[int]) -> int:

@@ -56,6 +56,8 @@ class DividedBatches:
         self.batch_size = batch_size
         self.shares = Shares(worker.algorithm, batch_size, min_rows, wait=wait)
         """The record of the ranks' speeds, which decides the sizes of the local batches."""
+        # `recent_shares` are the shares of a typical batch at the current speeds.
+        worker.utilisation.batch_share = lambda: self.shares.recent_shares[self.ranks.rank]
 
     @property
     def is_exact(self) -> bool:
@@ -65,7 +67,8 @@ class DividedBatches:
 
     def divide(self, num_rows: int, number: int | None = None) -> tuple[int, ...]:
         """Returns each rank's rows of the next batch, or of batch `number`. It may wait for an exchange of speeds."""
-        self.shares.continue_with(self.worker.algorithm)  # `auto` may have replaced the algorithm.
+        if self.shares.algorithm is not self.worker.algorithm:  # `auto` has replaced it.
+            self.shares.continue_with(self.worker.algorithm)
         return self.shares.draw(num_rows, number)
 
     def own_rows(self, counts: Sequence[int]) -> slice:
@@ -90,9 +93,8 @@ class DividedBatches:
             weight: The factor by which this rank's gradients are multiplied first.
         """
         algorithm = self.worker.algorithm
-        self.shares.continue_with(algorithm)  # `auto` may have replaced the algorithm since the last step.
+        if self.shares.algorithm is not algorithm:  # `auto` has replaced it since the last step.
+            self.shares.continue_with(algorithm)
         if algorithm.follows_shares:
             algorithm.weigh_by(shares or self.shares.recent_shares)
-        # `recent_shares` are the shares of a typical batch at the current speeds.
-        self.worker.utilisation.batch_share = self.shares.recent_shares[self.ranks.rank]
         self.worker.step(num_samples or None, loss_divisor=loss_divisor, weight=weight)

@@ -26,7 +26,7 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.engine.automatic_choice import AutomaticChoice
-from pushreduce.engine.batches.assignment import Assignment
+from pushreduce.engine.batches.assignment import rows_by_rank
 from pushreduce.engine.batches.divided_script import DividedScript
 from pushreduce.engine.batches.same_batches import NUM_COMPARED_FIRST, SameBatches
 from pushreduce.engine.batches.split_cost import SplitCost, has_room_for_whole, is_whole_step
@@ -58,8 +58,7 @@ class DividedMicroBatches(DividedScript):
     ) -> None:
         super().__init__(worker, clock, automatic, batch_size)
         # BatchNorm's running statistics are averaged over the ranks with equal weights, so no rank may be idle.
-        self._least_rows = 1 if has_batch_statistics(worker.model) else 0
-        """The rows that even the slowest rank gets in each step."""
+        self.set_least_rows(1 if has_batch_statistics(worker.model) else 0)
         self.communicates: bool | None = None
         """Whether the passes make collective calls, so that the ranks need equal local batches. None if unknown."""
         self.is_repeated_everywhere = False
@@ -123,7 +122,8 @@ class DividedMicroBatches(DividedScript):
             factor /= self.ranks.size
         self._factor = factor
         with worker.keeping_books():
-            self._set_minimum(sum(num_rows))
+            if self.communicates or self.is_repeated_everywhere:
+                self._require_equal_parts(sum(num_rows))
             stays_whole = self._times_whole(num_rows)
             counts, own_rows = self._assign(num_rows, row_sizes, stays_whole=stays_whole)
             self.own_share = counts[self.ranks.rank] / sum(counts)
@@ -198,6 +198,8 @@ class DividedMicroBatches(DividedScript):
         """
         self.shares.change_unit(batch_size)
         self.batch_size = batch_size
+        if self._automatic is not None:
+            self._automatic.describe(batch_size=batch_size)
         self._seen_rows = 0
         self._seen_size = 0
         self._split_cost = SplitCost(self.ranks.size)
@@ -257,14 +259,11 @@ class DividedMicroBatches(DividedScript):
                 "which costs much of the speed-up. To gain more, use longer epochs or smaller micro-batches"
             )
 
-    def _set_minimum(self, total_rows: int) -> None:
-        """Sets the rows that every rank gets of a step with so many."""
-        if self.communicates or self.is_repeated_everywhere:
-            self._num_passes = self._num_passes or total_rows
-            # A minimum as large as the batch gives equal local batches.
-            self.set_least_rows(total_rows, computed_rows=self._num_passes)
-        else:
-            self.set_least_rows(self._least_rows)
+    def _require_equal_parts(self, total_rows: int) -> None:
+        """Gives all ranks equal parts of a step with so many rows."""
+        self._num_passes = self._num_passes or total_rows
+        # A minimum as large as the batch gives equal local batches.
+        self.set_least_rows(total_rows, computed_rows=self._num_passes)
 
     def _assign(
         self, num_rows: Sequence[int], row_sizes: Sequence[int], *, stays_whole: bool
@@ -272,22 +271,19 @@ class DividedMicroBatches(DividedScript):
         """Returns each rank's number of rows in a step, and this rank's rows by the index of their micro-batch."""
         if not stays_whole:
             counts = self.divide(sum(num_rows))
-            return counts, self._assignment(num_rows, counts, row_sizes).rows_of(self.ranks.rank)
+            return counts, self._rows_by_rank(num_rows, counts, row_sizes)[self.ranks.rank]
         sizes = list(map(mul, num_rows, row_sizes, strict=False))
-        assignment = self._assignment([1] * len(num_rows), self.divide(len(num_rows)), sizes)
-        indices_by_rank = [assignment.rows_of(rank) for rank in range(self.ranks.size)]
+        indices_by_rank = self._rows_by_rank([1] * len(num_rows), self.divide(len(num_rows)), sizes)
         own_rows = {index: range(num_rows[index]) for index in indices_by_rank[self.ranks.rank]}
         return [sum(num_rows[index] for index in indices) for indices in indices_by_rank], own_rows
 
-    def _assignment(
-        self, num_rows: Sequence[int], counts: Sequence[int], row_sizes: Sequence[int]
-    ) -> Assignment:
-        assignment = Assignment(num_rows, counts)
+    def _rows_by_rank(
+        self, num_rows: Sequence[int], counts: tuple[int, ...], row_sizes: Sequence[int]
+    ) -> Sequence[dict[int, range]]:
         # Balancing swaps long rows for short ones. It may change a rank's number of passes, and so of
         # collective calls.
-        if not self.communicates:
-            assignment.balance(row_sizes)
-        return assignment
+        balances = not self.communicates and len(set(row_sizes)) > 1
+        return rows_by_rank(tuple(num_rows), counts, tuple(row_sizes) if balances else None)
 
     def _times_whole(self, num_rows: Sequence[int]) -> bool:
         """Returns whether this step splits no micro-batch, so that it shows one machine's speed. It is collective."""
@@ -319,7 +315,7 @@ class DividedMicroBatches(DividedScript):
         """Leaves the gradients of this rank's passes as DDP's last pass would. See `_scale_gradients`."""
         worker = self.worker
         num_own = counts[self.ranks.rank]
-        if self._automatic is not None:
+        if self._automatic is not None and not self._automatic.is_final:
             self._automatic.end_passes(num_own)
         if num_own:
             self._used = [parameter for parameter in worker.parameters if parameter.grad is not None]
@@ -381,8 +377,8 @@ class DividedMicroBatches(DividedScript):
 
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """Takes the step that `accumulate` or `accumulating` has prepared. It ignores `num_samples`."""
-        if self.ranks.size > 1 and not self.is_repeated_everywhere:
-            refuse_outside(self.worker.model)
+        if self.worker.trained_outside and self.ranks.size > 1 and not self.is_repeated_everywhere:
+            refuse_outside(self.worker.trained_outside)
         count = self._num_samples if is_usable else 0  # With 0, this rank takes part without a gradient.
         early = self.worker.early_average
         # With a divisor, all-reduce SGD sends the gradients without first comparing the ranks' batch sizes.

@@ -253,7 +253,7 @@ class ScriptBatches:
         if not self._clock.num_steps:
             self._clock.num_earlier_steps = self._clock.num_earlier_steps or steps_in_state(self._optimizer)
         with self._worker.keeping_books():
-            if self._automatic is not None:
+            if self._automatic is not None and not self._automatic.is_final:
                 self._automatic.end_passes()
             self.divider.take_step(num_samples, is_usable=is_usable)
         # A choice is made by these times, which arrive a step or two late unless the clock waits for the GPU.

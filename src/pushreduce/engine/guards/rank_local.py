@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import torch
 from torch import nn
@@ -74,12 +74,12 @@ def keep_outside_local(model: nn.Module, optimizer: torch.optim.Optimizer, *, ha
         )
 
 
-def refuse_outside(model: nn.Module) -> None:
+def refuse_outside(outside: Iterable[torch.Tensor]) -> None:
     """Raises UsageError if a part of a batch has given weights outside the model a gradient.
 
     Those without one are harmless, such as a replaced head that the optimizer still holds.
     """
-    if any(tensor.grad is not None for tensor in trained_outside.get(unwrapped(model), ())):
+    if any(tensor.grad is not None for tensor in outside):
         raise UsageError(
             "the optimizer trains weights outside the model, which would learn from only one rank's part of each "
             f"batch: {_how_to_share()}"

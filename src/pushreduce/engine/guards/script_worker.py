@@ -10,7 +10,7 @@ from torch import nn
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage
-from pushreduce.algorithms.base.rank_local import rank_local_tensors, unwrapped
+from pushreduce.algorithms.base.rank_local import rank_local_tensors, trained_outside, unwrapped
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.engine.collectives.coordinator import Coordinator
 from pushreduce.engine.guards.backward_counter import BackwardCounter
@@ -66,6 +66,8 @@ class ScriptWorker(Worker):
         """Called on all ranks when training continues with further parameters."""
         self.loaded_places: Places | None = None
         """The parameters for which `loaded` was saved, if it says so."""
+        self.trained_outside = trained_outside.setdefault(unwrapped(model), set())
+        """The tensors outside the model that any of its optimizers trains. The set grows with their groups."""
         if not is_sharded(model):
             keep_outside_local(model, optimizer, has_others=coordinator.communicator.size > 1)
         refuse_only_local(model, optimizer)

@@ -281,7 +281,7 @@ class DividedLoop(DividedScript):
             is_usable: Whether the gradients can be used, which they cannot after an overflow.
         """
         if self.ranks.size > 1:
-            refuse_outside(self.worker.model)
+            refuse_outside(self.worker.trained_outside)
         self._is_stepping = True
         self.iterations.note_training()  # A step shows that the script trains on this loader's iteration.
         if self.skipped.missed is None:
