@@ -19,7 +19,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -55,6 +55,8 @@ _LAUNCHER_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE"
 
 with_own_data: WeakSet[Any] = WeakSet()
 """Accelerators that are meant to see one process, because the script gives each rank its own share of the data."""
+_checked = WeakKeyDictionary[Any, list[object]]()
+"""The result of `_set_up_of` with which each accelerator has last passed `_check_in_backward`."""
 
 
 def distributed_optimizer_in(optimizer: object) -> DistributedOptimizer | None:
@@ -209,12 +211,20 @@ def _check_in_backward(original: Callable[..., Any], self: Any, *arguments: Any,
     This covers an optimizer that the script wraps after `prepare()`, which the accelerator therefore never sees. An
     accelerator is matched to an optimizer by its models, and one without a prepared model is matched to all of them.
     """
-    for optimizer in _open_optimizers():
-        refuse_in_trainer(optimizer.state_keeper.worker)
-        if not self._models or _trains_a_model_of(optimizer, self):
-            check_accelerator(self, optimizer.communicator.size)
-            _follow_divided_batches(self, optimizer)
+    if (set_up := _set_up_of(self)) != _checked.get(self):
+        for optimizer in _open_optimizers():
+            refuse_in_trainer(optimizer.state_keeper.worker)
+            if not self._models or _trains_a_model_of(optimizer, self):
+                check_accelerator(self, optimizer.communicator.size)
+                _follow_divided_batches(self, optimizer)
+        _checked[self] = set_up
     return original(self, *arguments, **keywords)
+
+
+def _set_up_of(accelerator: Accelerator) -> list[object]:
+    """Returns weak references to what the accelerator has prepared, and to each optimizer's divider of batches."""
+    dividers = [optimizer.batches.divider for optimizer in _open_optimizers()]
+    return [*map(ref, [*accelerator._models, *accelerator._optimizers, *accelerator._schedulers, *dividers])]
 
 
 def _clip_with_torch(

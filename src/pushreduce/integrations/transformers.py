@@ -279,7 +279,7 @@ class PushReduceCallback(transformers.TrainerCallback):
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Restores this rank's own weights, if an evaluation or a checkpoint has left the consensus model in place."""
-        if self._run is not None:
+        if self._run is not None and self._run.has_own_data:
             self._run.sync_points.leave_consensus()
 
     on_epoch_begin = on_step_begin

@@ -13,6 +13,7 @@ import atexit
 import random
 import sys
 import traceback
+import weakref
 from collections.abc import Callable
 from functools import cache, partial
 from importlib import import_module
@@ -159,6 +160,8 @@ class _LoneTraining:
         self._num_passes = 0
         self._has_trained_together = False
         """Whether some step has been taken while a `DistributedOptimizer` was open."""
+        self._dividing: Callable[[], Any] = lambda: None
+        """A weak reference to an optimizer that gives the ranks their batches. While it is open, all is well."""
         import_module("torch.optim.optimizer").register_optimizer_step_pre_hook(self._before_step)
         # Without its own layer, this patch would keep the engine from installing its patch of `backward`.
         patches.install("torch.autograd:backward", self._backward, in_all_modules=False, layer="run")
@@ -176,6 +179,8 @@ class _LoneTraining:
         If none is open, it ends the script, or only warns if the script has trained with the other hosts before. With
         several ranks, it also warns if no open optimizer gives them their batches. `pushreduce train` needs none.
         """
+        if (dividing := self._dividing()) is not None and not dividing.is_closed:
+            return
         if client().rendezvous is None:
             _refuse()
         from pushreduce.engine import process, trainers
@@ -186,7 +191,9 @@ class _LoneTraining:
         distributed_optimizers: list[Any] = list(trainers.optimizers)
         if open_optimizers := [optimizer for optimizer in distributed_optimizers if not optimizer.is_closed]:
             self._has_trained_together = True
-            if process.size() > 1 and not any(optimizer.batches.has_divider for optimizer in open_optimizers):
+            if with_divider := [optimizer for optimizer in open_optimizers if optimizer.batches.has_divider]:
+                self._dividing = weakref.ref(with_divider[0])
+            elif process.size() > 1:
                 _warn(
                     "the loader has not been through optimizer.prepare(), so each rank must load its own data"
                 )

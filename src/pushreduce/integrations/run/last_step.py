@@ -26,6 +26,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -49,7 +50,10 @@ from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.run import state_file
 from pushreduce.integrations.run.totals import RunningTotals, Totals
 from pushreduce.integrations.transformers_trainer.data_order import STATES_FILE
-from pushreduce.integrations.transformers_trainer.divided_trainer import DividedTrainer
+from pushreduce.integrations.transformers_trainer.divided_trainer import (
+    DividedTrainer,
+    replaced_method_clause,
+)
 from pushreduce.integrations.transformers_trainer.stages import (
     DataPosition,
     stages_of,
@@ -63,6 +67,8 @@ _SECONDS_BETWEEN_SAVES = 60.0
 """The shortest time between two periodic saves. They are needed only if all hosts lose their power at once."""
 _MAX_SAVING_SHARE = 0.01
 """The largest share of the time that periodic saves may take."""
+_SECONDS_BETWEEN_REPORTS = 1.0
+"""The shortest time between two reports of the time left, by which the agent decides whether a new host is worth it."""
 _SECONDS_FOR_TOTALS = 1.0
 """The time for which an interrupted rank waits for the other ranks' losses of the step that it saves."""
 _FLAGS = ("should_evaluate", "should_save", "should_training_stop")
@@ -97,6 +103,8 @@ class LastStep:
     ) -> None:
         self._ignored_keys = ignored_keys
         self._trainer = trainer
+        self._has_own_logging = bool(replaced_method_clause(trainer, "_maybe_log_save_evaluate"))
+        """Whether the script has replaced that method, which may then change the state after any step."""
         self._stages = stages_of(trainer)
         self._ranks = ranks
         self._file = file
@@ -114,10 +122,11 @@ class LastStep:
         self._last_step_of_epoch = -1
         """The latest step after which `on_epoch_end` is known to be no longer due."""
         self._next_save_at = time.monotonic() + _SECONDS_BETWEEN_SAVES
+        self._next_report_at = -math.inf
         self._changes = ExitStack()
         """The hooks and temporary changes that are undone when `watching` ends."""
 
-    @property
+    @cached_property
     def _optimizer(self) -> DistributedOptimizer:
         """The trainer's `DistributedOptimizer`, without Accelerate's wrapper. The loop creates it."""
         optimizer = distributed_optimizer_in(self._trainer.optimizer)
@@ -342,18 +351,24 @@ class LastStep:
     def _after_step(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
         """Wraps `_maybe_log_save_evaluate`, to take a snapshot, report the progress, and save if that is due.
 
-        Of the two snapshots, the first says that the evaluation and the checkpoint are still due, in case the
-        rank is interrupted during them. The second replaces it once they are done. If an interruption has already
-        arrived, the process saves and ends right after the first snapshot.
+        The snapshot says whether an evaluation and a checkpoint are still due, in case the rank is interrupted
+        during them. A second one replaces it if the trainer has logged, evaluated or saved. If an interruption has
+        already arrived, the process saves and ends right after the first snapshot.
         """
         state = self._trainer.state
         self._totals.note_step(arguments[0], self._divided.unmerged_tokens)
         self._take_snapshot()
         client().stop_if_interrupted()
+        control = self._trainer.control
+        is_any_due = control.should_log or control.should_evaluate or control.should_save
+        num_logs = len(state.log_history)
         original(*arguments, **keywords)
-        self._take_snapshot()
+        # The calls of `log` that the passes have made are repeated here too.
+        if is_any_due or len(state.log_history) != num_logs or self._has_own_logging:
+            self._take_snapshot()
         now = time.monotonic()
-        if num_steps := state.global_step - self._first_step:
+        if now >= self._next_report_at and (num_steps := state.global_step - self._first_step):
+            self._next_report_at = now + _SECONDS_BETWEEN_REPORTS
             seconds_left = (state.max_steps - state.global_step) * (now - self._began_at) / num_steps
             client().tell(TimeLeft(seconds_left))
         if now > self._next_save_at:

@@ -89,12 +89,12 @@ class WeightsBeforeSteps(LoadedWeights):
     def __init__(self) -> None:
         super().__init__()
         self._unreported: list[str] = []
-
-    def watch(self) -> None:
-        super().watch()
-        import_module("torch.optim.optimizer").register_optimizer_step_pre_hook(self._before_step)
+        self._watches_steps = False
 
     def _after_load(self, path: str, checkpoint: Any) -> Any:
+        if not self._watches_steps:
+            self._watches_steps = True
+            import_module("torch.optim.optimizer").register_optimizer_step_pre_hook(self._before_step)
         self._unreported.append(path)
         return checkpoint
 

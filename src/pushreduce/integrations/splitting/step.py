@@ -141,7 +141,7 @@ class DividedStep:
             self.divider.last_pass(row_slice.weight) if sends else nullcontext(),
         ):
             yield logged
-        if row_slice.num_copies == 1 or self.divider.ranks.rank == 0:
+        if logged and (row_slice.num_copies == 1 or self.divider.ranks.rank == 0):
             self.logged.add(self._step_number, row_slice, logged)
 
     def take_back(self, drawn: list[Any]) -> list[Any] | None:

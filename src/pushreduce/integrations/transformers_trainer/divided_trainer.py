@@ -138,6 +138,8 @@ class DividedTrainer:
         """Whether the trainer is taken for one that generates its batches, such as TRL's `GRPOTrainer`."""
         self._reason_for_equal_sizes = replaced_method_clause(trainer, "training_step", "_prepare_inputs")
         """The clause that tells the user why all ranks must compute equal local batches or shards, or ""."""
+        self._own_step_clause = replaced_method_clause(trainer, "training_step")
+        """A text such as "MyTrainer has its own training_step", or "" for the library's method."""
         self._has_made_loader = False
         """Whether the loop has asked for its training loader."""
         self._whole_loader: Any = None
@@ -170,7 +172,7 @@ class DividedTrainer:
         """Calls the handlers around the trainer's methods of these names, until its loop ends."""
         self._changes.enter_context(self._stages.serving("division", **handlers))
 
-    @property
+    @cached_property
     def _divider(self) -> DividedMicroBatches:
         """The object that assigns the micro-batches to the ranks, and combines their gradients."""
         optimizer = distributed_optimizer_in(self._trainer.optimizer)
@@ -318,7 +320,7 @@ class DividedTrainer:
         with overriding(self._trainer.args, gradient_accumulation_steps=self._given_accumulation):
             return original(*arguments, **keywords)
 
-    @property
+    @cached_property
     def _dispatches(self) -> bool:
         """Whether rank 0 draws the micro-batches and sends them to the other ranks.
 
@@ -431,7 +433,7 @@ class DividedTrainer:
             inputs,
             state.global_step,
             short=short,
-            may_edit_after_pass=bool(replaced_method_clause(self._trainer, "training_step")),
+            may_edit_after_pass=bool(self._own_step_clause),
             may_edit_before_update=bool(self._own_callbacks("on_pre_optimizer_step")),
         ) as row_slices:
             for row_slice in row_slices:
@@ -479,8 +481,7 @@ class DividedTrainer:
             divider.note_difference("each rank draws its own micro-batches, as under DDP")
             return
         if not self._is_aware:
-            # The clause is a text such as "MyTrainer has its own training_step", or "" for the library's method.
-            if clause := replaced_method_clause(self._trainer, "training_step"):
+            if clause := self._own_step_clause:
                 divider.note_difference(f"{clause}, which sees only one rank's part of each step's gradient")
         elif self._reason_for_equal_sizes:
             divider.note_difference(f"{self._reason_for_equal_sizes}, which sees only one rank's passes")

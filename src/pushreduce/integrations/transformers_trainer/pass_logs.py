@@ -26,7 +26,6 @@ from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.splitting.equivalence_check import as_logged
 from pushreduce.integrations.splitting.logged_values import MicroBatchId
 from pushreduce.integrations.splitting.step import DividedStep
-from pushreduce.integrations.transformers_trainer.stages import stages_of
 
 if TYPE_CHECKING:
     from transformers.trainer import Trainer
@@ -88,10 +87,7 @@ def holding_back(
     lists = metrics_in(trainer, "train")
     earlier_lists = dict(lists or {})
     with ExitStack() as stack:
-        # This intercepts `trainer.log`. The first argument would continue the call, so ignoring it holds the log back.
-        stack.enter_context(
-            stages_of(trainer).serving("logs", log=lambda _, logs, *__, **___: log_calls.append(logs))
-        )
+        stack.enter_context(overriding(trainer, log=lambda logs, *_, **__: log_calls.append(logs)))
         # The counter and the table start empty, so that afterwards they hold only what this pass has added.
         if hasattr(trainer, TOTAL_TOKENS):
             stack.enter_context(overriding(trainer, **{TOTAL_TOKENS: 0}))
